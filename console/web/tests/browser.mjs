@@ -2,16 +2,25 @@
 //
 //   npm run browser -- PATH/TO/tenfour [DIRECTORY]
 //
-// With a directory, writes the manual's screenshots there. A failed step leaves screenshots in build/.
+// With a directory, writes the manual's screenshots there, and those of all pages to build/screenshots. A failed step
+// leaves screenshots in build/. While you work on the console:
+//
+//   FROM_DIST=1    uses the script and style in dist, so that the binary need not be rebuilt
+//   STEPS=REGEX    after signing in, runs only the matching steps; some depend on earlier ones
 import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { createHash, randomBytes } from "node:crypto";
-import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdir, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { argv, exit } from "node:process";
-import axe from "axe-core";
+import { argv, env, exit } from "node:process";
+import { checkAppearance, WIDE } from "./browser/appearance.mjs";
 import { KEYS, launchBrowser, start } from "./browser/cluster.mjs";
+import { copyingSteps } from "./browser/copying.mjs";
+import { helpersFor } from "./browser/helpers.mjs";
+import { identitySteps } from "./browser/identities.mjs";
 import { objectSteps } from "./browser/objects.mjs";
+import { operationSteps } from "./browser/operations.mjs";
+import { settingsSteps } from "./browser/settings.mjs";
 
 const STEP_MS = 40_000;
 const [program, screenshotDirectory] = argv.slice(2);
@@ -34,48 +43,54 @@ const cluster = await start(program);
 const directory = await mkdtemp(join(tmpdir(), "tenfour-files-"));
 for (const [name, bytes] of Object.entries(files)) await writeFile(join(directory, name), bytes);
 const browser = await launchBrowser();
-const context = await browser.newContext({ acceptDownloads: true, viewport: { width: 1100, height: 660 } });
-context.setDefaultTimeout(STEP_MS);
-const page = await context.newPage();
 const pageErrors = [];
-page.on("pageerror", (error) => pageErrors.push(`page error: ${error.message}`));
-page.on("console", (message) => {
-  if (/Content Security Policy/.test(message.text())) pageErrors.push(message.text());
-});
-page.on("request", (request) => {
-  const { protocol, host } = new URL(request.url());
-  if (/^http/.test(protocol) && host !== new URL(cluster.url).host) pageErrors.push(`unexpected request to ${host}`);
-});
+const allScreenshots = screenshotDirectory && "build/screenshots";
+if (allScreenshots) await mkdir(allScreenshots, { recursive: true });
 
-const button = (name, within = page) => within.getByRole("button", { name, exact: true });
-const link = (name) => page.getByRole("link", { name, exact: true });
-const field = (name, within = page) => within.getByLabel(name, { exact: true });
-const heading = (name) => page.getByRole("heading", { name, level: 1 });
-const dialog = () => page.getByRole("dialog");
-
-/** Playwright injects a style for screenshots, so ignore the resulting Content Security Policy violation. */
-async function screenshot(name) {
-  if (!screenshotDirectory) return;
-  const count = pageErrors.length;
-  await page.getByRole("status").locator("p").waitFor({ state: "detached" });
-  await page.screenshot({ path: join(screenshotDirectory, `${name}.png`) });
-  pageErrors.length = count;
+/** Opens the console without a session. */
+async function newPage() {
+  const context = await browser.newContext({ acceptDownloads: true, viewport: WIDE });
+  context.setDefaultTimeout(STEP_MS);
+  for (const name of env.FROM_DIST ? ["console.js", "console.css"] : []) {
+    await context.route(`**/-/console/${name}`, (route) => route.fulfill({ path: `../dist/${name}` }));
+  }
+  const opened = await context.newPage();
+  opened.on("pageerror", (error) => pageErrors.push(`page error: ${error.message}`));
+  opened.on("console", (message) => {
+    if (/Content Security Policy/.test(message.text())) pageErrors.push(message.text());
+  });
+  opened.on("request", (request) => {
+    const { protocol, host } = new URL(request.url());
+    if (/^http/.test(protocol) && host !== new URL(cluster.url).host) pageErrors.push(`unexpected request to ${host}`);
+  });
+  await opened.goto(cluster.url);
+  return opened;
 }
 
-async function signIn(target, access, secret) {
-  await field("Access key", target).fill(access);
-  await field("Secret key", target).fill(secret);
-  await button("Sign in", target).click();
+const page = await newPage();
+const { button, dialog, field, heading, link, open, signIn, text } = helpersFor(page);
+const inspect = (inspected, name) => checkAppearance(inspected, name, allScreenshots);
+
+/** Takes a screenshot for the manual. */
+async function screenshot(name, height = WIDE.height) {
+  if (!screenshotDirectory) return;
+  await page.locator(".toast p").waitFor({ state: "detached" });
+  // Hiding the caret would inject a style, which the Content Security Policy forbids.
+  await page.screenshot({
+    path: join(screenshotDirectory, `${name}.png`),
+    fullPage: true,
+    clip: { x: 0, y: 0, ...WIDE, height },
+    caret: "initial",
+  });
 }
 
 const steps = {
   "rejects a wrong secret key and says why": async () => {
-    await page.goto(cluster.url);
-    await signIn(page, KEYS.access, "wrong");
+    await signIn(KEYS.access, "wrong");
     await page.getByText("The secret key does not match this access key.").waitFor();
   },
   "the overview shows a healthy cluster": async () => {
-    await signIn(page, KEYS.access, KEYS.secret);
+    await signIn(KEYS.access, KEYS.secret);
     await page.locator(".health", { hasText: "Healthy" }).waitFor();
     await heading(/\b14\b/).waitFor();
     await page.getByText("4 more nodes or").waitFor();
@@ -85,7 +100,7 @@ const steps = {
     );
   },
   "a new tab shares the session": async () => {
-    const other = await context.newPage();
+    const other = await page.context().newPage();
     await other.goto(cluster.url);
     await other.getByRole("link", { name: "Buckets" }).waitFor();
     await other.close();
@@ -168,14 +183,19 @@ const steps = {
     await link("Overview").click();
     await heading(/\b(n|node )7\b/i).waitFor();
     await page.getByText(/^[1-3] more nodes? or/).waitFor();
-    await screenshot("console-overview");
+    await text("If it stays down for 10 minutes");
+    await page.locator(".chart").first().waitFor();
+    await screenshot("console-overview", 1100);
+    await inspect(page, "overview-degraded");
     await link("Troubleshoot").click();
     await heading("Node 7").waitFor();
-    await page.getByText("systemctl start tenfour@node").first().waitFor();
+    const logFile = (await page.locator(".guide .command").innerText()).replace("tail ", "");
+    ok((await readFile(logFile)).length > 0);
+    await inspect(page, "host-down");
     await cluster.signal("node-07", "SIGCONT");
   },
-  "a new read-only user can browse a bucket but not upload or see the cluster": async () => {
-    await link("Users").click();
+  "a read-only user is not offered uploads or the cluster, and is signed out when its key is disabled": async () => {
+    await link("Identities").click();
     await button("New user").click();
     await field("Name", dialog()).fill("alice");
     await button("Create", dialog()).click();
@@ -188,17 +208,12 @@ const steps = {
       await field("Access key", dialog()).inputValue(),
       await field("Secret key", dialog()).inputValue(),
     ];
-    const alice = await (await browser.newContext()).newPage();
-    alice.setDefaultTimeout(STEP_MS);
-    await alice.goto(cluster.url);
-    await signIn(alice, access, secret);
+    const alice = await newPage();
+    await helpersFor(alice).signIn(access, secret);
     await alice.getByRole("link", { name: BUCKET }).click();
     await alice.getByRole("link", { name: "table.csv" }).waitFor();
     equal(await alice.getByRole("link", { name: "Overview" }).count(), 0);
-    await alice
-      .getByLabel("Upload files")
-      .setInputFiles([{ name: "no.txt", mimeType: "text/plain", buffer: Buffer.from("no") }]);
-    await alice.locator("strong", { hasText: "1 file failed" }).waitFor();
+    equal(await button("Upload files", alice).count(), 0);
     await button("Close", dialog()).click();
     await button("Disable").click();
     await button("Enable").waitFor();
@@ -207,33 +222,53 @@ const steps = {
     await alice.context().close();
   },
   ...objectSteps(page, cluster),
+  ...copyingSteps(page, cluster),
+  ...settingsSteps(page, cluster),
+  ...identitySteps(page, cluster, { newPage, inspect }),
+  ...operationSteps(page, cluster, { inspect }),
+  "the pages are accessible in both themes, and fit a narrow window": async () => {
+    const tabs = ["general", "permissions", "lifecycle", "encryption", "quota", "lock", "cors", "events"];
+    const routes = {
+      ...Object.fromEntries(
+        ["overview", "hosts", "services", "buckets", "users", "keys", "requests"].map((name) => [name, name]),
+      ),
+      ...Object.fromEntries(tabs.map((tab) => [`settings-${tab}`, `settings?bucket=ledger&tab=${tab}`])),
+      host: "host?id=3",
+      folder: "bucket?bucket=reports",
+      object: "object?bucket=versions&key=s3",
+      user: "user?name=carol",
+      key: "key?id=orders",
+    };
+    const dialogs = {
+      "settings-lifecycle": "Edit scratch",
+      "settings-cors": "Add rule",
+      "settings-events": "Add rule",
+      "settings-lock": "Change default retention",
+      object: "Move or rename",
+    };
+    for (const [name, route] of Object.entries(routes)) {
+      await open(route);
+      await page.locator("main :is(h1, [role=alert])").first().waitFor();
+      await inspect(page, name);
+      equal(await page.getByRole("alert").count(), 0, name);
+      if (name === "settings-lifecycle") await screenshot("console-settings", 520);
+      if (!dialogs[name]) continue;
+      await button(dialogs[name]).click();
+      await inspect(page, `${name}-dialog`);
+      await button("Cancel", dialog()).click();
+    }
+  },
   "makes no third-party requests and runs no user-supplied script": async () => {
     deepEqual(pageErrors, []);
-  },
-  "the pages pass the accessibility checks": async () => {
-    for (const route of [
-      "overview",
-      "hosts",
-      "host?id=3",
-      "buckets",
-      `bucket?bucket=${BUCKET}`,
-      `settings?bucket=${BUCKET}`,
-      "requests",
-    ]) {
-      await page.evaluate((hash) => location.assign(`#/${hash}`), route);
-      await page.locator("h1").waitFor();
-      await page.evaluate(axe.source);
-      const { violations } = await page.evaluate(() => globalThis.axe.run({ resultTypes: ["violations"] }));
-      deepEqual(
-        [route, ...violations.map(({ id, nodes }) => `${id}: ${nodes.map(({ html }) => html).join(" ")}`)],
-        [route],
-      );
-    }
   },
 };
 
 let status = 0;
-for (const [name, step] of Object.entries(steps)) {
+const SIGN_IN_STEP_COUNT = 2;
+const selectedSteps = Object.entries(steps).filter(
+  ([name], index) => index < SIGN_IN_STEP_COUNT || new RegExp(env.STEPS ?? "").test(name),
+);
+for (const [name, step] of selectedSteps) {
   const startMs = Date.now();
   try {
     await step();
@@ -250,7 +285,7 @@ for (const [name, step] of Object.entries(steps)) {
 }
 await browser.close();
 // A stopped process cannot handle the request to shut down.
-await cluster.signal("node-07", "SIGCONT");
+for (const name of ["node-07", "meta-3"]) await cluster.signal(name, "SIGCONT");
 await cluster.stop();
 await rm(directory, { recursive: true });
 exit(status);

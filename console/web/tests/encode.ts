@@ -5,8 +5,9 @@ import {
   decodeListingKey,
   escapeXml,
   isAddressable,
-  precedingBucketName,
+  parentFolder,
   s3Path,
+  shellQuote,
   uriEncode,
   utf8,
 } from "../src/lib/encode.ts";
@@ -31,14 +32,16 @@ test("escapes text for XML and HTML", () => {
   equal(escapeXml('<a href="x">&\'</a>\r'), "&lt;a href=&quot;x&quot;&gt;&amp;&#39;&lt;/a&gt;&#13;");
 });
 
-test("computes the valid bucket name that immediately precedes another", () => {
-  equal(precedingBucketName("photos"), `photor${"z".repeat(57)}`);
-  equal(precedingBucketName("team-0"), `team-.${"z".repeat(57)}`);
-  equal(precedingBucketName("a.0"), `a.-${"z".repeat(60)}`);
+test("finds the folder of a key or a folder", () => {
+  equal(["a/b/c.txt", "a/b/", "a/", "a", "a//", "a//b"].map(parentFolder).join(), "a/b/,a/,,,a/,a//");
 });
 
 test("CRC-32 matches the check value and can be computed incrementally", () => {
   equal(crc32(utf8("123456789")), 0xcbf43926);
   const bytes = new Uint8Array(1000).map((_, index) => (index * 7) % 251);
   equal(crc32(bytes.subarray(333), crc32(bytes.subarray(0, 333))), crc32(bytes));
+});
+
+test("quotes words for a shell", () => {
+  equal(["/mnt/disk-1", "a b", "it's $x"].map(shellQuote).join(" "), `/mnt/disk-1 'a b' 'it'\\''s $x'`);
 });

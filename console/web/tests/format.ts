@@ -1,6 +1,14 @@
-import { deepEqual, equal } from "node:assert/strict";
+import { deepEqual, equal, match } from "node:assert/strict";
 import { test } from "node:test";
-import { baseName, formatBytes, formatDuration, formatLatency, pluralize } from "../src/lib/format.ts";
+import {
+  baseName,
+  formatBytes,
+  formatDateTime,
+  formatDuration,
+  formatLatency,
+  formatTimestamp,
+  pluralize,
+} from "../src/lib/format.ts";
 
 test("formats sizes, durations, latencies and counts", () => {
   deepEqual([0, 1, 1023, 1024, 15_000_000, 2 ** 40].map(formatBytes), [
@@ -24,4 +32,9 @@ test("formats sizes, durations, latencies and counts", () => {
 
 test("the base name is the last segment of a key", () => {
   deepEqual(["a/b.txt", "a/b/", "b", ""].map(baseName), ["b.txt", "b/", "b", "/"]);
+});
+
+test("an unknown time is not shown as 1970, and timestamps have seconds", () => {
+  deepEqual([new Date(0), new Date(Number.NaN), undefined].map(formatDateTime), ["–", "–", "–"]);
+  match(formatTimestamp(new Date(2026, 0, 2, 3, 4, 5)), /03:04:05$/);
 });

@@ -1,5 +1,6 @@
 // Types and requests of the admin API, `/-/admin/v1/`.
 import { admin } from "./request.ts";
+import type { Page } from "./s3.ts";
 
 export interface Whoami {
   user: string;
@@ -33,6 +34,17 @@ export interface Node {
   targets: Disk[];
 }
 
+export interface KmsKey {
+  id: string;
+  description: string;
+  state: "enabled" | "disabled" | "pending-deletion";
+  restricted: boolean;
+  created_s: number;
+  rotated_s: number | null;
+  delete_at_s: number | null;
+  versions: number;
+}
+
 export interface Cluster {
   cluster: string;
   health: { state: "ok" | "warning" | "critical"; sentence: string; notes: string[] };
@@ -57,9 +69,20 @@ export interface Cluster {
     paused: boolean;
   };
   scrub?: { shards_left: number; ended_seconds_ago: number | null; disks_reading: number };
-  metadata_groups: { group: string; may_lose: number; voters: string; leader: string }[];
-  metadata_backup?: { taken_ms: number | null } | null;
-  disks_out: string[];
+  metadata_groups: {
+    group_id: number;
+    leader: string;
+    leader_id: number | null;
+    voters: string;
+    voters_there: number;
+    voters_total: number;
+    may_lose: number;
+  }[];
+  leases: { gateway: string; silent_ms: number | null }[];
+  events: Record<string, { waiting: number; dropped: number; error: string }>;
+  encryption_keys: KmsKey[];
+  /** 0 means never; null if the metadata leader is too old to report it. */
+  node_out_after_ms: number | null;
   /** Ids of nodes with disks that are waiting to be added. */
   waiting: number[];
   nodes: Node[];
@@ -102,13 +125,68 @@ export interface AuditEntry {
 }
 
 export interface Usage {
-  name: string;
-  owner: string;
   objects: number;
   bytes: number;
   quota_objects: number | null;
   quota_bytes: number | null;
 }
+
+export interface Bucket {
+  name: string;
+  created_ms: number;
+  /** Null unless the user owns the bucket or may see the cluster. */
+  usage: Usage | null;
+}
+
+export interface Permissions {
+  actions: string[];
+  /** Prefixes in which the user may do more than in the requested one. */
+  prefixes?: string[];
+  /** ARNs for notification rules. */
+  event_targets?: string[];
+}
+
+export interface PermissionScope {
+  bucket?: string;
+  prefix?: string;
+  key?: string;
+  user?: string;
+  group?: string;
+  role?: string;
+}
+
+/** Rates are per second, and latencies in seconds. */
+export interface HistoryPoint {
+  time_ms: number;
+  requests: number;
+  client_errors: number;
+  server_errors: number;
+  bytes_in: number;
+  bytes_out: number;
+  p50: number | null;
+  p99: number | null;
+  used_bytes: number | null;
+  capacity_bytes: number | null;
+}
+
+export interface Replica {
+  /** Null if the replica does not respond. */
+  id: number | null;
+  address: string;
+  groups: { group: number; leader: boolean; voter: boolean; entries_behind: number }[];
+}
+
+export interface Backup {
+  number: number;
+  taken_ms: number;
+  bytes: number;
+}
+
+export type Deployment =
+  | { kind: "local"; directory: string }
+  | { kind: "shared-file" | "separate-files"; file: string }
+  | { kind: "kubernetes"; pod: string }
+  | { kind: "unknown" };
 
 export interface AccessDecision {
   allowed: boolean;
@@ -127,9 +205,28 @@ export const explainAccess = (user: string, action: string, resource: string) =>
 export const getAuditLog = async (signal?: AbortSignal): Promise<AuditEntry[]> =>
   (await admin<{ requests: AuditEntry[] }>("audit?limit=200", undefined, signal)).requests;
 
-/** Usage of the buckets whose names sort after `after`. */
-export const getUsage = async (after: string, limit: number): Promise<Usage[]> =>
-  (await admin<{ buckets: Usage[] }>(`usage?${new URLSearchParams({ after, limit: String(limit) })}`)).buckets;
+export const getDeployment = () => admin<Deployment>("deployment");
+export const getServices = (signal?: AbortSignal) =>
+  admin<{ replicas: Replica[]; backups: Backup[] }>("services", undefined, signal);
+export const getPermissions = (scope: PermissionScope) =>
+  admin<Permissions>(`permissions?${new URLSearchParams({ ...scope })}`);
+export const getHistory = async (seconds: number, signal?: AbortSignal): Promise<HistoryPoint[]> =>
+  (await admin<{ points: HistoryPoint[] }>(`history?seconds=${seconds}`, undefined, signal)).points;
+
+/** The gateway examines 2,000 buckets per request, and a cluster has at most a million. */
+const EMPTY_PAGES_MAX = 500;
+
+/** The buckets that the user may use. Skips empty pages. */
+export async function listBuckets(prefix: string, token: string | undefined, limit: number): Promise<Page<Bucket>> {
+  let page: Page<Bucket> = { items: [], next: token };
+  for (let count = 0; count < EMPTY_PAGES_MAX; count++) {
+    const query = new URLSearchParams({ prefix, token: page.next ?? "", limit: String(limit) });
+    const { buckets, next } = await admin<{ buckets: Bucket[]; next: string | null }>(`usable-buckets?${query}`);
+    page = { items: buckets, next: next ?? undefined };
+    if (buckets.length || !next) break;
+  }
+  return page;
+}
 
 export type NodeAction = "drain" | "add" | "return" | "remove" | "replace";
 

@@ -40,14 +40,16 @@ export function escapeXml(text: string): string {
   return text.replace(/[&<>"']/g, (char) => ENTITIES[char] ?? char).replaceAll("\r", "&#13;");
 }
 
-/** The characters of bucket names, in sort order. */
-const BUCKET_NAME_CHARS = "-.0123456789abcdefghijklmnopqrstuvwxyz";
-const BUCKET_NAME_MAX = 63;
+/** An XML element with text; nothing if the text is empty. */
+export const xmlText = (name: string, text: string): string => (text ? `<${name}>${escapeXml(text)}</${name}>` : "");
 
-/** The greatest valid bucket name that sorts before `name`. Names cannot contain consecutive dots. */
-export function precedingBucketName(name: string): string {
-  const [start, last] = [name.slice(0, -1), name.slice(-1)];
-  const lower = BUCKET_NAME_CHARS[BUCKET_NAME_CHARS.indexOf(last) - 1] ?? "-";
-  const letter = lower === "." && start.endsWith(".") ? "-" : lower;
-  return `${start}${letter}`.padEnd(BUCKET_NAME_MAX, "z");
-}
+/** An XML element with children, which are XML already; nothing if they are all empty. */
+export const xmlGroup = (name: string, ...children: string[]): string =>
+  children.some(Boolean) ? `<${name}>${children.join("")}</${name}>` : "";
+
+/** The folder that contains a key or a folder: empty, or ending with a slash. */
+export const parentFolder = (key: string): string => key.replace(/[^/]*\/?$/, "");
+
+/** Quotes a word for a command that people paste into a shell. */
+export const shellQuote = (word: string): string =>
+  /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;

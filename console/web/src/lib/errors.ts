@@ -16,6 +16,10 @@ export class ApiError extends Error {
     return this.status === 403 || this.code === "AccessDenied";
   }
 
+  get isPreconditionFailed(): boolean {
+    return this.status === 412 || this.code === "PreconditionFailed";
+  }
+
   get isRetryable(): boolean {
     return this.status === 0 || this.status >= 500 || this.status === 429 || this.code === "RequestTimeout";
   }
@@ -59,7 +63,7 @@ export async function fetchGateway(url: string, init: RequestInit): Promise<Resp
   return fetch(url, { cache: "no-store", credentials: "omit", ...init }).catch((error: unknown) => {
     if (init.signal?.aborted) throw error;
     throw new ApiError(
-      "NoAnswer",
+      "NetworkError",
       "Cannot reach the gateway. Check that it is running and that your network connection works.",
       0,
     );

@@ -39,10 +39,15 @@ export const formatRate = (value: number): string =>
 const DAY: Intl.DateTimeFormatOptions = { day: "numeric", month: "short", year: "numeric" };
 const MINUTE: Intl.DateTimeFormatOptions = { hour: "2-digit", minute: "2-digit", hour12: false };
 
-export function formatDateTime(date: Date | undefined): string {
-  if (!date || Number.isNaN(date.getTime())) return "–";
-  return date.toLocaleString("en-GB", { ...DAY, ...MINUTE });
-}
+/** Servers report an unknown time as the start of the epoch. */
+const isKnown = (date: Date | undefined): date is Date => date !== undefined && date.getTime() > 0;
+
+export const formatDateTime = (date: Date | undefined): string =>
+  isKnown(date) ? date.toLocaleString("en-GB", { ...DAY, ...MINUTE }) : "–";
+
+/** Includes seconds, to tell versions apart. */
+export const formatTimestamp = (date: Date | undefined): string =>
+  isKnown(date) ? date.toLocaleString("en-GB", { ...DAY, ...MINUTE, second: "2-digit" }) : "–";
 
 /** Includes the weekday and omits the year. */
 export const formatExpiry = (date: Date): string =>

@@ -1,6 +1,6 @@
-// IAM requests for users, access keys and policies.
+// IAM requests for users, groups, roles, access keys and policies.
 import { ApiError } from "./errors.ts";
-import type { Page } from "./s3.ts";
+import { listAll, PAGE_SIZE, type Page } from "./s3.ts";
 import { callQueryApi, getSignInKeys, rethrowAndCheckSession } from "./session.ts";
 import type { XmlNode } from "./xml.ts";
 
@@ -10,7 +10,7 @@ import type { XmlNode } from "./xml.ts";
  */
 export class SecretKeyRequired extends ApiError {
   constructor() {
-    super("Locked", "Enter your secret key again to continue.", 403);
+    super("SecretKeyRequired", "Enter your secret key again to continue.", 403);
   }
 }
 
@@ -20,9 +20,17 @@ async function iam(action: string, parameters: Record<string, string> = {}): Pro
   return callQueryApi("iam", action, parameters, keys).catch(rethrowAndCheckSession);
 }
 
-export interface User {
+export type EntityKind = "User" | "Group" | "Role";
+
+/** A user, a group or a role. */
+export interface EntityRef {
+  kind: EntityKind;
   name: string;
+}
+
+export interface Entity extends EntityRef {
   arn: string;
+  description: string;
   created: Date;
 }
 
@@ -33,23 +41,78 @@ export interface AccessKey {
   lastUsed?: Date | undefined;
 }
 
-const parseUser = (node: XmlNode): User => ({
-  name: node.text("UserName"),
+const parseEntity = (kind: EntityKind, node: XmlNode): Entity => ({
+  kind,
+  name: node.text(`${kind}Name`),
   arn: node.text("Arn"),
+  description: node.text("Description"),
   created: new Date(node.text("CreateDate")),
 });
+
+const nameParameter = ({ kind, name }: EntityRef) => ({ [`${kind}Name`]: name });
+
+/** IAM percent-encodes policy documents. */
+const formatDocument = (text: string): string =>
+  JSON.stringify(JSON.parse(text.startsWith("%") ? decodeURIComponent(text) : text), null, 2);
 
 const toPage = <T>(response: XmlNode, items: T[]): Page<T> => ({
   items,
   next: response.text("IsTruncated") === "true" ? response.text("Marker") : undefined,
 });
 
-export async function listUsers(marker: string | undefined): Promise<Page<User>> {
-  const response = await iam("ListUsers", { MaxItems: "200", ...(marker && { Marker: marker }) });
-  return toPage(response, response.members("Users").map(parseUser));
+export async function listEntities(
+  kind: EntityKind,
+  marker: string | undefined,
+  limit = PAGE_SIZE,
+): Promise<Page<Entity>> {
+  const response = await iam(`List${kind}s`, { MaxItems: String(limit), ...(marker && { Marker: marker }) });
+  return toPage(
+    response,
+    response.members(`${kind}s`).map((node) => parseEntity(kind, node)),
+  );
 }
 
-export const createUser = (name: string) => iam("CreateUser", { UserName: name });
+/** A role needs a `trustPolicy`. */
+export const createEntity = (entity: EntityRef, trustPolicy?: string) =>
+  iam(`Create${entity.kind}`, {
+    ...nameParameter(entity),
+    ...(trustPolicy && { AssumeRolePolicyDocument: trustPolicy }),
+  });
+
+export async function listMembers(group: string, marker: string | undefined): Promise<Page<Entity>> {
+  const response = await iam("GetGroup", {
+    GroupName: group,
+    MaxItems: String(PAGE_SIZE),
+    ...(marker && { Marker: marker }),
+  });
+  return toPage(
+    response,
+    response.members("Users").map((node) => parseEntity("User", node)),
+  );
+}
+
+export const addMember = (group: string, user: string) => iam("AddUserToGroup", { GroupName: group, UserName: user });
+export const removeMember = (group: string, user: string) =>
+  iam("RemoveUserFromGroup", { GroupName: group, UserName: user });
+
+export interface Role extends Entity {
+  trustPolicy: string;
+  maxSessionSeconds: number;
+}
+
+export async function getRole(name: string): Promise<Role> {
+  const role = (await iam("GetRole", { RoleName: name })).child("Role");
+  return {
+    ...parseEntity("Role", role),
+    trustPolicy: formatDocument(role.text("AssumeRolePolicyDocument")),
+    maxSessionSeconds: Number(role.text("MaxSessionDuration")),
+  };
+}
+
+export const updateRole = (name: string, description: string, maxSessionSeconds: number) =>
+  iam("UpdateRole", { RoleName: name, Description: description, MaxSessionDuration: String(maxSessionSeconds) });
+export const setTrustPolicy = (name: string, text: string) =>
+  iam("UpdateAssumeRolePolicy", { RoleName: name, PolicyDocument: text });
 
 export async function listAccessKeys(name: string): Promise<AccessKey[]> {
   const members = (await iam("ListAccessKeys", { UserName: name })).members("AccessKeyMetadata");
@@ -89,8 +152,9 @@ export interface PolicyRef {
 
 const parsePolicyRef = (node: XmlNode): PolicyRef => ({ name: node.text("PolicyName"), arn: node.text("PolicyArn") });
 
-export async function listAttachedPolicies(name: string): Promise<PolicyRef[]> {
-  return (await iam("ListAttachedUserPolicies", { UserName: name })).members("AttachedPolicies").map(parsePolicyRef);
+export async function listAttachedPolicies(entity: EntityRef): Promise<PolicyRef[]> {
+  const response = await iam(`ListAttached${entity.kind}Policies`, nameParameter(entity));
+  return response.members("AttachedPolicies").map(parsePolicyRef);
 }
 
 /** All attachable policies, both built-in and customer-managed. */
@@ -99,29 +163,41 @@ export async function listPolicies(): Promise<PolicyRef[]> {
   return members.map((node) => ({ name: node.text("PolicyName"), arn: node.text("Arn") }));
 }
 
-export const attachPolicy = (name: string, arn: string) => iam("AttachUserPolicy", { UserName: name, PolicyArn: arn });
-export const detachPolicy = (name: string, arn: string) => iam("DetachUserPolicy", { UserName: name, PolicyArn: arn });
+export const attachPolicy = (entity: EntityRef, arn: string) =>
+  iam(`Attach${entity.kind}Policy`, { ...nameParameter(entity), PolicyArn: arn });
+export const detachPolicy = (entity: EntityRef, arn: string) =>
+  iam(`Detach${entity.kind}Policy`, { ...nameParameter(entity), PolicyArn: arn });
 
-export async function listInlinePolicies(name: string): Promise<string[]> {
-  return (await iam("ListUserPolicies", { UserName: name })).members("PolicyNames").map((node) => node.text());
+export async function listInlinePolicies(entity: EntityRef): Promise<string[]> {
+  const response = await iam(`List${entity.kind}Policies`, nameParameter(entity));
+  return response.members("PolicyNames").map((node) => node.text());
 }
 
-export async function getInlinePolicy(name: string, policy: string): Promise<string> {
-  const response = await iam("GetUserPolicy", { UserName: name, PolicyName: policy });
-  const text = response.text("PolicyDocument");
-  return JSON.stringify(JSON.parse(text.startsWith("%") ? decodeURIComponent(text) : text), null, 2);
+export async function getInlinePolicy(entity: EntityRef, policy: string): Promise<string> {
+  const response = await iam(`Get${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy });
+  return formatDocument(response.text("PolicyDocument"));
 }
 
-export const putInlinePolicy = (name: string, policy: string, text: string) =>
-  iam("PutUserPolicy", { UserName: name, PolicyName: policy, PolicyDocument: text });
-export const deleteInlinePolicy = (name: string, policy: string) =>
-  iam("DeleteUserPolicy", { UserName: name, PolicyName: policy });
+export const putInlinePolicy = (entity: EntityRef, policy: string, text: string) =>
+  iam(`Put${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy, PolicyDocument: text });
+export const deleteInlinePolicy = (entity: EntityRef, policy: string) =>
+  iam(`Delete${entity.kind}Policy`, { ...nameParameter(entity), PolicyName: policy });
 
-/** Deletes a user. IAM requires its keys, policies and group memberships to be removed first. */
-export async function deleteUser(name: string): Promise<void> {
-  for (const key of await listAccessKeys(name)) await deleteKey(name, key.id);
-  for (const policy of await listAttachedPolicies(name)) await detachPolicy(name, policy.arn);
-  for (const policy of await listInlinePolicies(name)) await deleteInlinePolicy(name, policy);
-  for (const group of await listGroups(name)) await iam("RemoveUserFromGroup", { UserName: name, GroupName: group });
-  await iam("DeleteUser", { UserName: name });
+/** A group with more members has to be deleted in several attempts. */
+const REMOVED_MEMBERS_MAX = 10_000;
+
+/** IAM requires keys, policies and group memberships to be removed first. */
+export async function deleteEntity(entity: EntityRef): Promise<void> {
+  const { kind, name } = entity;
+  if (kind === "User") {
+    for (const key of await listAccessKeys(name)) await deleteKey(name, key.id);
+    for (const group of await listGroups(name)) await removeMember(group, name);
+  }
+  if (kind === "Group") {
+    const { items } = await listAll((marker) => listMembers(name, marker), REMOVED_MEMBERS_MAX);
+    for (const user of items) await removeMember(name, user.name);
+  }
+  for (const policy of await listAttachedPolicies(entity)) await detachPolicy(entity, policy.arn);
+  for (const policy of await listInlinePolicies(entity)) await deleteInlinePolicy(entity, policy);
+  await iam(`Delete${kind}`, nameParameter(entity));
 }

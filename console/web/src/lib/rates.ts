@@ -17,7 +17,8 @@ function requestStats({ requests, counters }: Traffic): NonNullable<Traffic["req
     { operation: "GetObject", status: "2xx", count: counters.gets ?? 0, seconds },
     { operation: "PutObject", status: "2xx", count: counters.puts ?? 0, seconds },
   ];
-  return requests ?? fallback;
+  // These two cover the admin API, health checks, IAM and STS, and thereby the console's own polling.
+  return (requests ?? fallback).filter(({ operation }) => operation !== "Other" && operation !== "Iam");
 }
 
 /** Rates by operation, busiest first. Without a comparable earlier sample, averages since the gateway started. */
@@ -44,17 +45,4 @@ export function requestRates(before: Traffic | undefined, after: Traffic): Rate[
     byOperation.set(operation, row);
   }
   return [...byOperation.values()].sort((a, b) => b.perSecond - a.perSecond || b.total - a.total);
-}
-
-/** Bytes per second between the gateway and the nodes, including parity. */
-export function nodeThroughput(
-  before: Traffic | undefined,
-  after: Traffic,
-): { written: number; read: number } | undefined {
-  const seconds = after.uptime_seconds - (before?.uptime_seconds ?? 0);
-  if (!before || before.gateway !== after.gateway || seconds <= 0) return undefined;
-  const sum = (sample: Traffic, counter: string) =>
-    ["verbs", "shm", "tcp"].reduce((total, transport) => total + (sample.counters[`${transport}_${counter}`] ?? 0), 0);
-  const rate = (counter: string) => Math.max(0, sum(after, counter) - sum(before, counter)) / seconds;
-  return { written: rate("stored_bytes"), read: rate("fetched_bytes") };
 }

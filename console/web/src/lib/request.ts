@@ -74,7 +74,7 @@ export async function s3(request: ApiRequest): Promise<Response> {
 
 /** Sends a request to the admin API: a POST if there is a body, otherwise a GET. */
 export async function admin<T>(path: string, body?: unknown, signal?: AbortSignal): Promise<T> {
-  const [name, query] = path.split("?");
+  const [name, query] = path.split(/\?(.*)/s);
   const request: ApiRequest = { query: Object.fromEntries(new URLSearchParams(query ?? "")) };
   if (signal) request.signal = signal;
   if (body !== undefined) {
@@ -94,16 +94,16 @@ export interface ObjectRef {
   query?: ApiRequest["query"];
 }
 
-function presign(keys: Keys | undefined, host: string, target: ObjectRef, seconds: number): string {
-  assertAddressable(target.key);
+function presign(keys: Keys | undefined, host: string, object: ObjectRef, seconds: number): string {
+  assertAddressable(object.key);
   if (!keys) throw new ApiError("SignedOut", "You are signed out.", 403);
   const scope: Scope = { keys, region: session.value?.region ?? "us-east-1", service: "s3", now: now() };
-  const request = { method: "GET", host, path: s3Path(target.bucket, target.key), query: queryPairs(target.query) };
+  const request = { method: "GET", host, path: s3Path(object.bucket, object.key), query: queryPairs(object.query) };
   return presignUrl(scope, request, seconds);
 }
 
 /** A presigned URL for images, videos and downloads. Expires after an hour, or with the session. */
-export const sameOriginLink = (target: ObjectRef): string => presign(session.value?.keys, location.host, target, 3600);
+export const sameOriginLink = (object: ObjectRef): string => presign(session.value?.keys, location.host, object, 3600);
 
 /** The gateway's public S3 endpoint. */
 export function s3Endpoint(): { origin: string; host: string } {
@@ -114,7 +114,7 @@ export function s3Endpoint(): { origin: string; host: string } {
 }
 
 /** A presigned GET URL at the public S3 endpoint. */
-export function shareLink(target: ObjectRef, seconds: number, keys: Keys): string {
+export function shareLink(object: ObjectRef, seconds: number, keys: Keys): string {
   const { origin, host } = s3Endpoint();
-  return origin + presign(keys, host, target, seconds);
+  return origin + presign(keys, host, object, seconds);
 }

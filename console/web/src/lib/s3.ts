@@ -3,13 +3,8 @@
 import { sha256 } from "@noble/hashes/sha2.js";
 import { base64, decodeListingKey, escapeXml, isAddressable, utf8 } from "./encode.ts";
 import { ApiError } from "./errors.ts";
-import { s3 } from "./request.ts";
+import { type ApiRequest, s3 } from "./request.ts";
 import { parseXml, type XmlNode } from "./xml.ts";
-
-export interface Bucket {
-  name: string;
-  created: Date;
-}
 
 /** One page of a listing, with the continuation token of the next. */
 export interface Page<T> {
@@ -33,16 +28,8 @@ export const PAGE_SIZE = 200;
 /** S3's limit on the keys in a DeleteObjects request or in a page of a listing. */
 export const KEYS_MAX = 1000;
 
-export async function s3Xml(call: Parameters<typeof s3>[0]): Promise<XmlNode> {
-  return parseXml(await (await s3(call)).text());
-}
-
-export async function listBuckets(prefix: string, token: string | undefined): Promise<Page<Bucket>> {
-  const query = { "max-buckets": String(PAGE_SIZE), prefix: prefix || undefined, "continuation-token": token };
-  const response = await s3Xml({ query });
-  const nodes = response.child("Buckets").children("Bucket");
-  const items = nodes.map((node) => ({ name: node.text("Name"), created: new Date(node.text("CreationDate")) }));
-  return { items, next: response.text("ContinuationToken") || undefined };
+export async function s3Xml(request: ApiRequest): Promise<XmlNode> {
+  return parseXml(await (await s3(request)).text());
 }
 
 const lastModified = (node: XmlNode): Date | undefined => {
@@ -72,7 +59,7 @@ export async function listObjects(options: ListOptions): Promise<Page<Entry>> {
   const query = {
     "list-type": "2",
     "encoding-type": "url",
-    prefix: options.prefix || undefined,
+    prefix: options.prefix,
     delimiter: options.recursive ? undefined : "/",
     "max-keys": String(options.limit ?? PAGE_SIZE),
     "continuation-token": options.token,
@@ -91,12 +78,12 @@ export async function listObjects(options: ListOptions): Promise<Page<Entry>> {
 }
 
 /** The continuation token is the key marker and the version id marker, as a JSON array. */
-export async function versions(options: ListOptions): Promise<Page<Entry>> {
+export async function listVersions(options: ListOptions): Promise<Page<Entry>> {
   const [key, version] = options.token ? (JSON.parse(options.token) as [string, string]) : [];
   const query = {
     versions: "",
     "encoding-type": "url",
-    prefix: options.prefix || undefined,
+    prefix: options.prefix,
     delimiter: options.recursive ? undefined : "/",
     "max-keys": String(options.limit ?? PAGE_SIZE),
     "key-marker": key || undefined,
@@ -119,6 +106,21 @@ export async function versions(options: ListOptions): Promise<Page<Entry>> {
     items: [...commonPrefixes(response), ...items].sort(byKey),
     next: isTruncated ? JSON.stringify(next) : undefined,
   };
+}
+
+/** The first `limit` items of a listing. `next` is set if there are more. */
+export async function listAll<T>(
+  load: (token: string | undefined) => Promise<Page<T>>,
+  limit: number,
+): Promise<Page<T>> {
+  const items: T[] = [];
+  let next: string | undefined;
+  do {
+    const page = await load(next);
+    items.push(...page.items);
+    next = page.next;
+  } while (next && items.length < limit);
+  return { items, next };
 }
 
 export interface ObjectInfo {
@@ -215,17 +217,29 @@ export async function putTags(
   tags: [string, string][],
   versionId?: string,
 ): Promise<void> {
-  const target = { bucket, ...(key !== undefined && { key }), query: { tagging: "", ...(versionId && { versionId }) } };
+  const resource = {
+    bucket,
+    ...(key !== undefined && { key }),
+    query: { tagging: "", ...(versionId && { versionId }) },
+  };
   if (!tags.length) {
-    await s3({ ...target, method: "DELETE" });
+    await s3({ ...resource, method: "DELETE" });
     return;
   }
   const set = tags.map(([name, value]) => `<Tag><Key>${escapeXml(name)}</Key><Value>${escapeXml(value)}</Value></Tag>`);
-  await putXml(target, `<Tagging><TagSet>${set.join("")}</TagSet></Tagging>`);
+  await putXml(resource, `<Tagging><TagSet>${set.join("")}</TagSet></Tagging>`);
 }
 
 /** Writes an XML subresource of a bucket or an object. S3 requires a checksum for these. */
-export async function putXml(target: { bucket: string; key?: string; query: Record<string, string> }, body: string) {
-  const headers = { "content-type": "application/xml", "x-amz-checksum-sha256": base64(sha256(utf8(body))) };
-  await s3({ ...target, method: "PUT", headers, body });
+export async function putXml(
+  resource: { bucket: string; key?: string; query: Record<string, string> },
+  body: string,
+  extraHeaders: Record<string, string> = {},
+) {
+  const headers = {
+    ...extraHeaders,
+    "content-type": "application/xml",
+    "x-amz-checksum-sha256": base64(sha256(utf8(body))),
+  };
+  await s3({ ...resource, method: "PUT", headers, body });
 }

@@ -9,7 +9,7 @@ import { parseXml, type XmlNode } from "./xml.ts";
 export interface Session {
   keys: Keys;
   /** Expiry in milliseconds since the epoch; unknown if the user signed in with temporary credentials. */
-  endsMs?: number;
+  expiresAtMs?: number;
   region: string;
   /** The access key that the user signed in with. */
   accessKey: string;
@@ -92,14 +92,14 @@ export async function callQueryApi(
   return parseXml(text).child(`${action}Result`);
 }
 
-function parseCredentials(result: XmlNode): { keys: Keys; endsMs: number } {
+function parseCredentials(result: XmlNode): { keys: Keys; expiresAtMs: number } {
   const issued = result.child("Credentials");
   const keys = {
     accessKey: issued.text("AccessKeyId"),
     secretKey: issued.text("SecretAccessKey"),
     token: issued.text("SessionToken"),
   };
-  return { keys, endsMs: Date.parse(issued.text("Expiration")) - clockOffsetMs };
+  return { keys, expiresAtMs: Date.parse(issued.text("Expiration")) - clockOffsetMs };
 }
 
 async function startSession(keys: Keys, region: string): Promise<void> {
@@ -166,7 +166,7 @@ export const getSignInKeys = (): Keys | undefined =>
 export async function currentSession(): Promise<Session> {
   const active = session.value;
   if (!active) throw new ApiError("SignedOut", "You are signed out.", 403);
-  const remainingMs = (active.endsMs ?? Number.POSITIVE_INFINITY) - Date.now();
+  const remainingMs = (active.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
   if (remainingMs < RENEWAL_MARGIN_MS && signInKeys && !signInKeys.token) {
     renewing ??= startSession(signInKeys, active.region).finally(() => {
       renewing = undefined;

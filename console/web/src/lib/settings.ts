@@ -1,14 +1,19 @@
 // S3 requests for bucket settings.
 
+import { xmlGroup, xmlText } from "./encode.ts";
 import { ApiError } from "./errors.ts";
 import { s3 } from "./request.ts";
 import { putXml, s3Xml } from "./s3.ts";
+import { XmlNode } from "./xml.ts";
 
 /** Error codes that mean that a setting is absent. */
 const NOT_CONFIGURED = [
   "NoSuchBucketPolicy",
   "NoSuchPublicAccessBlockConfiguration",
   "ObjectLockConfigurationNotFoundError",
+  "ServerSideEncryptionConfigurationNotFoundError",
+  "NoSuchLifecycleConfiguration",
+  "NoSuchCORSConfiguration",
 ];
 
 async function withDefault<T>(fallback: T, request: Promise<T>): Promise<T> {
@@ -18,9 +23,13 @@ async function withDefault<T>(fallback: T, request: Promise<T>): Promise<T> {
   });
 }
 
+/** Reads a subresource of a bucket; an empty node if it is not configured. */
+export const getSetting = (bucket: string, name: string): Promise<XmlNode> =>
+  withDefault(new XmlNode(undefined), s3Xml({ bucket, query: { [name]: "" } }));
+
 export type Versioning = "Enabled" | "Suspended" | "";
 
-export async function versioning(bucket: string): Promise<Versioning> {
+export async function getVersioning(bucket: string): Promise<Versioning> {
   return (await s3Xml({ bucket, query: { versioning: "" } })).text("Status") as Versioning;
 }
 
@@ -30,7 +39,7 @@ export async function setVersioning(bucket: string, status: Versioning): Promise
 }
 
 /** The bucket policy, pretty-printed; empty if there is none. */
-export async function policy(bucket: string): Promise<string> {
+export async function getPolicy(bucket: string): Promise<string> {
   const text = await withDefault(
     "",
     s3({ bucket, query: { policy: "" } }).then((response) => response.text()),
@@ -48,11 +57,8 @@ export async function setPolicy(bucket: string, text: string): Promise<void> {
 }
 
 /** Whether any Block Public Access setting is enabled. */
-export async function isBlocked(bucket: string): Promise<boolean> {
-  const request = s3Xml({ bucket, query: { publicAccessBlock: "" } }).then((response) =>
-    response.children().some((rule) => rule.text() === "true"),
-  );
-  return withDefault(false, request);
+export async function isPublicAccessBlocked(bucket: string): Promise<boolean> {
+  return (await getSetting(bucket, "publicAccessBlock")).children().some((rule) => rule.text() === "true");
 }
 
 export async function setPublicAccessBlock(bucket: string, isBlocked: boolean): Promise<void> {
@@ -64,6 +70,74 @@ export async function setPublicAccessBlock(bucket: string, isBlocked: boolean): 
   const rules = ["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"];
   const elements = rules.map((rule) => `<${rule}>true</${rule}>`).join("");
   await putXml({ bucket, query }, `<PublicAccessBlockConfiguration>${elements}</PublicAccessBlockConfiguration>`);
+}
+
+export interface Encryption {
+  /** Empty if the bucket has no default. */
+  algorithm: string;
+  keyId: string;
+  usesBucketKey: boolean;
+  blocksCustomerKeys: boolean;
+}
+
+export async function getEncryption(bucket: string): Promise<Encryption> {
+  const rule = (await getSetting(bucket, "encryption")).child("Rule");
+  const byDefault = rule.child("ApplyServerSideEncryptionByDefault");
+  return {
+    algorithm: byDefault.text("SSEAlgorithm"),
+    keyId: byDefault.text("KMSMasterKeyID"),
+    usesBucketKey: rule.text("BucketKeyEnabled") === "true",
+    blocksCustomerKeys: rule.child("BlockedEncryptionTypes").text("EncryptionType") === "SSE-C",
+  };
+}
+
+export async function setEncryption(bucket: string, encryption: Encryption): Promise<void> {
+  const { algorithm, keyId, usesBucketKey, blocksCustomerKeys } = encryption;
+  const query = { encryption: "" };
+  if (!algorithm) {
+    await s3({ method: "DELETE", bucket, query });
+    return;
+  }
+  const isKms = algorithm === "aws:kms";
+  const rule = xmlGroup(
+    "Rule",
+    xmlGroup(
+      "ApplyServerSideEncryptionByDefault",
+      xmlText("SSEAlgorithm", algorithm),
+      xmlText("KMSMasterKeyID", isKms ? keyId.trim() : ""),
+    ),
+    xmlText("BucketKeyEnabled", String(isKms && usesBucketKey)),
+    xmlGroup("BlockedEncryptionTypes", xmlText("EncryptionType", blocksCustomerKeys ? "SSE-C" : "")),
+  );
+  await putXml({ bucket, query }, xmlGroup("ServerSideEncryptionConfiguration", rule));
+}
+
+export interface ObjectLock {
+  isEnabled: boolean;
+  /** Empty if there is no default retention. */
+  mode: string;
+  period: string;
+  /** `Days` or `Years`. */
+  unit: string;
+}
+
+export async function getObjectLock(bucket: string): Promise<ObjectLock> {
+  const lock = await getSetting(bucket, "object-lock");
+  const retention = lock.child("Rule").child("DefaultRetention");
+  const unit = retention.text("Years") ? "Years" : "Days";
+  return {
+    isEnabled: lock.text("ObjectLockEnabled") === "Enabled",
+    mode: retention.text("Mode"),
+    period: retention.text(unit),
+    unit,
+  };
+}
+
+/** Also enables object lock, which cannot be undone. */
+export async function setObjectLock(bucket: string, { mode, period, unit }: ObjectLock): Promise<void> {
+  const rule = mode && xmlGroup("Rule", xmlGroup("DefaultRetention", xmlText("Mode", mode), xmlText(unit, period)));
+  const body = xmlGroup("ObjectLockConfiguration", xmlText("ObjectLockEnabled", "Enabled"), rule);
+  await putXml({ bucket, query: { "object-lock": "" } }, body);
 }
 
 export async function createBucket(name: string): Promise<void> {

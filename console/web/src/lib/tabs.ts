@@ -1,26 +1,26 @@
 // Shares one session among a browser's tabs. A new tab requests it from the others; signing out applies to all.
 import { clearSession, type Session, session, setSession } from "./session.ts";
 
-type Message = { asks: true } | { session: Session } | { left: true };
+type Message = { sessionRequest: true } | { session: Session } | { signedOut: true };
 
 const REPLY_TIMEOUT_MS = 150;
 const channel = new BroadcastChannel("tenfour");
 
 channel.onmessage = ({ data }: MessageEvent<Message>) => {
   const current = session.value;
-  if ("asks" in data && current) channel.postMessage({ session: current } satisfies Message);
+  if ("sessionRequest" in data && current) channel.postMessage({ session: current } satisfies Message);
   if ("session" in data && !current) setSession(data.session);
-  if ("left" in data && current) clearSession("You signed out in another tab.");
+  if ("signedOut" in data && current) clearSession("You signed out in another tab.");
 };
 
 /** If this tab has no session, briefly waits for another tab to send one. */
 export async function requestSession(): Promise<void> {
   if (session.value) return;
-  channel.postMessage({ asks: true } satisfies Message);
+  channel.postMessage({ sessionRequest: true } satisfies Message);
   await new Promise((resolve) => setTimeout(resolve, REPLY_TIMEOUT_MS));
 }
 
 export function signOut(): void {
   clearSession();
-  channel.postMessage({ left: true } satisfies Message);
+  channel.postMessage({ signedOut: true } satisfies Message);
 }

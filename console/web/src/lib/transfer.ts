@@ -34,6 +34,8 @@ export interface Job {
   key: string;
   file: File;
   signal: AbortSignal;
+  /** If not set, the upload fails if the key exists. */
+  mayOverwrite: boolean;
   /** The state left by an earlier, failed attempt. */
   progress?: MultipartState | undefined;
   /** Receives the total bytes sent, including those of parts in flight. */
@@ -57,12 +59,12 @@ async function withSlot<T>(work: () => Promise<T>): Promise<T> {
 
 /** Uses XMLHttpRequest, since `fetch` cannot report upload progress. */
 async function sendOnce(
-  call: ApiRequest,
+  apiRequest: ApiRequest,
   body: Blob,
   signal: AbortSignal,
   onProgress: (sent: number) => void,
 ): Promise<Headers> {
-  const { method, url, headers } = await signS3Request({ ...call, body });
+  const { method, url, headers } = await signS3Request({ ...apiRequest, body });
   return new Promise((resolve, reject) => {
     const request = new XMLHttpRequest();
     const stop = () => request.abort();
@@ -72,7 +74,7 @@ async function sendOnce(
     request.upload.onprogress = (event) => onProgress(event.loaded);
     request.onloadend = () => signal.removeEventListener("abort", stop);
     request.onabort = () => reject(new DOMException("cancelled", "AbortError"));
-    request.onerror = () => reject(new ApiError("NoAnswer", "The connection to the gateway was lost.", 0));
+    request.onerror = () => reject(new ApiError("NetworkError", "The connection to the gateway was lost.", 0));
     request.onload = () => {
       if (request.status !== 200) return reject(parseError(request.status, request.responseText));
       const lines = request.getAllResponseHeaders().trim().split("\r\n");
@@ -102,7 +104,7 @@ function sleep(ms: number, signal: AbortSignal): Promise<void> {
 
 /** Retries transient errors with exponential backoff. */
 async function sendWithRetries(
-  call: ApiRequest,
+  apiRequest: ApiRequest,
   body: Blob,
   signal: AbortSignal,
   onProgress: (sent: number) => void,
@@ -110,7 +112,7 @@ async function sendWithRetries(
   for (let attempt = 1; ; attempt++) {
     signal.throwIfAborted();
     try {
-      return await sendOnce(call, body, signal, onProgress);
+      return await sendOnce(apiRequest, body, signal, onProgress);
     } catch (error) {
       onProgress(0);
       const isRetryable = error instanceof ApiError && (error.isRetryable || error.code === "BadDigest");
@@ -120,11 +122,14 @@ async function sendWithRetries(
   }
 }
 
+const precondition = (job: Job): Record<string, string> => (job.mayOverwrite ? {} : { "if-none-match": "*" });
+
 async function putObject(job: Job): Promise<void> {
   const { bucket, key, file } = job;
   const headers = {
     "content-type": file.type || "application/octet-stream",
     "x-amz-checksum-crc32": await readChecksum(file),
+    ...precondition(job),
   };
   await withSlot(() => sendWithRetries({ method: "PUT", bucket, key, headers }, file, job.signal, job.onProgress));
 }
@@ -139,7 +144,7 @@ async function readChecksum(part: Blob): Promise<string> {
   });
 }
 
-const storageKey = ({ bucket, key, file }: Job): string =>
+const storageKey = ({ bucket, key, file }: Pick<Job, "bucket" | "key" | "file">): string =>
   `tenfour.upload:${JSON.stringify([bucket, key, file.size, file.lastModified])}`;
 
 /** Recovers an unfinished upload of the same file from local storage and ListParts. */
@@ -189,8 +194,8 @@ async function uploadInParts(job: Job): Promise<void> {
     const bytes = file.slice((number - 1) * partBytes, (number - 1) * partBytes + sizeOf(number));
     const crc = await readChecksum(bytes);
     const query = { partNumber: String(number), uploadId: id };
-    const call = { method: "PUT", bucket, key, query, headers: { "x-amz-checksum-crc32": crc } };
-    const response = await sendWithRetries(call, bytes, signal, (sent) => {
+    const apiRequest = { method: "PUT", bucket, key, query, headers: { "x-amz-checksum-crc32": crc } };
+    const response = await sendWithRetries(apiRequest, bytes, signal, (sent) => {
       inFlight.set(number, Math.min(sent, bytes.size));
       reportProgress();
     });
@@ -219,8 +224,10 @@ async function completeMultipartUpload(job: Job, id: string, done: Map<number, U
     return `<Part><PartNumber>${number}</PartNumber><ETag>${etag.replaceAll('"', "&quot;")}</ETag><ChecksumCRC32>${crc}</ChecksumCRC32></Part>`;
   });
   const body = `<CompleteMultipartUpload xmlns="http://s3.amazonaws.com/doc/2006-03-01/">${elements.join("")}</CompleteMultipartUpload>`;
-  const call = { method: "POST", bucket: job.bucket, key: job.key, query: { uploadId: id }, body };
-  const text = await (await s3({ ...call, headers: { "content-type": "application/xml" } })).text();
+  const apiRequest = { method: "POST", bucket: job.bucket, key: job.key, query: { uploadId: id }, body };
+  const text = await (
+    await s3({ ...apiRequest, headers: { "content-type": "application/xml", ...precondition(job) } })
+  ).text();
   // A slow completion returns 200 before it finishes, so the body may hold an error.
   if (parseXml(text).name === "Error") throw parseError(500, text);
   localStorage.removeItem(storageKey(job));
@@ -240,7 +247,7 @@ export async function uploadFile(job: Job): Promise<void> {
 }
 
 /** Aborts a cancelled multipart upload and discards its saved state. */
-export async function abortUpload(job: Job): Promise<void> {
+export async function abortUpload(job: Pick<Job, "bucket" | "key" | "file" | "progress">): Promise<void> {
   const id = job.progress?.id;
   localStorage.removeItem(storageKey(job));
   if (id) await s3({ method: "DELETE", bucket: job.bucket, key: job.key, query: { uploadId: id } });

@@ -1,5 +1,5 @@
 // The upload queue, which persists across page navigation.
-import { errorMessage } from "./errors.ts";
+import { ApiError, errorMessage } from "./errors.ts";
 import { Store } from "./store.ts";
 import { abortUpload, type Job, type MultipartState, uploadFile } from "./transfer.ts";
 
@@ -13,6 +13,9 @@ export interface Upload {
   state: UploadState;
   sent: number;
   error: string;
+  mayOverwrite: boolean;
+  /** Whether it failed because the key exists. */
+  hasConflict?: boolean;
   controller: AbortController;
   progress?: MultipartState | undefined;
 }
@@ -41,12 +44,12 @@ export const isActive = ({ state }: Upload): boolean => state === "waiting" || s
 
 async function run(upload: Upload): Promise<void> {
   upload.state = "running";
-  const { bucket, key, file, progress, controller } = upload;
+  const { bucket, key, file, progress, controller, mayOverwrite } = upload;
   const onProgress = (sent: number) => {
     upload.sent = sent;
     scheduleNotify();
   };
-  const job: Job = { bucket, key, file, progress, signal: controller.signal, onProgress };
+  const job: Job = { bucket, key, file, progress, mayOverwrite, signal: controller.signal, onProgress };
   try {
     await uploadFile(job);
     upload.state = "done";
@@ -59,7 +62,8 @@ async function run(upload: Upload): Promise<void> {
       await abortUpload(job).catch(() => undefined);
     } else {
       upload.state = "failed";
-      upload.error = errorMessage(error);
+      upload.hasConflict = error instanceof ApiError && error.isPreconditionFailed;
+      upload.error = upload.hasConflict ? "A file with this name already exists." : errorMessage(error);
     }
   }
   scheduleNotify();
@@ -79,18 +83,31 @@ export interface SelectedFile {
   file: File;
 }
 
-export function enqueueUploads(bucket: string, prefix: string, files: SelectedFile[]): void {
+/** Only the keys in `replaceable` may be overwritten. */
+export function enqueueUploads(bucket: string, prefix: string, files: SelectedFile[], replaceable: Set<string>): void {
   const added = files.map(({ path, file }): Upload => {
     const number = ++lastNumber;
     const key = prefix + path;
-    return { number, bucket, key, file, state: "waiting", sent: 0, error: "", controller: new AbortController() };
+    const mayOverwrite = replaceable.has(key);
+    return {
+      number,
+      bucket,
+      key,
+      file,
+      mayOverwrite,
+      state: "waiting",
+      sent: 0,
+      error: "",
+      controller: new AbortController(),
+    };
   });
   uploads.value = [...uploads.value, ...added];
   startQueued();
 }
 
-/** Uploads the missing parts of a failed file. */
+/** Uploads the missing parts of a failed file. After a conflict, replaces the existing object. */
 export function resume(upload: Upload): void {
+  upload.mayOverwrite ||= Boolean(upload.hasConflict);
   upload.state = "waiting";
   upload.error = "";
   startQueued();
@@ -99,10 +116,8 @@ export function resume(upload: Upload): void {
 export function cancel(upload: Upload): void {
   upload.controller.abort();
   if (upload.state !== "running") {
-    const { bucket, key, file, progress, controller, number } = upload;
-    if (progress)
-      void abortUpload({ bucket, key, file, progress, signal: controller.signal, onProgress: () => undefined });
-    uploads.value = uploads.value.filter((other) => other.number !== number);
+    if (upload.progress) void abortUpload(upload).catch(() => undefined);
+    uploads.value = uploads.value.filter((other) => other !== upload);
   }
   scheduleNotify();
 }

@@ -1,7 +1,8 @@
 // The layout around all pages, and the choice of page by route.
 import type { ComponentType } from "preact";
 import { useEffect, useRef } from "preact/hooks";
-import { getWhoami, type Whoami } from "../lib/admin.ts";
+import { getPermissions, getWhoami, type Whoami } from "../lib/admin.ts";
+import type { EntityKind } from "../lib/iam.ts";
 import { href, type Route, route } from "../lib/route.ts";
 import { loadSignInInfo, session, signInInfo } from "../lib/session.ts";
 import { useStore } from "../lib/store.ts";
@@ -14,21 +15,31 @@ import { BucketList } from "./buckets.tsx";
 import { Folder } from "./folder.tsx";
 import { Host } from "./host.tsx";
 import { Hosts } from "./hosts.tsx";
+import { entityHref, Identities, listableKinds, listPage, managesOwnKeys } from "./identities.tsx";
+import { Identity } from "./identity.tsx";
+import { KeyPage, Keys } from "./keys.tsx";
 import { ObjectPage } from "./object.tsx";
 import { Overview } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 import { Requests } from "./requests.tsx";
-import { Settings } from "./settings.tsx";
+import { Services } from "./services.tsx";
+import { Settings } from "./settings/index.tsx";
 import { SignIn } from "./sign-in.tsx";
 import { UploadList } from "./upload-list.tsx";
-import { UserPage } from "./user.tsx";
-import { Users } from "./users.tsx";
 
 interface PageEntry {
   component: ComponentType<PageProps>;
   /** The menu entry to highlight. */
   section: string;
 }
+
+const identityPages = (kind: EntityKind): Record<string, PageEntry> => ({
+  [listPage(kind)]: { component: ({ me }) => <Identities kind={kind} me={me} />, section: "identities" },
+  [kind.toLowerCase()]: {
+    component: ({ me, params }) => <Identity entity={{ kind, name: params.name ?? "" }} me={me} />,
+    section: "identities",
+  },
+});
 
 const PAGES: Record<string, PageEntry> = {
   overview: { component: Overview, section: "overview" },
@@ -38,19 +49,32 @@ const PAGES: Record<string, PageEntry> = {
   bucket: { component: Folder, section: "buckets" },
   object: { component: ObjectPage, section: "buckets" },
   settings: { component: Settings, section: "buckets" },
-  users: { component: Users, section: "users" },
-  user: { component: UserPage, section: "users" },
+  services: { component: Services, section: "services" },
+  ...identityPages("User"),
+  ...identityPages("Group"),
+  ...identityPages("Role"),
+  keys: { component: Keys, section: "keys" },
+  key: { component: KeyPage, section: "keys" },
   requests: { component: Requests, section: "requests" },
 };
 
-/** An entry is shown only to users who have its `permission`. */
-const MENU = [
-  { page: "overview", label: "Overview", permission: "tenfour:GetCluster" },
-  { page: "hosts", label: "Hosts", permission: "tenfour:GetCluster" },
-  { page: "buckets", label: "Buckets" },
-  { page: "users", label: "Users" },
-  { page: "requests", label: "Requests", permission: "tenfour:GetAuditLog" },
-];
+/** The menu entries that the user may use. */
+function menuFor(me: Whoami): { section: string; label: string; link: string }[] {
+  const entry = (section: string, label: string, link = href(section)) => ({ section, label, link });
+  const seesCluster = isAllowed(me, "tenfour:GetCluster");
+  const [kind] = listableKinds(me);
+  return [
+    seesCluster && entry("overview", "Overview"),
+    seesCluster && entry("hosts", "Hosts"),
+    seesCluster && entry("services", "Services"),
+    entry("buckets", "Buckets"),
+    kind
+      ? entry("identities", "Identities", href(listPage(kind)))
+      : managesOwnKeys(me) && entry("identities", "My access keys", entityHref({ kind: "User", name: me.user })),
+    seesCluster && entry("keys", "Encryption"),
+    isAllowed(me, "tenfour:GetAuditLog") && entry("requests", "Requests"),
+  ].filter((item) => item !== false);
+}
 
 export function App() {
   const signedIn = useStore(session);
@@ -60,7 +84,8 @@ export function App() {
 /** After a reload, the S3 endpoint and the clock offset have to be fetched again. */
 async function loadIdentity(): Promise<Whoami> {
   if (!signInInfo.value) await loadSignInInfo();
-  return getWhoami();
+  const [me, { actions }] = await Promise.all([getWhoami(), getPermissions({})]);
+  return { ...me, may: [...me.may, ...actions] };
 }
 
 function SignedIn() {
@@ -69,7 +94,7 @@ function SignedIn() {
   if (!me.value) {
     return (
       <main class="standalone">
-        {me.error ? <ErrorNotice error={me.error} retry={me.reload} /> : <Loading what="Signing in" />}
+        {me.error ? <ErrorNotice error={me.error} retry={me.reload} /> : <Loading label="Signing in" />}
         {Boolean(me.error) && (
           <button type="button" onClick={() => signOut()}>
             Sign out
@@ -83,11 +108,11 @@ function SignedIn() {
 
 function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
   const main = useRef<HTMLElement>(null);
-  const entries = MENU.filter(({ permission }) => !permission || isAllowed(me, permission));
+  const entries = menuFor(me);
   const requested = PAGES[currentRoute.page];
-  const isVisible = entries.some(({ page }) => page === requested?.section);
+  const isVisible = entries.some((entry) => entry.section === requested?.section);
   const { component: Page, section } = (isVisible && requested) || (PAGES.buckets as PageEntry);
-  const label = MENU.find(({ page }) => page === section)?.label ?? "";
+  const label = entries.find((entry) => entry.section === section)?.label ?? "";
   useEffect(() => {
     document.title = `${currentRoute.params.name ?? currentRoute.params.key ?? currentRoute.params.bucket ?? label} – tenfour`;
     window.scrollTo(0, 0);
@@ -103,27 +128,17 @@ function Layout({ me, currentRoute }: { me: Whoami; currentRoute: Route }) {
           tenfour
         </a>
         <nav aria-label="Main">
-          {entries.map(({ page, label: entry }) => (
-            <a key={page} href={href(page)} aria-current={page === section ? "page" : undefined}>
-              {entry}
+          {entries.map((entry) => (
+            <a key={entry.section} href={entry.link} aria-current={entry.section === section ? "page" : undefined}>
+              {entry.label}
             </a>
           ))}
         </nav>
         <UserMenu me={me} />
       </header>
       <main ref={main} tabIndex={-1}>
-        <ErrorBoundary key={JSON.stringify(currentRoute)}>
-          <Page
-            key={JSON.stringify([
-              currentRoute.page,
-              currentRoute.params.bucket,
-              currentRoute.params.name,
-              currentRoute.params.key,
-              currentRoute.params.id,
-            ])}
-            params={currentRoute.params}
-            me={me}
-          />
+        <ErrorBoundary key={JSON.stringify([currentRoute.page, { ...currentRoute.params, tab: undefined }])}>
+          <Page params={currentRoute.params} me={me} />
         </ErrorBoundary>
       </main>
       <UploadList />

@@ -1,101 +1,84 @@
 // The list of buckets, with their usage.
 import { useState } from "preact/hooks";
-import { getUsage, type Usage } from "../lib/admin.ts";
-import { precedingBucketName } from "../lib/encode.ts";
+import { type Bucket, listBuckets } from "../lib/admin.ts";
 import { formatBytes, formatCount, formatDateTime } from "../lib/format.ts";
 import { href, navigate } from "../lib/route.ts";
-import { type Bucket, listBuckets, PAGE_SIZE } from "../lib/s3.ts";
 import { createBucket } from "../lib/settings.ts";
-import { ErrorNotice, Field, Heading, Loading, Pager } from "../ui/components.tsx";
+import { BY_NAME } from "../lib/sort.ts";
+import { Field, Heading, Pager, Pending } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
-import { useDebounced, useLoad, usePages } from "../ui/load.ts";
+import { useDebounced, useSortedPages } from "../ui/load.ts";
+import { Table } from "../ui/table.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
-async function loadUsage(visible: Bucket[]): Promise<Map<string, Usage>> {
-  const first = visible[0];
-  const all = first ? await getUsage(precedingBucketName(first.name), PAGE_SIZE) : [];
-  return new Map(all.map((entry) => [entry.name, entry]));
+const sortValue = ({ name, created_ms: created, usage }: Bucket, column: string) =>
+  ({ name, created, objects: usage?.objects, size: usage?.bytes })[column];
+
+function describeSize({ usage }: Bucket): string {
+  if (!usage) return "–";
+  return formatBytes(usage.bytes) + (usage.quota_bytes === null ? "" : ` of ${formatBytes(usage.quota_bytes)}`);
 }
 
 export function BucketList({ me }: PageProps) {
   const [filter, setFilter] = useState("");
+  const [sort, setSort] = useState(BY_NAME);
   const [isCreating, setCreating] = useState(false);
   const prefix = useDebounced(filter);
-  const pages = usePages((token) => listBuckets(prefix, token), ["buckets", prefix]);
-  const canSeeUsage = isAllowed(me, "tenfour:GetCluster");
-  const names = pages.items.map(({ name }) => name);
-  const usageByBucket = useLoad(
-    () => (canSeeUsage ? loadUsage(pages.items) : Promise.resolve(new Map<string, Usage>())),
-    ["usage", names, canSeeUsage],
+  const pages = useSortedPages(
+    (token, limit) => listBuckets(prefix, token, limit),
+    ["buckets", prefix],
+    sort,
+    sortValue,
   );
-  const cell = (name: string, format: (entry: Usage) => string) => {
-    const entry = usageByBucket.value?.get(name);
-    return entry ? format(entry) : "";
-  };
-  const isEmpty = Boolean(pages.value) && !pages.items.length;
+  const hasUsage = pages.items.some(({ usage }) => usage);
+  const canCreate = isAllowed(me, "s3:CreateBucket");
+  const emptyText = canCreate
+    ? "You have no buckets yet. Create one to upload files."
+    : "No bucket has been shared with you. Ask an administrator for access.";
   return (
     <>
       <Heading>Buckets</Heading>
       <div class="toolbar">
         <Field label="Filter by prefix" type="search" value={filter} onInput={setFilter} />
-        <button type="button" class="primary" onClick={() => setCreating(true)}>
-          New bucket
-        </button>
+        {canCreate && (
+          <button type="button" class="primary" onClick={() => setCreating(true)}>
+            New bucket
+          </button>
+        )}
       </div>
-      <ErrorNotice error={pages.error} retry={pages.reload} />
-      {!pages.value && !pages.error && <Loading />}
-      {isEmpty && (
-        <p>
-          {prefix ? `No bucket name starts with “${prefix}”.` : "You have no buckets yet. Create one to upload files."}
-        </p>
+      <Pending load={pages} />
+      {pages.value && !pages.items.length && (
+        <p class="empty">{prefix ? `No bucket name starts with “${prefix}”.` : emptyText}</p>
       )}
-      {pages.items.length > 0 && (
-        <div class="scrollable">
-          <table>
-            <thead>
-              <tr>
-                <th scope="col">Name</th>
-                {canSeeUsage && (
-                  <>
-                    <th scope="col" class="number">
-                      Objects
-                    </th>
-                    <th scope="col" class="number">
-                      Size
-                    </th>
-                  </>
-                )}
-                <th scope="col" class="wide-only">
-                  Created
-                </th>
-              </tr>
-            </thead>
-            <tbody>
-              {pages.items.map(({ name, created }) => (
-                <tr key={name}>
-                  <th scope="row" class="key">
-                    <a href={href("bucket", { bucket: name })}>{name}</a>
-                  </th>
-                  {canSeeUsage && (
-                    <>
-                      <td class="number">{cell(name, (entry) => formatCount(entry.objects))}</td>
-                      <td class="number">
-                        {cell(name, (entry) =>
-                          entry.quota_bytes
-                            ? `${formatBytes(entry.bytes)} of ${formatBytes(entry.quota_bytes)}`
-                            : formatBytes(entry.bytes),
-                        )}
-                      </td>
-                    </>
-                  )}
-                  <td class="wide-only">{formatDateTime(created)}</td>
-                </tr>
-              ))}
-            </tbody>
-          </table>
-        </div>
-      )}
-      <Pager pages={pages} size={PAGE_SIZE} what="buckets" />
+      <Table
+        rows={pages.items}
+        rowKey={({ name }) => name}
+        sort={sort}
+        onSort={setSort}
+        isPartial={pages.isPartial}
+        columns={[
+          {
+            label: "Name",
+            sortBy: "name",
+            class: "key",
+            cell: ({ name }) => <a href={href("bucket", { bucket: name })}>{name}</a>,
+          },
+          hasUsage && {
+            label: "Objects",
+            sortBy: "objects",
+            class: "number",
+            cell: ({ usage }) => (usage ? formatCount(usage.objects) : "–"),
+          },
+          hasUsage && { label: "Size", sortBy: "size", class: "number", cell: describeSize },
+          {
+            label: "Created",
+            sortBy: "created",
+            class: "wide-only",
+            cell: (bucket) => formatDateTime(new Date(bucket.created_ms)),
+          },
+        ]}
+      />
+      <Pager pages={pages} subject="buckets" />
       {isCreating && <NewBucket onClose={() => setCreating(false)} />}
     </>
   );

@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { baseName, formatCount, pluralize } from "../lib/format.ts";
 import { deleteObjects, deletePrefix, type Entry, KEYS_MAX, listObjects } from "../lib/s3.ts";
-import { versioning } from "../lib/settings.ts";
+import { getVersioning } from "../lib/settings.ts";
 import { showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
 import { useLoad } from "../ui/load.ts";
@@ -32,9 +32,9 @@ export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogP
   const isPermanent = files.some(({ version }) => version);
   const folderContents = useLoad(
     () => countObjects(bucket, folders),
-    ["inside", bucket, folders.map(({ key }) => key)],
+    ["object-count", bucket, folders.map(({ key }) => key)],
   );
-  const versioningStatus = useLoad(() => versioning(bucket), ["versioning", bucket]);
+  const versioningStatus = useLoad(() => getVersioning(bucket), ["versioning", bucket]);
   const onConfirm = async () => {
     for (let start = 0; start < files.length; start += KEYS_MAX)
       await deleteObjects(bucket, files.slice(start, start + KEYS_MAX));
@@ -64,7 +64,9 @@ export function DeleteDialog({ bucket, entries, onDone, onClose }: DeleteDialogP
           ? "These versions are deleted permanently. Deleting a delete marker restores its file."
           : versioningStatus.value === "Enabled"
             ? "Versioning is enabled, so you can restore deleted files under “Show versions”."
-            : "This cannot be undone: versioning is not enabled for this bucket."}
+            : versioningStatus.value === undefined
+              ? "Unless versioning is enabled for this bucket, this cannot be undone."
+              : "This cannot be undone: versioning is not enabled for this bucket."}
       </p>
       {deleted > 0 && <p role="status">{formatCount(deleted)} deleted…</p>}
     </ConfirmDialog>

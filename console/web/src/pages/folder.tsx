@@ -1,172 +1,82 @@
 // The object browser: one folder of a bucket.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { baseName, formatBytes, formatDateTime, pluralize } from "../lib/format.ts";
+import { parentFolder } from "../lib/encode.ts";
+import { findExisting } from "../lib/existing.ts";
+import { baseName, formatBytes, formatDateTime, formatTimestamp, pluralize } from "../lib/format.ts";
 import { s3 } from "../lib/request.ts";
 import { href, navigate } from "../lib/route.ts";
-import { type Entry, listObjects, PAGE_SIZE, versions } from "../lib/s3.ts";
+import { type Entry, listObjects, listVersions } from "../lib/s3.ts";
+import { BY_NAME } from "../lib/sort.ts";
 import { useStore } from "../lib/store.ts";
 import { completedUploads, droppedFiles, enqueueUploads, type SelectedFile, selectedFiles } from "../lib/uploads.ts";
-import { ErrorNotice, Field, Heading, Loading, Pager, Status, showToast } from "../ui/components.tsx";
+import { Checkbox, Field, Heading, Pager, Pending, showToast } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
-import { useDebounced, usePages } from "../ui/load.ts";
+import { type Can, useDebounced, usePermissions, useSortedPages } from "../ui/load.ts";
+import { Table } from "../ui/table.tsx";
 import { Breadcrumbs } from "./breadcrumbs.tsx";
+import { CopyDialog } from "./copy.tsx";
 import { DeleteDialog } from "./delete.tsx";
-import { download } from "./object.tsx";
-import type { PageProps } from "./props.ts";
+import { downloadUrl, VersionStatus } from "./object.tsx";
+import { OverwriteDialog } from "./overwrite.tsx";
+import { isAllowed, type PageProps } from "./props.ts";
+import { canReadSettings } from "./settings/index.tsx";
 import { ShareDialog } from "./share.tsx";
-
-type DialogKind = "delete" | "share" | "share-all" | "folder";
 
 const entryId = (entry: Entry): string => `${entry.key}\n${entry.version ?? ""}`;
 
-export function Folder({ params }: PageProps) {
+const sortValue = ({ key, isFolder, bytes, modified }: Entry, column: string) =>
+  column === "name" ? key : isFolder ? undefined : column === "size" ? bytes : modified?.getTime();
+
+export function Folder({ params, me }: PageProps) {
   const bucket = params.bucket ?? "";
   const folder = params.prefix ?? "";
-  const [filter, setFilter] = useState("");
-  const [showVersions, setShowVersions] = useState(false);
-  const [selection, setSelection] = useState(new Set<string>());
-  const [dialog, setDialog] = useState<DialogKind>();
-  const prefix = folder + useDebounced(filter);
-  // Debounced, so that a batch of uploads does not reload the listing for every file.
-  const uploadCount = useDebounced(useStore(completedUploads), 1000);
-  const list = showVersions ? versions : listObjects;
-  const pages = usePages((token) => list({ bucket, prefix, token }), ["objects", bucket, prefix, showVersions]);
-  const lastUploadCount = useRef(uploadCount);
-  useEffect(() => {
-    if (uploadCount !== lastUploadCount.current) pages.reload();
-    lastUploadCount.current = uploadCount;
-  }, [uploadCount, pages.reload]);
-  useEffect(() => {
-    setFilter("");
-    setSelection(new Set());
-  }, [bucket, folder]);
-
-  // Hide the empty object that marks the folder itself.
-  const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
-  const select = (entry: Entry, isSelected: boolean) => {
-    const next = new Set(selection);
-    isSelected ? next.add(entryId(entry)) : next.delete(entryId(entry));
-    setSelection(next);
-  };
-  const isAllSelected = items.length > 0 && items.every((entry) => selection.has(entryId(entry)));
-  const upload = (files: SelectedFile[]) => {
+  const permissions = usePermissions({ bucket, prefix: folder });
+  const { can } = permissions;
+  const [dialog, setDialog] = useState<"share" | "folder">();
+  const [conflict, setConflict] = useState<{ files: SelectedFile[]; existing: Set<string> }>();
+  const enqueue = (files: SelectedFile[], replaceable: Set<string>) => {
     if (!files.length) return;
-    enqueueUploads(bucket, folder, files);
+    enqueueUploads(bucket, folder, files, replaceable);
     showToast(`Uploading ${pluralize(files.length, "file")} to ${bucket}/${folder}`);
   };
-  const refresh = () => {
-    setSelection(new Set());
-    pages.reload();
+  const upload = async (files: SelectedFile[]) => {
+    const existing = await findExisting(bucket, can("s3:ListBucket") ? files.map(({ path }) => folder + path) : []);
+    if (existing.size) setConflict({ files, existing });
+    else enqueue(files, existing);
   };
-  // Actions apply only to what is shown. Entries that a filter, another page or another view hides are deselected.
-  const entries = items.filter((entry) => selection.has(entryId(entry)));
-  useEffect(() => {
-    const visible = new Set(pages.value?.items.map(entryId));
-    if (pages.value) setSelection((previous) => new Set([...previous].filter((id) => visible.has(id))));
-  }, [pages.value]);
   return (
-    <DropArea destination={`${bucket}/${folder}`} onFiles={upload}>
-      <Breadcrumbs bucket={bucket} parent={folder ? folder.replace(/[^/]*\/$/, "") : undefined} />
+    <DropArea destination={`${bucket}/${folder}`} onFiles={can("s3:PutObject") ? upload : undefined}>
+      <Breadcrumbs bucket={bucket} parent={folder ? parentFolder(folder) : undefined} />
       <Heading>{folder ? folder.split("/").at(-2) || "/" : bucket}</Heading>
+      <Pending load={permissions} />
       <div class="toolbar">
-        <FilePicker label="Upload files" isPrimary onFiles={upload} />
-        <FilePicker label="Upload a folder" isFolder onFiles={upload} />
-        <button type="button" onClick={() => setDialog("folder")}>
-          New folder
-        </button>
-        <button type="button" onClick={() => setDialog("share-all")} disabled={!items.length}>
-          Share this {folder ? "folder" : "bucket"}
-        </button>
-        {!folder && (
+        {can("s3:PutObject") && (
+          <>
+            <FilePicker label="Upload files" isPrimary onFiles={upload} />
+            <FilePicker label="Upload a folder" isFolder onFiles={upload} />
+            <button type="button" onClick={() => setDialog("folder")}>
+              New folder
+            </button>
+          </>
+        )}
+        {can("s3:ListBucket") && can("s3:GetObject") && (
+          <button type="button" onClick={() => setDialog("share")}>
+            Share this {folder ? "folder" : "bucket"}
+          </button>
+        )}
+        {permissions.value && !folder && (canReadSettings(can) || isAllowed(me, "tenfour:GetCluster")) && (
           <a class="button" href={href("settings", { bucket })}>
-            Settings and policy
+            Settings
           </a>
         )}
       </div>
-      <div class="toolbar">
-        <Field label="Filter by prefix" type="search" value={filter} onInput={setFilter} />
-        <label class="checkbox">
-          <input
-            type="checkbox"
-            checked={showVersions}
-            onChange={(event) => setShowVersions(event.currentTarget.checked)}
-          />
-          Show versions
-        </label>
-      </div>
-      {entries.length > 0 && (
-        <section class="selection" aria-label="Selection">
-          <span role="status">{entries.length} selected</span>
-          {!showVersions && (
-            <button type="button" onClick={() => setDialog("share")}>
-              Share
-            </button>
-          )}
-          {entries.every((entry) => !entry.isFolder && !entry.isDeleteMarker) && (
-            <button type="button" onClick={() => void downloadAll(bucket, entries)}>
-              Download
-            </button>
-          )}
-          <button type="button" class="danger" onClick={() => setDialog("delete")}>
-            Delete
-          </button>
-          <button type="button" class="plain" onClick={() => setSelection(new Set())}>
-            Clear selection
-          </button>
-        </section>
+      {can("s3:ListBucket") && (
+        <Listing bucket={bucket} folder={folder} can={can} writesElsewhere={isAllowed(me, "s3:PutObject")} />
       )}
-      <ErrorNotice error={pages.error} retry={pages.reload} />
-      {!pages.value && !pages.error && <Loading />}
-      {pages.value && !items.length && (
-        <p class="empty">
-          {filter
-            ? `No name here starts with “${filter}”.`
-            : "No files yet. Drop files or folders on this page to upload them."}
-        </p>
-      )}
-      {items.length > 0 && (
-        <div class="scrollable">
-          <table>
-            <thead>
-              <tr>
-                <th class="select">
-                  <input
-                    type="checkbox"
-                    aria-label="Select all on this page"
-                    checked={isAllSelected}
-                    onChange={() => setSelection(isAllSelected ? new Set() : new Set(items.map(entryId)))}
-                  />
-                </th>
-                <th scope="col">Name</th>
-                <th scope="col" class="number">
-                  Size
-                </th>
-                <th scope="col" class={showVersions ? "" : "wide-only"}>
-                  {showVersions ? "Version date" : "Last modified"}
-                </th>
-              </tr>
-            </thead>
-            <tbody>
-              {items.map((entry) => (
-                <Row
-                  key={entryId(entry)}
-                  {...{ bucket, folder, entry, showVersions }}
-                  isSelected={selection.has(entryId(entry))}
-                  onSelect={(isSelected) => select(entry, isSelected)}
-                />
-              ))}
-            </tbody>
-          </table>
-        </div>
-      )}
-      <Pager pages={pages} size={PAGE_SIZE} what="this folder" />
-      {dialog === "delete" && (
-        <DeleteDialog bucket={bucket} entries={entries} onDone={refresh} onClose={() => setDialog(undefined)} />
+      {permissions.value && !can("s3:ListBucket") && (
+        <Unlisted bucket={bucket} folder={folder} can={can} prefixes={permissions.value.prefixes ?? []} />
       )}
       {dialog === "share" && (
-        <ShareDialog bucket={bucket} folder={folder} entries={entries} onClose={() => setDialog(undefined)} />
-      )}
-      {dialog === "share-all" && (
         <ShareDialog
           bucket={bucket}
           folder={folder}
@@ -175,7 +85,223 @@ export function Folder({ params }: PageProps) {
         />
       )}
       {dialog === "folder" && <NewFolder bucket={bucket} folder={folder} onClose={() => setDialog(undefined)} />}
+      {conflict && (
+        <OverwriteDialog
+          bucket={bucket}
+          existing={conflict.existing}
+          onConfirm={(shouldReplace) =>
+            enqueue(
+              conflict.files.filter(({ path }) => shouldReplace || !conflict.existing.has(folder + path)),
+              conflict.existing,
+            )
+          }
+          onClose={() => setConflict(undefined)}
+        />
+      )}
     </DropArea>
+  );
+}
+
+interface ListingProps {
+  bucket: string;
+  folder: string;
+  can: Can;
+}
+
+/** Replaces the listing for a user who may not list this folder. */
+function Unlisted({ bucket, folder, can, prefixes }: ListingProps & { prefixes: string[] }) {
+  const [name, setName] = useState("");
+  const open = (event: Event) => {
+    event.preventDefault();
+    navigate("object", { bucket, key: folder + name });
+  };
+  if (prefixes.length === 0 && !can("s3:GetObject")) {
+    const uploadHint = can("s3:PutObject") ? " You can upload files by dropping them on this page." : "";
+    return <p class="empty">You do not have permission to list these files.{uploadHint}</p>;
+  }
+  return (
+    <>
+      <p class="muted">You do not have permission to list everything here.</p>
+      <Table
+        rows={prefixes}
+        rowKey={(prefix) => prefix}
+        columns={[
+          {
+            label: "Folders that you may use",
+            class: "key",
+            cell: (prefix) => (
+              <a class="folder" href={href("bucket", { bucket, prefix })}>
+                {prefix.slice(folder.length)}
+              </a>
+            ),
+          },
+        ]}
+      />
+      {can("s3:GetObject") && (
+        <form class="toolbar" onSubmit={open}>
+          <Field label="Open a file by name" value={name} onInput={setName} required />
+          <button type="submit">Open</button>
+        </form>
+      )}
+    </>
+  );
+}
+
+function Listing({ bucket, folder, can, writesElsewhere }: ListingProps & { writesElsewhere: boolean }) {
+  const [filter, setFilter] = useState("");
+  const [sort, setSort] = useState(BY_NAME);
+  const [showVersions, setShowVersions] = useState(false);
+  const [selection, setSelection] = useState(new Set<string>());
+  // The dialog keeps its own entries, since the listing can reload while it is open.
+  const [dialog, setDialog] = useState<{ kind: "delete" | "share" | "copy" | "move"; entries: Entry[] }>();
+  const prefix = folder + useDebounced(filter);
+  // Debounced, so that a batch of uploads does not reload the listing for every file.
+  const uploadCount = useDebounced(useStore(completedUploads), 1000);
+  const list = showVersions ? listVersions : listObjects;
+  const pages = useSortedPages(
+    (token, limit) => list({ bucket, prefix, token, limit }),
+    [bucket, prefix, showVersions],
+    sort,
+    sortValue,
+  );
+  const lastUploadCount = useRef(uploadCount);
+  useEffect(() => {
+    if (uploadCount !== lastUploadCount.current) pages.reload();
+    lastUploadCount.current = uploadCount;
+  }, [uploadCount, pages.reload]);
+
+  // Hide the empty object that marks the folder itself.
+  const items = pages.items.filter((entry) => entry.key !== folder || entry.version);
+  const isSelected = (entry: Entry) => selection.has(entryId(entry));
+  const toggle = (entry: Entry) => {
+    const next = new Set(selection);
+    if (!next.delete(entryId(entry))) next.add(entryId(entry));
+    setSelection(next);
+  };
+  const isAllSelected = items.length > 0 && items.every(isSelected);
+  const refresh = () => {
+    setSelection(new Set());
+    pages.reload();
+  };
+  // Actions apply only to what is shown. Entries that a filter, another page or another view hides are deselected.
+  const entries = items.filter(isSelected);
+  useEffect(() => {
+    const visible = new Set(pages.items.map(entryId));
+    if (pages.value) setSelection((previous) => new Set([...previous].filter((id) => visible.has(id))));
+  }, [pages.value, pages.offset, sort]);
+  const canRead = can(showVersions ? "s3:GetObjectVersion" : "s3:GetObject");
+  const canDelete = can(showVersions ? "s3:DeleteObjectVersion" : "s3:DeleteObject");
+  const canWriteAnywhere = can("s3:PutObject") || writesElsewhere;
+  const dialogButton = (kind: NonNullable<typeof dialog>["kind"], label: string) => (
+    <button type="button" class={kind === "delete" ? "danger" : ""} onClick={() => setDialog({ kind, entries })}>
+      {label}
+    </button>
+  );
+  const nameOf = (entry: Entry) => entry.key.slice(folder.length) || "(folder marker)";
+  const link = (entry: Entry) => {
+    const { key, isFolder, version, isDeleteMarker } = entry;
+    const to = isFolder
+      ? href("bucket", { bucket, prefix: key })
+      : href("object", { bucket, key, version: isDeleteMarker ? undefined : version });
+    return (
+      <a href={to} class={isFolder ? "folder" : undefined}>
+        {nameOf(entry)}
+      </a>
+    );
+  };
+  const dialogProps = dialog && { bucket, folder, entries: dialog.entries, onClose: () => setDialog(undefined) };
+  return (
+    <>
+      <div class="toolbar">
+        <Field label="Filter by prefix" type="search" value={filter} onInput={setFilter} />
+        {can("s3:ListBucketVersions") && (
+          <Checkbox checked={showVersions} onChange={setShowVersions}>
+            Show versions
+          </Checkbox>
+        )}
+      </div>
+      {entries.length > 0 && (
+        <section class="selection" aria-label="Selection">
+          <span role="status">{entries.length} selected</span>
+          {canRead && entries.every((entry) => !entry.isFolder && !entry.isDeleteMarker) && (
+            <button type="button" onClick={() => void downloadAll(bucket, entries)}>
+              Download
+            </button>
+          )}
+          {canRead && !showVersions && dialogButton("share", "Share")}
+          {canRead && !showVersions && canWriteAnywhere && dialogButton("copy", "Copy")}
+          {canRead && !showVersions && canWriteAnywhere && canDelete && dialogButton("move", "Move or rename")}
+          {canDelete && dialogButton("delete", "Delete")}
+          <button type="button" class="plain" onClick={() => setSelection(new Set())}>
+            Clear selection
+          </button>
+        </section>
+      )}
+      <Pending load={pages} />
+      {pages.value && !items.length && (
+        <p class="empty">
+          {filter
+            ? `No name here starts with “${filter}”.`
+            : `No files yet.${can("s3:PutObject") ? " Drop files or folders on this page to upload them." : ""}`}
+        </p>
+      )}
+      <Table
+        rows={items}
+        rowKey={entryId}
+        isSelected={isSelected}
+        sort={sort}
+        onSort={setSort}
+        isPartial={pages.isPartial}
+        columns={[
+          (canRead || canDelete) && {
+            label: "Selected",
+            class: "select",
+            header: (
+              <input
+                type="checkbox"
+                aria-label="Select all on this page"
+                checked={isAllSelected}
+                onChange={() => setSelection(new Set(isAllSelected ? [] : items.map(entryId)))}
+              />
+            ),
+            cell: (entry) => (
+              <input
+                type="checkbox"
+                aria-label={`Select ${nameOf(entry)}`}
+                checked={isSelected(entry)}
+                onChange={() => toggle(entry)}
+              />
+            ),
+          },
+          { label: "Name", sortBy: "name", class: "key", cell: link },
+          {
+            label: "Size",
+            sortBy: "size",
+            class: "number",
+            cell: (entry) => (entry.isFolder || entry.isDeleteMarker ? "" : formatBytes(entry.bytes)),
+          },
+          showVersions
+            ? {
+                label: "Version date",
+                sortBy: "modified",
+                cell: (entry) => entry.modified && formatTimestamp(entry.modified),
+              }
+            : {
+                label: "Last modified",
+                sortBy: "modified",
+                class: "wide-only",
+                cell: (entry) => entry.modified && formatDateTime(entry.modified),
+              },
+          showVersions && { label: "State", cell: (entry) => !entry.isFolder && <VersionStatus entry={entry} /> },
+        ]}
+      />
+      <Pager pages={pages} subject="this folder" />
+      {dialogProps && dialog.kind === "delete" && <DeleteDialog {...dialogProps} onDone={refresh} />}
+      {dialogProps && dialog.kind === "share" && <ShareDialog {...dialogProps} />}
+      {dialogProps && (dialog.kind === "copy" || dialog.kind === "move") && (
+        <CopyDialog {...dialogProps} isMove={dialog.kind === "move"} onChanged={refresh} />
+      )}
+    </>
   );
 }
 
@@ -183,53 +309,11 @@ export function Folder({ params }: PageProps) {
 async function downloadAll(bucket: string, entries: Entry[]): Promise<void> {
   for (const { key, version } of entries) {
     const link = document.createElement("a");
-    link.href = download(bucket, key, version);
+    link.href = downloadUrl(bucket, key, version);
     link.download = baseName(key);
     link.click();
     await new Promise((resolve) => setTimeout(resolve, 400));
   }
-}
-
-interface RowProps {
-  bucket: string;
-  folder: string;
-  entry: Entry;
-  showVersions: boolean;
-  isSelected: boolean;
-  onSelect: (isSelected: boolean) => void;
-}
-
-function Row({ bucket, folder, entry, showVersions, isSelected, onSelect }: RowProps) {
-  const { key, isFolder, version, isLatest, isDeleteMarker } = entry;
-  const name = key.slice(folder.length) || "(folder marker)";
-  const target = isFolder
-    ? href("bucket", { bucket, prefix: key })
-    : href("object", { bucket, key, version: isDeleteMarker ? undefined : version });
-  return (
-    <tr class={isSelected ? "is-selected" : ""}>
-      <td class="select">
-        <input
-          type="checkbox"
-          aria-label={`Select ${name}`}
-          checked={isSelected}
-          onChange={(event) => onSelect(event.currentTarget.checked)}
-        />
-      </td>
-      <th scope="row" class="key">
-        <a href={target} class={isFolder ? "folder" : "file"}>
-          {name}
-        </a>
-      </th>
-      <td class="number">{isFolder || isDeleteMarker ? "" : formatBytes(entry.bytes)}</td>
-      <td class={showVersions ? "" : "wide-only"}>
-        {entry.modified && formatDateTime(entry.modified)} {isDeleteMarker && <Status kind="warning">deleted</Status>}
-        {!isDeleteMarker &&
-          showVersions &&
-          !isFolder &&
-          (isLatest ? <Status kind="ok">current</Status> : <Status kind="plain">noncurrent</Status>)}
-      </td>
-    </tr>
-  );
 }
 
 function NewFolder({ bucket, folder, onClose }: { bucket: string; folder: string; onClose: () => void }) {
@@ -284,19 +368,20 @@ function DropArea({
   children,
 }: {
   destination: string;
-  onFiles: (files: SelectedFile[]) => void;
+  /** Undefined if the user may not upload. */
+  onFiles: ((files: SelectedFile[]) => void) | undefined;
   children: preact.ComponentChildren;
 }) {
   const [isDragging, setDragging] = useState(false);
   const handleDragOver = (event: DragEvent) => {
-    if (!event.dataTransfer?.types.includes("Files")) return;
+    if (!onFiles || !event.dataTransfer?.types.includes("Files")) return;
     event.preventDefault();
     setDragging(true);
   };
   const handleDrop = (event: DragEvent) => {
     event.preventDefault();
     setDragging(false);
-    if (event.dataTransfer)
+    if (event.dataTransfer && onFiles)
       void droppedFiles(event.dataTransfer).then(onFiles, () => showToast("The dropped files could not be read."));
   };
   return (

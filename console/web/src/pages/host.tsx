@@ -1,18 +1,17 @@
 // The page of one node: its disks and actions.
-import type { Cluster, Disk, Node } from "../lib/admin.ts";
+import type { Disk, Node } from "../lib/admin.ts";
 import { formatBytes, formatDuration, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
-import { ErrorNotice, Heading, Loading, Status, UsageBar } from "../ui/components.tsx";
-import { NodeStatus, nodeHosts } from "./hosts.tsx";
+import { ErrorNotice, Heading, Loading, Section, Status, UsageBar } from "../ui/components.tsx";
+import { nodeHosts, ReplaceDiskAdvice, StartNodeAdvice } from "./advice.tsx";
+import { NodeStatus } from "./hosts.tsx";
 import { NodeActions } from "./node-actions.tsx";
 import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
-const FIRST_REPLACEMENT_DISK_ID = 1_000_000;
-
 export function Host({ params, me }: PageProps) {
   const { value, error, reload } = useCluster();
-  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading what="Loading cluster status" />;
+  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
   const node = value.nodes.find(({ id }) => String(id) === params.id);
   if (!node) return <p>Node {params.id} is not in the cluster.</p>;
   const failedDisks = node.targets.filter((disk) => disk.healthy === false && !disk.late);
@@ -26,7 +25,7 @@ export function Host({ params, me }: PageProps) {
       <Heading>Node {node.id}</Heading>
       <p class="summary">
         <NodeStatus node={node} />
-        <span>{nodeHosts(node)}</span>
+        {nodeHosts(node) && <span>{nodeHosts(node)}</span>}
         {node.rack && <span>in {node.rack}</span>}
         {node.state !== "up" && (node.silent_ms ?? 0) > 5000 && (
           <span>last seen {formatDuration((node.silent_ms ?? 0) / 1000)} ago</span>
@@ -54,7 +53,21 @@ export function Host({ params, me }: PageProps) {
           </table>
         </div>
       </section>
-      {selectedDisk && node.state !== "DOWN" && <ReplaceDiskGuide disk={selectedDisk} node={node} cluster={value} />}
+      {selectedDisk && node.state !== "DOWN" && (
+        <Section title={`Replace disk ${selectedDisk.id}`}>
+          <div class="guide">
+            <p>The disk's data is rebuilt from the other nodes.</p>
+            <ReplaceDiskAdvice disk={selectedDisk} node={node} />
+          </div>
+        </Section>
+      )}
+      {(node.state === "DOWN" || node.state === "out") && (
+        <Section title="Troubleshooting">
+          <div class="guide">
+            <StartNodeAdvice node={node} />
+          </div>
+        </Section>
+      )}
       {isAllowed(me, "tenfour:UpdateCluster") ? (
         <NodeActions node={node} cluster={value} onDone={reload} />
       ) : (
@@ -68,7 +81,8 @@ function diskStatus(disk: Disk, node: Node) {
   if (node.state === "DOWN" || node.state === "out") return <Status kind="plain">node unavailable</Status>;
   if (disk.late) return <Status kind="warning">opening</Status>;
   if (disk.healthy === null && disk.state === "lost") return <Status kind="plain">removed</Status>;
-  if (disk.healthy === false || disk.state === "lost") return <Status kind="critical">out of service</Status>;
+  if (disk.state === "lost") return <Status kind="critical">lost</Status>;
+  if (disk.healthy === false) return <Status kind="critical">out of service</Status>;
   if (disk.state === "waiting") return <Status kind="plain">waiting to be added</Status>;
   if (disk.state === "draining" && node.state === "empty") return <Status kind="plain">empty</Status>;
   if (disk.state === "draining") return <Status kind="warning">draining</Status>;
@@ -98,35 +112,5 @@ function DiskRow({ disk, node, hasDirectories }: { disk: Disk; node: Node; hasDi
       </td>
       {hasDirectories && <td>{disk.folder}</td>}
     </tr>
-  );
-}
-
-/** Instructions for replacing a disk, with an id that this cluster has not used. */
-function ReplaceDiskGuide({ disk, node, cluster }: { disk: Disk; node: Node; cluster: Cluster }) {
-  const ids = cluster.nodes
-    .flatMap(({ targets }) => targets.map(({ id }) => id))
-    .filter((id) => id < FIRST_REPLACEMENT_DISK_ID);
-  const nextId = Math.max(0, ...ids) + 1;
-  return (
-    <section class="guide" aria-labelledby="new-disk">
-      <h2 id="new-disk">Replace disk {disk.id}</h2>
-      <p>The disk's data is rebuilt from the other nodes.</p>
-      <ol>
-        <li>
-          Install a new disk in the host {nodeHosts(node)}, create a file system on it, and mount it
-          {disk.folder && ` at ${disk.folder}`}.
-        </li>
-        <li>
-          In <code>node.toml</code> on that host, replace <code>id = {disk.id}</code> with <code>id = {nextId}</code>,
-          which no disk in this cluster has ever used. Then restart the node:{" "}
-          <code>systemctl restart tenfour@node</code>.
-        </li>
-        <li>When the new disk appears on this page, add it to the cluster.</li>
-      </ol>
-      <p class="muted">
-        With <code>replace_lost = true</code>, as in <code>tenfour up</code>, an empty directory at the old path is
-        enough: the node uses it as a new disk at its next start.
-      </p>
-    </section>
   );
 }

@@ -1,10 +1,12 @@
 // The list of nodes, including those waiting to be added.
 import { useState } from "preact/hooks";
-import { type Node, updateNode } from "../lib/admin.ts";
+import { getServices, type Node, updateNode } from "../lib/admin.ts";
 import { formatBytes, pluralize } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
 import { ErrorNotice, Field, Heading, Loading, Pager, Status, showToast, UsageBar } from "../ui/components.tsx";
 import { ConfirmDialog } from "../ui/dialog.tsx";
+import { useLoad, useLocalPages } from "../ui/load.ts";
+import { AddNodeAdvice, nodeHosts } from "./advice.tsx";
 import { useCluster } from "./overview.tsx";
 import { isAllowed, type PageProps } from "./props.ts";
 
@@ -24,12 +26,6 @@ export const nodeUsage = (node: Node): { used: number; capacity: number } => ({
   capacity: node.targets.reduce((sum, disk) => sum + (disk.capacity_bytes ?? 0), 0),
 });
 
-/** Extracts the hosts from endpoints like `tcp:10.0.0.7:9100`. Shared memory endpoints are paths and have none. */
-export const nodeHosts = (node: Node): string => {
-  const names = node.endpoints.map((endpoint) => endpoint.match(/^[a-z]+:(.+):\d+$/)?.[1]);
-  return [...new Set(names.filter(Boolean))].join(", ");
-};
-
 export function NodeStatus({ node }: { node: Node }) {
   const failedCount = node.targets.filter((disk) => disk.healthy === false).length;
   const { kind, label } = STATES[node.state];
@@ -43,21 +39,14 @@ export function Hosts({ me }: PageProps) {
   const { value, error, reload } = useCluster();
   const [isConfirming, setConfirming] = useState(false);
   const [filter, setFilter] = useState("");
-  const [page, setPage] = useState(0);
-  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading what="Loading cluster status" />;
   const matches = (node: Node) =>
     `${node.id} ${nodeHosts(node)} ${node.rack} ${STATES[node.state].label}`.includes(filter);
-  const matching = value.nodes.filter(matches);
-  const items = matching.slice(page * PAGE_SIZE, (page + 1) * PAGE_SIZE);
+  const pages = useLocalPages(value?.nodes.filter(matches) ?? [], PAGE_SIZE, [filter]);
+  const replicas = useLoad(getServices, ["services"]).value?.replicas;
+  if (!value) return error ? <ErrorNotice error={error} retry={reload} /> : <Loading label="Loading cluster status" />;
   const addWaiting = async () => {
     for (const id of value.waiting) showToast(await updateNode(id, "add"));
     reload();
-  };
-  const pages = {
-    items,
-    page,
-    next: (page + 1) * PAGE_SIZE < matching.length ? () => setPage(page + 1) : undefined,
-    previous: page > 0 ? () => setPage(page - 1) : undefined,
   };
   return (
     <>
@@ -95,29 +84,16 @@ export function Hosts({ me }: PageProps) {
             </tr>
           </thead>
           <tbody>
-            {items.map((node) => (
+            {pages.items.map((node) => (
               <Row key={node.id} node={node} />
             ))}
           </tbody>
         </table>
       </div>
-      <Pager
-        pages={{ ...pages, value: undefined, error: undefined, isLoading: false, reload }}
-        size={PAGE_SIZE}
-        what="nodes"
-      />
+      <Pager pages={pages} subject="nodes" />
       <details class="more">
         <summary>Add a host</summary>
-        <ol>
-          <li>
-            Install tenfour on the new host, and give the node and each of its disks an <code>id</code> that this
-            cluster has never used. Unused node ids start at {Math.max(0, ...value.nodes.map((node) => node.id)) + 1}.
-          </li>
-          <li>
-            Start it: <code>systemctl enable --now tenfour@node</code>. It appears here, waiting to be added.
-          </li>
-          <li>When all new hosts have appeared, add them together so that data moves only once.</li>
-        </ol>
+        <AddNodeAdvice replicaAddress={replicas?.find(({ id }) => id !== null)?.address} />
       </details>
       {isConfirming && (
         <ConfirmDialog

@@ -85,7 +85,7 @@ export function availableActions(node: Node): ActionSpec[] {
           confirmLabel: "Return to service",
           title: `Return node ${node.id} to service?`,
           hint: "Use this if its host is repaired and its disks are intact.",
-          confirmation: `Node ${node.id} is allowed to serve again. Start its process afterwards: systemctl start tenfour@node.`,
+          confirmation: `Node ${node.id} is allowed to serve again. If its process is not running, start it afterwards.`,
         },
         remove,
       ];
@@ -94,9 +94,9 @@ export function availableActions(node: Node): ActionSpec[] {
 
 export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cluster; onDone: () => void }) {
   const [pending, setPending] = useState<ActionSpec>();
-  const [by, setSelectedId] = useState("");
+  const [selectedId, setSelectedId] = useState("");
   const waiting = cluster.nodes.filter(({ state }) => state === "waiting").map(({ id }) => id);
-  const replacementId = by || String(waiting[0] ?? "");
+  const replacementId = selectedId || String(waiting[0] ?? "");
   const onConfirm = async (overrides: Record<string, true>) => {
     if (!pending) return;
     const options = {
@@ -111,13 +111,7 @@ export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cl
   return (
     <section aria-labelledby="node-actions">
       <h2 id="node-actions">Actions</h2>
-      {node.state === "DOWN" && (
-        <p>
-          Check that the host is up, then start the node: <code>systemctl start tenfour@node</code>. Its log shows why
-          it stopped: <code>journalctl -u tenfour@node</code>.
-        </p>
-      )}
-      <ul class="node-actions">
+      <ul class="action-list">
         {availableActions(node).map((spec) => (
           <li key={spec.confirmLabel}>
             <button type="button" class={spec.isDangerous ? "danger" : ""} onClick={() => setPending(spec)}>
@@ -139,8 +133,8 @@ export function NodeActions({ node, cluster, onDone }: { node: Node; cluster: Cl
           <p>{pending.confirmation}</p>
           {needsReplacement && (
             <p class="notice">
-              No new node is waiting to be added. Install tenfour on the new host with an <code>id</code> that this
-              cluster has never used, and start it. It appears here automatically.
+              No new node is waiting. First start one, as described under Hosts, “Add a host”, but do not add it to the
+              cluster.
             </p>
           )}
           {pending.action === "replace" && waiting.length > 0 && (

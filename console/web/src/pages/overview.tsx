@@ -17,7 +17,7 @@ export function Overview() {
   const { value, error, reload } = useCluster();
   return (
     <>
-      {!value && !error && <Loading what="Loading cluster status" />}
+      {!value && !error && <Loading label="Loading cluster status" />}
       {Boolean(error) && <ErrorNotice error={error} retry={reload} />}
       {value && <Report cluster={value} />}
       <TrafficSection />
@@ -32,6 +32,9 @@ function Report({ cluster }: { cluster: Cluster }) {
       <section class={`health ${state}`} aria-live="polite">
         <Status kind={state}>{HEALTH_LABELS[state]}</Status>
         <Heading>{sentence}</Heading>
+        {cluster.metadata_groups.some((group) => group.voters_there < group.voters_total) && (
+          <a href={href("services")}>View the metadata replicas</a>
+        )}
       </section>
       <Problems cluster={cluster} />
       <dl class="stats">
@@ -45,15 +48,23 @@ function Report({ cluster }: { cluster: Cluster }) {
 }
 
 /** Describes how long a node has been down and what happens next. */
-function describeOutage(node: Node): string {
+function describeOutage(node: Node, outAfterMs: number | null): string {
   if (node.state === "out") return "is out of service. Its data is being rebuilt on the other nodes.";
   const seconds = (node.silent_ms ?? 0) / 1000;
   const summary = seconds > 0 ? `has not responded for ${formatDuration(seconds)}` : "is not responding";
-  return `${summary}. If it stays down for ten minutes (node_out_after_ms), its data is rebuilt on the other nodes.`;
+  if (outAfterMs === null) return `${summary}.`;
+  if (outAfterMs === 0) return `${summary}. Its data is not rebuilt automatically, because node_out_after_ms is 0.`;
+  return `${summary}. If it stays down for ${formatDuration(outAfterMs / 1000)}, its data is rebuilt on the other nodes.`;
 }
 
 /** Health notes that duplicate the entries with buttons below. Must match the wording in the crate `report`. */
-const DUPLICATE_NOTES = /^(disk (is )?out of service|new disks (are )?wait)/i;
+const DUPLICATE_NOTES = /^(disk (is )?out of service|new disks (are )?wait|node \d+ was taken out)/i;
+
+/** Notes are written for a terminal: in lower case, and with commands in backticks. */
+const formatNote = (note: string) =>
+  `${note.charAt(0).toUpperCase()}${note.slice(1).replace(/\.$/, "")}.`
+    .split("`")
+    .map((part, index) => (index % 2 ? <code key={part}>{part}</code> : part));
 
 function Problems({ cluster }: { cluster: Cluster }) {
   const downNodes = cluster.nodes.filter((node) => node.state === "DOWN" || node.state === "out");
@@ -69,7 +80,7 @@ function Problems({ cluster }: { cluster: Cluster }) {
         {downNodes.map((node) => (
           <li key={`node-${node.id}`}>
             <p>
-              <strong>Node {node.id}</strong> {describeOutage(node)}
+              <strong>Node {node.id}</strong> {describeOutage(node, cluster.node_out_after_ms)}
             </p>
             <a class="button" href={href("host", { id: String(node.id) })}>
               Troubleshoot
@@ -102,7 +113,12 @@ function Problems({ cluster }: { cluster: Cluster }) {
         )}
         {notes.map((note) => (
           <li key={note}>
-            <p>{note}</p>
+            <p>{formatNote(note)}</p>
+            {/^(gateway|events for|there is no backup)/i.test(note) && (
+              <a class="button" href={href("services")}>
+                View
+              </a>
+            )}
           </li>
         ))}
       </ul>
@@ -145,7 +161,7 @@ function FailureTolerance({ cluster }: { cluster: Cluster }) {
     <Stat name="Failure tolerance" value={value}>
       <p>
         {cluster.stripes_unreadable > 0 && `${pluralize(cluster.stripes_unreadable, "stripe")} cannot be read. `}
-        {`${replicas ? pluralize(replicas, "metadata replica") : "No metadata replica"}. `}
+        {`${replicas ? pluralize(replicas, "metadata replica") : "No metadata replica"} may fail. `}
         {!cluster.stripes_counted_all && "Not all objects were checked, so the actual tolerance may be lower."}
       </p>
     </Stat>

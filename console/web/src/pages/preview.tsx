@@ -23,17 +23,17 @@ interface PreviewProps {
   bucket: string;
   objectKey: string;
   version: string | undefined;
-  about: ObjectInfo;
+  info: ObjectInfo;
 }
 
 export function Preview(props: PreviewProps) {
-  const { bucket, objectKey: key, version, about } = props;
-  const kind = previewKind(about.type, key);
+  const { bucket, objectKey: key, version, info } = props;
+  const kind = previewKind(info.type, key);
   const [source] = useState(() =>
     kind === "text" ? "" : sameOriginLink({ bucket, key, query: { versionId: version } }),
   );
   const [hasFailed, setFailed] = useState(false);
-  if (about.bytes === 0) return <p class="muted">The file is empty.</p>;
+  if (info.bytes === 0) return <p class="muted">The file is empty.</p>;
   if (hasFailed) return <p class="muted">The browser cannot display this file.</p>;
   const handleError = () => setFailed(true);
   return (
@@ -48,15 +48,15 @@ export function Preview(props: PreviewProps) {
   );
 }
 
-function TextPreview({ bucket, objectKey: key, version, about }: PreviewProps) {
-  const isTruncated = about.bytes > TEXT_BYTES;
+function TextPreview({ bucket, objectKey: key, version, info }: PreviewProps) {
+  const isTruncated = info.bytes > TEXT_BYTES;
   const load = async () => ({ text: decodeText(await readFirstBytes(bucket, key, TEXT_BYTES, version), isTruncated) });
-  const { value, error } = useLoad(load, ["preview", bucket, key, version, about.etag]);
+  const { value, error } = useLoad(load, ["preview", bucket, key, version, info.etag]);
   if (error) return <ErrorNotice error={error} />;
   if (!value) return <Loading />;
   if (value.text === undefined) return <p class="muted">No preview is available for this file type.</p>;
-  const isTable = /^text\/(csv|tab-separated)/.test(about.type) || /\.(csv|tsv)$/i.test(key);
-  const isJson = !isTruncated && (/\bjson\b/.test(about.type) || /\.json$/i.test(key));
+  const isTable = /^text\/(csv|tab-separated)/.test(info.type) || /\.(csv|tsv)$/i.test(key);
+  const isJson = !isTruncated && (/\bjson\b/.test(info.type) || /\.json$/i.test(key));
   return (
     <>
       {isTable ? (

@@ -2,8 +2,8 @@
 import { Fragment } from "preact";
 import { useState } from "preact/hooks";
 import { type AuditEntry, getAuditLog } from "../lib/admin.ts";
-import { formatBytes, formatDateTime, formatLatency, formatTime } from "../lib/format.ts";
-import { ErrorNotice, Field, Heading, Loading, Status } from "../ui/components.tsx";
+import { formatBytes, formatLatency, formatTime, formatTimestamp } from "../lib/format.ts";
+import { DetailList, ErrorNotice, Field, Heading, Loading, Status } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
 
 const POLL_INTERVAL_MS = 3000;
@@ -29,7 +29,7 @@ export function Requests() {
   return (
     <>
       <Heading>Recent requests</Heading>
-      <p class="muted">This gateway's latest requests, newest first. The audit log on its host has the full history.</p>
+      <p class="muted">This gateway's latest requests, newest first. For a full history, configure an audit log.</p>
       <div class="toolbar">
         <Field
           label="Filter"
@@ -121,7 +121,7 @@ function ResponseStatus({ entry }: { entry: AuditEntry }) {
 
 function Details({ entry }: { entry: AuditEntry }) {
   const fields: [string, string | null | undefined][] = [
-    ["Time", formatDateTime(new Date(entry.time))],
+    ["Time", formatTimestamp(new Date(entry.time))],
     ["Decision", entry.decision && `${entry.decision}: ${entry.reason}`],
     ["Request", `${entry.method} ${entry.path}`],
     ["Request id", entry.request_id],
@@ -130,16 +130,5 @@ function Details({ entry }: { entry: AuditEntry }) {
     ["User agent", entry.user_agent],
     ["Received, sent", `${formatBytes(entry.bytes_in ?? 0)}, ${formatBytes(entry.bytes_out ?? 0)}`],
   ];
-  return (
-    <dl class="list">
-      {fields
-        .filter(([, value]) => value)
-        .map(([name, value]) => (
-          <div key={name}>
-            <dt>{name}</dt>
-            <dd>{value}</dd>
-          </div>
-        ))}
-    </dl>
-  );
+  return <DetailList items={fields} />;
 }

@@ -24,7 +24,7 @@ export function keysFor(seconds: number): Keys | undefined {
   const signInKeys = getSignInKeys();
   if (signInKeys && !signInKeys.token) return signInKeys;
   const active = session.value;
-  const remainingMs = (active?.endsMs ?? Number.POSITIVE_INFINITY) - Date.now();
+  const remainingMs = (active?.expiresAtMs ?? Number.POSITIVE_INFINITY) - Date.now();
   return active && remainingMs >= seconds * 1000 ? active.keys : undefined;
 }
 

@@ -99,7 +99,7 @@ export function SignIn() {
           {isBusy ? "Please wait…" : "Sign in"}
         </button>
       </form>
-      {!info && !error && <Loading what="Connecting to the gateway" />}
+      {!info && !error && <Loading label="Connecting to the gateway" />}
       {info && info.providers.length > 0 && (
         <div class="providers">
           <p class="muted">or</p>

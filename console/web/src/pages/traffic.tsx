@@ -1,91 +1,97 @@
-// The gateway's current request rates and latencies.
-import { useEffect, useRef, useState } from "preact/hooks";
-import { getTraffic, type Traffic } from "../lib/admin.ts";
+// Charts of the gateway's S3 traffic and the cluster's capacity, and the current rate of each operation.
+import { useRef, useState } from "preact/hooks";
+import { getHistory, getTraffic, type HistoryPoint, type Traffic } from "../lib/admin.ts";
 import { formatBytes, formatLatency, formatRate } from "../lib/format.ts";
-import { nodeThroughput, type Rate, requestRates } from "../lib/rates.ts";
-import { ErrorNotice } from "../ui/components.tsx";
+import { requestRates } from "../lib/rates.ts";
+import { Chart } from "../ui/chart.tsx";
+import { Pending, Section, Select } from "../ui/components.tsx";
 import { useLoad } from "../ui/load.ts";
+import { Table } from "../ui/table.tsx";
 
-const POLL_INTERVAL_MS = 2000;
-const POINTS = 60;
+/** The interval at which the gateway takes samples. */
+const POLL_INTERVAL_MS = 5000;
+const PERIODS = { 900: "15 minutes", 3600: "1 hour", 86400: "1 day", 604800: "1 week" };
+/** Charts of a gateway that has just started cover at least this long. */
+const SPAN_MIN_MS = 120_000;
+const OPERATIONS_MAX = 12;
 
-function Sparkline({ values, label }: { values: number[]; label: string }) {
-  const peak = Math.max(1, ...values);
-  const point = (value: number, index: number) =>
-    `${((index + POINTS - values.length) / (POINTS - 1)) * 300},${(58 - (value / peak) * 54).toFixed(1)}`;
+export function TrafficSection() {
+  const [seconds, setSeconds] = useState("900");
+  const history = useLoad((signal) => getHistory(Number(seconds), signal), ["history", seconds], POLL_INTERVAL_MS);
+  const lastSample = useRef<Traffic>(undefined);
+  const loadRates = async (signal: AbortSignal) => {
+    const [before, after] = [lastSample.current, await getTraffic(signal)];
+    lastSample.current = after;
+    return { gateway: after.gateway, rates: requestRates(before, after) };
+  };
+  const traffic = useLoad(loadRates, ["traffic"], POLL_INTERVAL_MS).value;
   return (
-    <svg class="sparkline" viewBox="0 0 300 60" preserveAspectRatio="none" role="img" aria-label={label}>
-      <polyline points={values.map(point).join(" ")} vector-effect="non-scaling-stroke" />
-    </svg>
+    <Section title="Activity">
+      <div class="toolbar spread">
+        <p class="muted">
+          S3 requests to this gateway{traffic && ` (${traffic.gateway})`}, since it started. Capacity is that of the
+          whole cluster.
+        </p>
+        <Select label="Period" value={seconds} options={Object.entries(PERIODS)} onChange={setSeconds} />
+      </div>
+      <Pending load={history} />
+      {history.value && <Charts points={history.value} />}
+      <Table
+        rows={traffic?.rates.slice(0, OPERATIONS_MAX) ?? []}
+        rowKey={(rate) => rate.operation}
+        columns={[
+          { label: "Operation", cell: (rate) => rate.operation },
+          { label: "Requests/s", class: "number", cell: (rate) => formatRate(rate.perSecond) },
+          { label: "5xx/s", class: "number", cell: (rate) => formatRate(rate.errorsPerSecond) },
+          { label: "p50 since start", class: "number wide-only", cell: (rate) => formatLatency(rate.p50) },
+          { label: "p99 since start", class: "number wide-only", cell: (rate) => formatLatency(rate.p99) },
+        ]}
+      />
+    </Section>
   );
 }
 
-export function TrafficSection() {
-  const { value, error } = useLoad(getTraffic, ["traffic"], POLL_INTERVAL_MS);
-  const last = useRef<Traffic>(undefined);
-  const [view, setView] = useState<{ rows: Rate[]; history: number[]; moved?: ReturnType<typeof nodeThroughput> }>({
-    rows: [],
-    history: [],
-  });
-  useEffect(() => {
-    if (!value || value === last.current) return;
-    const rows = requestRates(last.current, value);
-    const sum = rows.reduce((total, row) => total + row.perSecond, 0);
-    const isFirst = !last.current;
-    const throughput = nodeThroughput(last.current, value);
-    last.current = value;
-    setView(({ history }) => ({ rows, moved: throughput, history: isFirst ? [] : [...history, sum].slice(-POINTS) }));
-  }, [value]);
-  if (error) return <ErrorNotice error={error} />;
-  if (!value) return null;
-  const currentRate = view.history.at(-1);
-  const hasLatencies = view.rows.some(({ p50 }) => p50 !== null);
+function Charts({ points }: { points: HistoryPoint[] }) {
+  const [first, last] = [points[0], points.at(-1)];
+  if (!first || !last) return <p class="empty">The gateway is collecting its first samples.</p>;
+  const common = { points, startMs: Math.min(first.time_ms, last.time_ms - SPAN_MIN_MS), endMs: last.time_ms };
+  const series = (labels: Partial<Record<keyof HistoryPoint, string>>) =>
+    Object.entries(labels).map(([field, label]) => ({
+      label,
+      value: (point: HistoryPoint) => point[field as keyof HistoryPoint],
+    }));
   return (
-    <section aria-labelledby="traffic">
-      <h2 id="traffic">Requests</h2>
-      <p class="muted">
-        {currentRate === undefined ? "Measuring" : `${formatRate(currentRate)} requests/s`} at {value.gateway}. The
-        chart shows the last two minutes.{" "}
-        {view.moved &&
-          `Writing ${formatBytes(view.moved.written)}/s to nodes and reading ${formatBytes(view.moved.read)}/s from them.`}
-      </p>
-      <Sparkline values={view.history} label={`Requests per second, currently ${formatRate(currentRate ?? 0)}`} />
-      <div class="scrollable">
-        <table>
-          <thead>
-            <tr>
-              <th scope="col">Operation</th>
-              <th scope="col" class="number">
-                Requests/s
-              </th>
-              <th scope="col" class="number">
-                Errors/s
-              </th>
-              {hasLatencies && (
-                <>
-                  <th scope="col" class="number">
-                    p50
-                  </th>
-                  <th scope="col" class="number">
-                    p99
-                  </th>
-                </>
-              )}
-            </tr>
-          </thead>
-          <tbody>
-            {view.rows.slice(0, 12).map((row) => (
-              <tr key={row.operation}>
-                <th scope="row">{row.operation}</th>
-                <td class="number">{formatRate(row.perSecond)}</td>
-                <td class="number">{row.errorsPerSecond ? formatRate(row.errorsPerSecond) : "–"}</td>
-                {hasLatencies && <td class="number">{formatLatency(row.p50)}</td>}
-                {hasLatencies && <td class="number">{formatLatency(row.p99)}</td>}
-              </tr>
-            ))}
-          </tbody>
-        </table>
-      </div>
-    </section>
+    <div class="charts">
+      <Chart
+        {...common}
+        title="Throughput"
+        series={series({ bytes_in: "Received", bytes_out: "Sent" })}
+        format={(bytes) => `${formatBytes(bytes)}/s`}
+        minRange={4096}
+        isBinary
+      />
+      <Chart
+        {...common}
+        title="Requests"
+        series={series({ requests: "All", client_errors: "4xx", server_errors: "5xx" })}
+        format={(rate) => `${formatRate(rate)}/s`}
+        minRange={2}
+      />
+      <Chart
+        {...common}
+        title="Latency"
+        series={series({ p50: "p50", p99: "p99" })}
+        format={formatLatency}
+        minRange={0.002}
+      />
+      <Chart
+        {...common}
+        title="Capacity"
+        series={series({ used_bytes: "Used, with parity", capacity_bytes: "Total" })}
+        format={formatBytes}
+        minRange={4096}
+        isBinary
+      />
+    </div>
   );
 }

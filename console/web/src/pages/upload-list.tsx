@@ -81,7 +81,7 @@ function Row({ upload }: { upload: Upload }) {
     waiting: "queued",
     running: `${formatBytes(sent)} of ${formatBytes(size)}`,
     done: "uploaded",
-    failed: `failed at ${formatBytes(sent)} of ${formatBytes(size)}`,
+    failed: upload.hasConflict ? "not uploaded" : `failed at ${formatBytes(sent)} of ${formatBytes(size)}`,
     cancelled: "cancelled",
   };
   return (
@@ -90,7 +90,7 @@ function Row({ upload }: { upload: Upload }) {
       <span class="small muted">{labels[state]}</span>
       {state === "failed" && (
         <button type="button" onClick={() => resume(upload)}>
-          Resume
+          {upload.hasConflict ? "Replace" : "Resume"}
         </button>
       )}
       {(isActive(upload) || state === "failed") && (

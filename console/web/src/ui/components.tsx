@@ -3,7 +3,7 @@ import type { ComponentChildren } from "preact";
 import { useEffect, useId, useRef } from "preact/hooks";
 import { errorMessage } from "../lib/errors.ts";
 import { Store, useStore } from "../lib/store.ts";
-import type { Pages } from "./load.ts";
+import type { Loaded, Paging } from "./load.ts";
 
 type Children = { children?: ComponentChildren };
 
@@ -55,10 +55,10 @@ export function ErrorNotice({ error, retry }: { error: unknown; retry?: () => vo
   );
 }
 
-export function Loading({ what = "Loading" }: { what?: string }) {
+export function Loading({ label = "Loading" }: { label?: string }) {
   return (
-    <p class="muted waiting" role="status">
-      {what}…
+    <p class="muted" role="status">
+      {label}…
     </p>
   );
 }
@@ -93,7 +93,10 @@ interface FieldProps {
   value: string;
   onInput: (value: string) => void;
   hint?: ComponentChildren;
-  type?: "text" | "password" | "search";
+  type?: "text" | "password" | "search" | "number" | "date";
+  min?: number;
+  step?: "any";
+  readOnly?: boolean;
   name?: string;
   autocomplete?: string;
   placeholder?: string;
@@ -113,9 +116,10 @@ export function Field({ label, value, onInput, hint, rows, list, autofocus, ...r
   }, [autofocus]);
   // Untyped, because Preact's attribute types depend on the input's `type`, which varies here.
   const common: Record<string, unknown> = { id, value, autocapitalize: "off", autocorrect: "off", spellcheck: false };
+  if (autofocus) common["data-autofocus"] = true;
   if (hint) common["aria-describedby"] = `${id}-hint`;
   if (list?.length) common.list = `${id}-list`;
-  if (!rows) Object.assign(common, rest);
+  Object.assign(common, rest);
   return (
     <div class="field">
       <label for={id}>{label}</label>
@@ -138,6 +142,102 @@ export function Field({ label, value, onInput, hint, rows, list, autofocus, ...r
       )}
     </div>
   );
+}
+
+export function Checkbox({
+  checked,
+  onChange,
+  disabled,
+  children,
+}: Children & { checked: boolean; onChange: (checked: boolean) => void; disabled?: boolean }) {
+  return (
+    <label class="checkbox">
+      <input
+        type="checkbox"
+        checked={checked}
+        disabled={disabled}
+        onChange={(event) => onChange(event.currentTarget.checked)}
+      />
+      {children}
+    </label>
+  );
+}
+
+/** Chooses any number of `options`, which are pairs of value and label. Values without an option are offered too. */
+export function CheckboxGroup({
+  label,
+  options,
+  values,
+  onChange,
+}: {
+  label: string;
+  options: [string, string][];
+  values: string[];
+  onChange: (values: string[]) => void;
+}) {
+  const offered = useRef(new Map(options)).current;
+  for (const value of values) if (!offered.has(value)) offered.set(value, value);
+  return (
+    <fieldset class="choice">
+      <legend>{label}</legend>
+      {[...offered].map(([value, text]) => (
+        <Checkbox
+          key={value}
+          checked={values.includes(value)}
+          onChange={(isChecked) => onChange(isChecked ? [...values, value] : values.filter((other) => other !== value))}
+        >
+          {text}
+        </Checkbox>
+      ))}
+    </fieldset>
+  );
+}
+
+/** A titled part of a page. */
+export function Section({ title, children }: Children & { title: string }) {
+  const id = useId();
+  return (
+    <section aria-labelledby={id}>
+      <h2 id={id}>{title}</h2>
+      {children}
+    </section>
+  );
+}
+
+/** Links between sibling pages. */
+export function Tabs({ label, tabs }: { label: string; tabs: { label: string; href: string; isCurrent: boolean }[] }) {
+  if (tabs.length < 2) return null;
+  return (
+    <nav class="tabs" aria-label={label}>
+      {tabs.map((tab) => (
+        <a key={tab.href} href={tab.href} aria-current={tab.isCurrent ? "page" : undefined}>
+          {tab.label}
+        </a>
+      ))}
+    </nav>
+  );
+}
+
+/** Pairs of name and value. Those without a value are left out. */
+export function DetailList({ items }: { items: [string, ComponentChildren][] }) {
+  return (
+    <dl class="list">
+      {items
+        .filter(([, value]) => value)
+        .map(([name, value]) => (
+          <div key={name}>
+            <dt>{name}</dt>
+            <dd>{value}</dd>
+          </div>
+        ))}
+    </dl>
+  );
+}
+
+/** Shown in place of data that has not arrived: its error, or a loading message. */
+export function Pending({ load }: { load: Loaded<unknown> }) {
+  if (load.error) return <ErrorNotice error={load.error} retry={load.reload} />;
+  return load.value === undefined ? <Loading /> : null;
 }
 
 interface SelectProps {
@@ -164,11 +264,11 @@ export function Select({ label, value, options, onChange }: SelectProps) {
   );
 }
 
-export function Pager({ pages, size, what }: { pages: Pages<unknown>; size: number; what: string }) {
+export function Pager({ pages, subject }: { pages: Paging<unknown>; subject: string }) {
   if (!pages.next && !pages.previous) return null;
-  const first = pages.page * size + 1;
+  const first = pages.offset + 1;
   return (
-    <nav class="pager" aria-label={`Pages of ${what}`}>
+    <nav class="pager" aria-label={`Pages of ${subject}`}>
       <button type="button" onClick={pages.previous} disabled={!pages.previous}>
         Previous
       </button>
@@ -193,7 +293,7 @@ export function CopyField({ label, text, rows }: { label: string; text: string; 
     );
     showToast(isCopied || document.execCommand("copy") ? "Copied." : "Press Ctrl+C to copy the selected text.");
   };
-  const common = { id, ref: ref, readOnly: true, value: text };
+  const common = { id, ref, readOnly: true, value: text };
   return (
     <div class="field">
       <label for={id}>{label}</label>

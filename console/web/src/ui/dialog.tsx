@@ -17,6 +17,8 @@ export function Dialog({ title, onClose, children, isWide }: DialogProps) {
   useEffect(() => {
     const opener = document.activeElement;
     ref.current?.showModal();
+    // `showModal` focuses the close button, and a field could not take the focus while the dialog was closed.
+    ref.current?.querySelector<HTMLElement>("[data-autofocus]")?.focus();
     return () => {
       if (opener instanceof HTMLElement) opener.focus();
     };
@@ -40,8 +42,8 @@ interface ConfirmDialogProps {
   children: ComponentChildren;
   confirmLabel: string;
   isDangerous?: boolean;
-  /** Performs the action. `overrides` holds the override options that the user has checked. */
-  onConfirm: (overrides: Record<string, true>) => Promise<void>;
+  /** Performs the action. `overrides` holds the override options that the user has checked. If it returns `false`, the dialog stays open. */
+  onConfirm: (overrides: Record<string, true>) => Promise<unknown>;
   onClose: () => void;
   /** Disables the confirm button while required input is missing. */
   isIncomplete?: boolean;
@@ -73,8 +75,7 @@ export function ConfirmDialog({
     setBusy(true);
     setError(undefined);
     try {
-      await onConfirm(overrides);
-      onClose();
+      if ((await onConfirm(overrides)) !== false) onClose();
     } catch (cause) {
       setError(cause);
       if (cause instanceof ApiError) setRequiredOverride(cause.overriddenBy);

@@ -1,6 +1,8 @@
 // Hooks that load data from the gateway: once, periodically or page by page.
-import { type Inputs, useCallback, useEffect, useRef, useState } from "preact/hooks";
-import type { Page } from "../lib/s3.ts";
+import { type Inputs, useCallback, useEffect, useMemo, useRef, useState } from "preact/hooks";
+import { getPermissions, type PermissionScope } from "../lib/admin.ts";
+import { KEYS_MAX, listAll, PAGE_SIZE, type Page } from "../lib/s3.ts";
+import { type Sort, sortRows } from "../lib/sort.ts";
 
 export interface Loaded<T> {
   /** The latest result. Kept while a reload is in flight. */
@@ -23,7 +25,8 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
     let timer: ReturnType<typeof setTimeout> | undefined;
     const poll = async () => {
       timer = undefined;
-      if (!document.hidden) {
+      // Only polling pauses: a single load would never be repeated.
+      if (!document.hidden || !intervalMs) {
         setState((previous) => (previous.key === key ? { ...previous, isLoading: true } : { key, isLoading: true }));
         try {
           const value = await load(controller.signal);
@@ -58,31 +61,89 @@ export function useLoad<T>(load: (signal: AbortSignal) => Promise<T>, inputs: In
   };
 }
 
-export interface Pages<T> extends Loaded<Page<T>> {
+export interface Paging<T> {
   items: T[];
-  /** Zero-based. */
-  page: number;
+  /** The number of items on earlier pages. */
+  offset: number;
   next?: (() => void) | undefined;
   previous?: (() => void) | undefined;
 }
 
+export type Pages<T> = Loaded<Page<T>> & Paging<T>;
+
 /** A paginated listing. Returns to the first page when an input changes. */
 export function usePages<T>(load: (token: string | undefined) => Promise<Page<T>>, inputs: Inputs): Pages<T> {
   const key = JSON.stringify(inputs);
-  const [position, setPosition] = useState<{ key: string; tokens: (string | undefined)[] }>({
-    key,
-    tokens: [undefined],
-  });
-  const tokens = position.key === key ? position.tokens : [undefined];
-  const loaded = useLoad(() => load(tokens.at(-1)), [key, tokens]);
-  const { value } = loaded;
+  const first = { token: undefined as string | undefined, offset: 0 };
+  const [position, setPosition] = useState({ key, visited: [first] });
+  const visited = position.key === key ? position.visited : [first];
+  const { token, offset } = visited.at(-1) ?? first;
+  const loaded = useLoad(() => load(token), [key, token]);
+  const { items, next } = loaded.value ?? { items: [] };
   return {
     ...loaded,
-    items: value?.items ?? [],
-    page: tokens.length - 1,
-    next: value?.next ? () => setPosition({ key, tokens: [...tokens, value.next] }) : undefined,
-    previous: tokens.length > 1 ? () => setPosition({ key, tokens: tokens.slice(0, -1) }) : undefined,
+    items,
+    offset,
+    next: next
+      ? () => setPosition({ key, visited: [...visited, { token: next, offset: offset + items.length }] })
+      : undefined,
+    previous: visited.length > 1 ? () => setPosition({ key, visited: visited.slice(0, -1) }) : undefined,
   };
+}
+
+/** Pages through a list that is in memory. Returns to the first page when an input changes. */
+export function useLocalPages<T>(all: T[], size: number, inputs: Inputs): Paging<T> {
+  const key = JSON.stringify(inputs);
+  const [position, setPosition] = useState({ key, offset: 0 });
+  const offset = position.key === key && position.offset < all.length ? position.offset : 0;
+  return {
+    items: useMemo(() => all.slice(offset, offset + size), [all, offset, size]),
+    offset,
+    next: offset + size < all.length ? () => setPosition({ key, offset: offset + size }) : undefined,
+    previous: offset > 0 ? () => setPosition({ key, offset: offset - size }) : undefined,
+  };
+}
+
+/** Servers list only by name, so any other order needs the whole listing, up to this many items. */
+export const SORTED_ITEMS_MAX = 10_000;
+
+/** Like `usePages`, in any order. `isPartial` is set if the listing was too long to sort completely. */
+export function useSortedPages<T>(
+  load: (token: string | undefined, limit: number) => Promise<Page<T>>,
+  inputs: Inputs,
+  sort: Sort,
+  sortValue: (item: T, column: string) => number | string | undefined,
+): Pages<T> & { isPartial: boolean } {
+  const isServerOrder = sort.column === "name" && !sort.isDescending;
+  const pages = usePages(
+    (token) => (isServerOrder ? load(token, PAGE_SIZE) : listAll((next) => load(next, KEYS_MAX), SORTED_ITEMS_MAX)),
+    [inputs, isServerOrder],
+  );
+  const sorted = useMemo(() => (isServerOrder ? [] : sortRows(pages.items, sort, sortValue)), [pages.value, sort]);
+  const sortedPages = useLocalPages(sorted, PAGE_SIZE, [inputs, sort]);
+  return isServerOrder
+    ? { ...pages, isPartial: false }
+    : { ...pages, ...sortedPages, isPartial: Boolean(pages.value?.next) };
+}
+
+/** Whether the user may perform an action. */
+export type Can = (action: string) => boolean;
+
+/** What the user may do in a bucket, or with a user, group or role. Until that is known, nothing is offered. */
+export function usePermissions(scope: PermissionScope) {
+  const loaded = useLoad(() => getPermissions(scope), ["permissions", scope]);
+  const can: Can = (action) => loaded.value?.actions.includes(action) ?? false;
+  return { ...loaded, can };
+}
+
+/** Runs changes, keeps the last error for display, and calls `onDone` after each success. */
+export function useAction(onDone: () => void): [unknown, (change: () => Promise<unknown>) => Promise<void>] {
+  const [error, setError] = useState<unknown>();
+  const run = async (change: () => Promise<unknown>) => {
+    setError(undefined);
+    await change().then(onDone, setError);
+  };
+  return [error, run];
 }
 
 /** Returns the value once it has been stable for `ms`, so that typing does not send a request per keystroke. */

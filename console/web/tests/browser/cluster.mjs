@@ -1,14 +1,17 @@
 // Starts a local cluster and a browser for the end-to-end test.
-import { spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
 import { existsSync } from "node:fs";
-import { mkdtemp, readdir, readFile, rm } from "node:fs/promises";
-import { createServer } from "node:net";
+import { mkdtemp, readdir, readFile, rm, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import { env, kill } from "node:process";
+import { text } from "node:stream/consumers";
+import { promisify } from "node:util";
 import { chromium } from "playwright-core";
 
-export const KEYS = { access: "CONSOLETEST", secret: "a-secret-for-tests-alone" };
+export const KEYS = { access: "CONSOLETEST", secret: "a-secret-only-for-tests" };
 const READY_MS = 60_000;
 
 function freePort() {
@@ -21,13 +24,27 @@ function freePort() {
   });
 }
 
+/** A webhook that records the events that it receives. */
+async function startWebhook(configFile) {
+  const events = [];
+  const server = createServer(async (request, response) => {
+    events.push(await text(request));
+    response.end();
+  }).unref();
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  await writeFile(configFile, `[[events]]\nname = "audit"\nwebhook = "http://127.0.0.1:${server.address().port}/"\n`);
+  return events;
+}
+
 /** Resolves once the cluster is ready. The cluster exits with this process, even if that is killed. */
-export async function start(program, options = []) {
+export async function start(program) {
   const directory = await mkdtemp(join(tmpdir(), "tenfour-console-"));
   const [s3, console] = [await freePort(), await freePort()];
   const data = join(directory, "data");
   const listenOptions = ["--s3", `127.0.0.1:${s3}`, "--console-listen", `127.0.0.1:${console}`];
-  const child = spawn(program, ["up", "--data", data, ...listenOptions, "--end-with-stdin", ...options], {
+  const eventsFile = join(directory, "events.toml");
+  const events = await startWebhook(eventsFile);
+  const child = spawn(program, ["up", "--data", data, ...listenOptions, "--events", eventsFile, "--end-with-stdin"], {
     stdio: ["pipe", "pipe", "pipe"],
     env: { ...env, TENFOUR_ACCESS_KEY: KEYS.access, TENFOUR_SECRET_KEY: KEYS.secret },
   });
@@ -36,8 +53,8 @@ export async function start(program, options = []) {
   await new Promise((resolve, reject) => {
     const fail = (reason) => reject(new Error(`tenfour up ${reason}:\n${output}`));
     const timer = setTimeout(() => fail("was not ready within a minute"), READY_MS);
-    const onOutput = (text) => {
-      output += text;
+    const onOutput = (chunk) => {
+      output += chunk;
       if (output.includes("tenfour is up")) resolve(clearTimeout(timer));
     };
     child.stdout.on("data", onOutput);
@@ -52,6 +69,9 @@ export async function start(program, options = []) {
   return {
     url: `http://127.0.0.1:${console}`,
     s3: `http://127.0.0.1:${s3}`,
+    data,
+    events,
+    admin: (...words) => promisify(execFile)(program, ["admin", ...words, "--data", data], { timeout: READY_MS }),
     signal: (name, signal) => signalProcess(data, name, signal),
     stop: async () => {
       child.stdin.end();

@@ -1,29 +1,19 @@
 // Browser steps for the actions that can lose data: restoring a version, and deleting a selection.
 import { deepEqual, equal, match } from "node:assert/strict";
-import { presign } from "./presign.mjs";
+import { bucketClient, helpersFor } from "./helpers.mjs";
 
 const BUCKET = "versions";
 
 /** `page` is signed in as root. */
 export function objectSteps(page, cluster) {
-  const s3 = async (method, path, headers = {}, body = undefined) => {
-    const response = await fetch(presign(cluster.s3, method, `/${BUCKET}${path}`, headers), { method, headers, body });
-    equal(response.ok, true, `${method} ${path}: ${await response.clone().text()}`);
-    return response;
-  };
+  const { s3, keys } = bucketClient(cluster, BUCKET);
+  const { button, confirm, dialog, open } = helpersFor(page);
   const setVersioning = (status) =>
     s3("PUT", "?versioning", {}, `<VersioningConfiguration><Status>${status}</Status></VersioningConfiguration>`);
-  const open = (route) => page.evaluate((hash) => location.assign(`#/${hash}`), route);
-  const button = (name, within = page) => within.getByRole("button", { name, exact: true });
-  const dialog = () => page.getByRole("dialog");
   const askToRestore = async (key) => {
     await open(`object?bucket=${BUCKET}&key=${key}`);
     await page.getByRole("heading", { name: key, level: 1 }).waitFor();
     await button("Restore").first().click();
-  };
-  const confirm = async (confirmLabel) => {
-    await button(confirmLabel, dialog()).click();
-    await dialog().waitFor({ state: "detached" });
   };
   return {
     "a restored version keeps its encryption, storage class, ACL, tags and metadata": async () => {
@@ -64,6 +54,7 @@ export function objectSteps(page, cluster) {
     "a restore warns that it replaces the null version while versioning is suspended": async () => {
       await setVersioning("Suspended");
       await askToRestore("s3");
+      match(await page.locator("tbody th").first().innerText(), /\d\d:\d\d:\d\d$/);
       await dialog().getByText("permanently replaces").waitFor();
       await button("Close", dialog()).click();
     },
@@ -80,7 +71,6 @@ export function objectSteps(page, cluster) {
       await page.getByText("1 selected").waitFor();
       await button("Delete").click();
       await confirm("Delete");
-      const keys = async (query) => (await (await s3("GET", query)).text()).match(/(?<=<Key>)[^<]*/g).join();
       equal(await keys("?list-type=2"), "blocked,s3");
       match(await keys("?versions"), /^blocked,blocked,blocked,/);
     },

@@ -1,7 +1,7 @@
 // Shows whether a user may perform an action, and which policy decides.
 import { useState } from "preact/hooks";
-import { type AccessDecision, explainAccess, type Whoami } from "../lib/admin.ts";
-import { ErrorNotice, Field, Status } from "../ui/components.tsx";
+import { type AccessDecision, explainAccess, type Whoami } from "../../lib/admin.ts";
+import { ErrorNotice, Field, Status } from "../../ui/components.tsx";
 
 const ACTIONS = [
   "s3:GetObject",

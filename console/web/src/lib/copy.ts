@@ -1,0 +1,136 @@
+// Server-side copies: copying and moving objects, and restoring an older version.
+
+import { forEachConcurrently } from "./concurrency.ts";
+import { s3Path, uriEncode } from "./encode.ts";
+import { ApiError, parseError } from "./errors.ts";
+import { formatBytes, pluralize } from "./format.ts";
+import { s3 } from "./request.ts";
+import { type Entry, KEYS_MAX, listAll, listObjects, s3Xml } from "./s3.ts";
+import { parseXml } from "./xml.ts";
+
+/** CopyObject keeps metadata and tags, but takes these from the request. */
+const NOT_COPIED = [
+  "x-amz-server-side-encryption",
+  "x-amz-server-side-encryption-aws-kms-key-id",
+  "x-amz-server-side-encryption-bucket-key-enabled",
+  "x-amz-storage-class",
+];
+
+/** S3's limit for CopyObject. */
+const COPY_BYTES_MAX = 5 * 2 ** 30;
+/** Larger jobs should not depend on a browser tab. */
+const OBJECTS_MAX = 10_000;
+
+/** Whether the request was rejected and had no effect. */
+const isRejection = (error: unknown): boolean => error instanceof ApiError && !error.isRetryable;
+
+/** The version's ACL as request headers; none if it is private. */
+async function grantsOf(bucket: string, key: string, versionId: string): Promise<Record<string, string>> {
+  const acl = await s3Xml({ bucket, key, query: { acl: "", versionId } });
+  const grants = acl.child("AccessControlList").children("Grant");
+  const owner = acl.child("Owner").text("ID");
+  const headers: Record<string, string> = {};
+  if (grants.every((grant) => grant.child("Grantee").text("ID") === owner)) return headers;
+  for (const grant of grants) {
+    const name = `x-amz-grant-${grant.text("Permission").toLowerCase().replace("_", "-")}`;
+    const uri = grant.child("Grantee").text("URI");
+    const grantee = uri ? `uri="${uri}"` : `id="${grant.child("Grantee").text("ID")}"`;
+    headers[name] = headers[name] ? `${headers[name]}, ${grantee}` : grantee;
+  }
+  return headers;
+}
+
+/** The headers that copy exactly this object, with its encryption and storage class. */
+async function copyHeaders(bucket: string, key: string, versionId?: string): Promise<Record<string, string>> {
+  const source = await s3({ method: "HEAD", bucket, key, query: { versionId } }).catch((error: unknown) => {
+    if (!(error instanceof ApiError && error.status === 400 && error.code === "400")) throw error;
+    const message = "This object cannot be read here. If it uses SSE-C, copy it with a client that has its key.";
+    throw new ApiError(error.code, message, error.status);
+  });
+  return {
+    ...Object.fromEntries([...source.headers].filter(([name]) => NOT_COPIED.includes(name))),
+    "x-amz-copy-source": s3Path(bucket, key) + (versionId ? `?versionId=${uriEncode(versionId)}` : ""),
+    "x-amz-copy-source-if-match": source.headers.get("etag") ?? "",
+  };
+}
+
+async function copyObject(bucket: string, key: string, headers: Record<string, string>): Promise<void> {
+  const text = await (await s3({ method: "PUT", bucket, key, headers })).text();
+  // A slow copy returns 200 before it completes, so the body may hold an error.
+  if (parseXml(text).name === "Error") throw parseError(500, text);
+}
+
+/** If the ACL cannot be read or set, the new version is private. If its encryption cannot be kept, the restore fails. */
+export async function restore(bucket: string, key: string, versionId: string): Promise<{ hasAcl: boolean }> {
+  const headers = await copyHeaders(bucket, key, versionId);
+  try {
+    await copyObject(bucket, key, { ...headers, ...(await grantsOf(bucket, key, versionId)) });
+    return { hasAcl: true };
+  } catch (error) {
+    if (!isRejection(error)) throw error;
+    await copyObject(bucket, key, headers);
+    return { hasAcl: false };
+  }
+}
+
+export interface CopyPlan {
+  sourceBucket: string;
+  destinationBucket: string;
+  objects: { source: string; destination: string }[];
+}
+
+/** Expands folders into their objects. `rename` maps a source key to its destination key. */
+export async function planCopy(
+  sourceBucket: string,
+  entries: Entry[],
+  destinationBucket: string,
+  rename: (key: string) => string,
+): Promise<CopyPlan> {
+  const reject = (message: string) => new ApiError("InvalidCopy", message, 400);
+  const files = entries.filter(({ isFolder }) => !isFolder);
+  for (const { key: prefix } of entries.filter(({ isFolder }) => isFolder)) {
+    const load = (token?: string) =>
+      listObjects({ bucket: sourceBucket, prefix, token, recursive: true, limit: KEYS_MAX });
+    const { items, next } = await listAll(load, OBJECTS_MAX);
+    files.push(...items);
+    if (next || files.length > OBJECTS_MAX) {
+      throw reject(`The console copies at most ${pluralize(OBJECTS_MAX, "object")} at once. Use aws s3 sync for more.`);
+    }
+  }
+  const oversized = files.find(({ bytes }) => bytes > COPY_BYTES_MAX);
+  if (oversized) throw reject(`${oversized.key} is larger than ${formatBytes(COPY_BYTES_MAX)}. Use aws s3 cp for it.`);
+  const objects = files.map(({ key }) => ({ source: key, destination: rename(key) }));
+  const sources = new Set(files.map(({ key }) => key));
+  if (sourceBucket === destinationBucket && objects.some(({ destination }) => sources.has(destination))) {
+    throw reject("The destination overlaps the source. Choose another folder or name.");
+  }
+  return { sourceBucket, destinationBucket, objects };
+}
+
+/**
+ * Overwrites only the keys in `replaceable`. A move deletes each source after its copy, unless the source has changed
+ * in the meantime. Stops at the first error.
+ */
+export async function runCopy(
+  { sourceBucket, destinationBucket, objects }: CopyPlan,
+  { isMove, replaceable, signal }: { isMove: boolean; replaceable: Set<string>; signal: AbortSignal },
+  onObjectDone: () => void,
+): Promise<void> {
+  await forEachConcurrently(objects, async ({ source, destination }) => {
+    signal.throwIfAborted();
+    try {
+      const headers = await copyHeaders(sourceBucket, source);
+      if (!replaceable.has(destination)) headers["if-none-match"] = "*";
+      await copyObject(destinationBucket, destination, headers);
+      const isUnchanged = { "if-match": headers["x-amz-copy-source-if-match"] ?? "" };
+      if (isMove) await s3({ method: "DELETE", bucket: sourceBucket, key: source, headers: isUnchanged });
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      const reason = error.isPreconditionFailed
+        ? "its destination exists, or it has just been changed."
+        : error.message;
+      throw new ApiError(error.code, `Stopped at ${source}: ${reason}`, error.status);
+    }
+    onObjectDone();
+  });
+}

@@ -1,0 +1,187 @@
+// Bucket settings that are lists of rules: lifecycle, CORS and event notifications. Each type holds everything that the
+// server stores, so that saving one rule does not change the others. Numbers are kept as text, and empty means unset.
+import { escapeXml, xmlGroup, xmlText } from "./encode.ts";
+import { ApiError } from "./errors.ts";
+import { s3 } from "./request.ts";
+import { putXml } from "./s3.ts";
+import { getSetting } from "./settings.ts";
+import type { XmlNode } from "./xml.ts";
+
+export interface RuleFormat<Rule> {
+  subresource: string;
+  rootElement: string;
+  ruleElement: string;
+  parse: (node: XmlNode) => Rule;
+  /** The children of the rule's element. */
+  serialize: (rule: Rule) => string[];
+}
+
+export async function getRules<Rule>(bucket: string, format: RuleFormat<Rule>): Promise<Rule[]> {
+  return (await getSetting(bucket, format.subresource)).children(format.ruleElement).map(format.parse);
+}
+
+/**
+ * Adds, replaces or removes a rule. S3 can only store all rules at once, so they are read again first, to keep changes
+ * that were made since the page was loaded.
+ */
+export async function changeRule<Rule>(
+  bucket: string,
+  format: RuleFormat<Rule>,
+  before: Rule | undefined,
+  after: Rule | undefined,
+): Promise<void> {
+  const rules = await getRules(bucket, format);
+  const index = before ? rules.findIndex((rule) => JSON.stringify(rule) === JSON.stringify(before)) : rules.length;
+  if (index < 0)
+    throw new ApiError("Conflict", "This rule has been changed elsewhere. Reload the page to see it.", 409);
+  rules.splice(index, 1, ...(after ? [after] : []));
+  const query = { [format.subresource]: "" };
+  const isNotification = format.subresource === "notification";
+  if (!rules.length && !isNotification) {
+    await s3({ method: "DELETE", bucket, query });
+    return;
+  }
+  const elements = rules.map((rule) => xmlGroup(format.ruleElement, ...format.serialize(rule)));
+  // A failing target of another rule must not prevent a removal.
+  const headers = isNotification && !after ? { "x-amz-skip-destination-validation": "true" } : {};
+  await putXml({ bucket, query }, `<${format.rootElement}>${elements.join("")}</${format.rootElement}>`, headers);
+}
+
+const texts = (node: XmlNode, name: string): string[] => node.children(name).map((child) => child.text());
+const xmlList = (name: string, values: string[]): string => values.map((value) => xmlText(name, value.trim())).join("");
+
+export interface LifecycleRule {
+  id: string;
+  isEnabled: boolean;
+  prefix: string;
+  tags: [string, string][];
+  largerThan: string;
+  smallerThan: string;
+  expirationDays: string;
+  /** `YYYY-MM-DD`. */
+  expirationDate: string;
+  removesDeleteMarkers: boolean;
+  noncurrentDays: string;
+  keptVersions: string;
+  uploadDays: string;
+}
+
+export const LIFECYCLE: RuleFormat<LifecycleRule> = {
+  subresource: "lifecycle",
+  rootElement: "LifecycleConfiguration",
+  ruleElement: "Rule",
+  parse: (node) => {
+    const filter = node.child("Filter").children("And")[0] ?? node.child("Filter");
+    const [expiration, noncurrent] = [node.child("Expiration"), node.child("NoncurrentVersionExpiration")];
+    return {
+      id: node.text("ID"),
+      isEnabled: node.text("Status") === "Enabled",
+      prefix: filter.text("Prefix") || node.text("Prefix"),
+      tags: filter.children("Tag").map((tag) => [tag.text("Key"), tag.text("Value")]),
+      largerThan: filter.text("ObjectSizeGreaterThan"),
+      smallerThan: filter.text("ObjectSizeLessThan"),
+      expirationDays: expiration.text("Days"),
+      expirationDate: expiration.text("Date").slice(0, 10),
+      removesDeleteMarkers: expiration.text("ExpiredObjectDeleteMarker") === "true",
+      noncurrentDays: noncurrent.text("NoncurrentDays"),
+      keptVersions: noncurrent.text("NewerNoncurrentVersions"),
+      uploadDays: node.child("AbortIncompleteMultipartUpload").text("DaysAfterInitiation"),
+    };
+  },
+  serialize: (rule) => {
+    const conditions = [
+      xmlText("Prefix", rule.prefix),
+      // A tag without a name is sent too, and rejected: dropping it would make the rule delete more than intended.
+      ...rule.tags.map(([key, value]) => `<Tag><Key>${escapeXml(key)}</Key><Value>${escapeXml(value)}</Value></Tag>`),
+      xmlText("ObjectSizeGreaterThan", rule.largerThan),
+      xmlText("ObjectSizeLessThan", rule.smallerThan),
+    ].filter(Boolean);
+    const expiration = [
+      xmlText("Days", rule.expirationDays),
+      xmlText("Date", rule.expirationDate && `${rule.expirationDate}T00:00:00Z`),
+      xmlText("ExpiredObjectDeleteMarker", rule.removesDeleteMarkers ? "true" : ""),
+    ];
+    const hasOtherActions = Boolean(rule.noncurrentDays || rule.uploadDays);
+    return [
+      xmlText("ID", rule.id),
+      xmlText("Status", rule.isEnabled ? "Enabled" : "Disabled"),
+      `<Filter>${conditions.length > 1 ? xmlGroup("And", ...conditions) : conditions.join("")}</Filter>`,
+      // S3 stores a rule whose only action is `false`, so such a rule has to survive a change of the others.
+      xmlGroup("Expiration", ...expiration) ||
+        (hasOtherActions ? "" : xmlGroup("Expiration", xmlText("ExpiredObjectDeleteMarker", "false"))),
+      xmlGroup(
+        "NoncurrentVersionExpiration",
+        xmlText("NoncurrentDays", rule.noncurrentDays),
+        xmlText("NewerNoncurrentVersions", rule.keptVersions),
+      ),
+      xmlGroup("AbortIncompleteMultipartUpload", xmlText("DaysAfterInitiation", rule.uploadDays)),
+    ];
+  },
+};
+
+export interface CorsRule {
+  id: string;
+  origins: string[];
+  methods: string[];
+  allowedHeaders: string[];
+  exposedHeaders: string[];
+  maxAgeSeconds: string;
+}
+
+export const CORS: RuleFormat<CorsRule> = {
+  subresource: "cors",
+  rootElement: "CORSConfiguration",
+  ruleElement: "CORSRule",
+  parse: (node) => ({
+    id: node.text("ID"),
+    origins: texts(node, "AllowedOrigin"),
+    methods: texts(node, "AllowedMethod"),
+    allowedHeaders: texts(node, "AllowedHeader"),
+    exposedHeaders: texts(node, "ExposeHeader"),
+    maxAgeSeconds: node.text("MaxAgeSeconds"),
+  }),
+  serialize: (rule) => [
+    xmlText("ID", rule.id),
+    xmlList("AllowedOrigin", rule.origins),
+    xmlList("AllowedMethod", rule.methods),
+    xmlList("AllowedHeader", rule.allowedHeaders),
+    xmlList("ExposeHeader", rule.exposedHeaders),
+    xmlText("MaxAgeSeconds", rule.maxAgeSeconds),
+  ],
+};
+
+export interface EventRule {
+  id: string;
+  targetArn: string;
+  events: string[];
+  prefix: string;
+  suffix: string;
+}
+
+export const EVENTS: RuleFormat<EventRule> = {
+  subresource: "notification",
+  rootElement: "NotificationConfiguration",
+  ruleElement: "QueueConfiguration",
+  parse: (node) => {
+    const filters = node.child("Filter").child("S3Key").children("FilterRule");
+    const filter = (name: string) =>
+      filters.find((rule) => rule.text("Name").toLowerCase() === name)?.text("Value") ?? "";
+    return {
+      id: node.text("Id"),
+      targetArn: node.text("Queue"),
+      events: texts(node, "Event"),
+      prefix: filter("prefix"),
+      suffix: filter("suffix"),
+    };
+  },
+  serialize: (rule) => {
+    const filter = (name: string, value: string) =>
+      value && xmlGroup("FilterRule", xmlText("Name", name), xmlText("Value", value));
+    return [
+      xmlText("Id", rule.id),
+      xmlText("Queue", rule.targetArn),
+      xmlList("Event", rule.events),
+      xmlGroup("Filter", xmlGroup("S3Key", filter("prefix", rule.prefix), filter("suffix", rule.suffix))),
+    ];
+  },
+};

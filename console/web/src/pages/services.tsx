@@ -1,0 +1,190 @@
+// The cluster's other processes and background work: metadata replicas, gateways, backups and event delivery.
+
+import { type Backup, type Cluster, getServices, type Replica } from "../lib/admin.ts";
+import { formatBytes, formatCount, formatDuration, formatTimestamp, pluralize } from "../lib/format.ts";
+import { now } from "../lib/session.ts";
+import { Heading, Pager, Pending, Section, Status } from "../ui/components.tsx";
+import { useLoad, useLocalPages } from "../ui/load.ts";
+import { Table } from "../ui/table.tsx";
+import { AdminCommand, ReplicaDownAdvice } from "./advice.tsx";
+import { useCluster } from "./overview.tsx";
+
+const POLL_INTERVAL_MS = 5000;
+/** As in `tenfour status`. Gateways send a heartbeat every ten seconds. */
+const GATEWAY_SILENCE_MS = 45_000;
+const BACKUPS_PER_PAGE = 10;
+
+export function Services() {
+  const cluster = useCluster();
+  const services = useLoad(getServices, ["services"], POLL_INTERVAL_MS);
+  return (
+    <>
+      <Heading>Services</Heading>
+      <Pending load={cluster.error ? cluster : services} />
+      {services.value && <Replicas replicas={services.value.replicas} />}
+      {services.value && cluster.value && (
+        <>
+          <MetadataGroups cluster={cluster.value} />
+          <Gateways cluster={cluster.value} />
+          <Backups backups={services.value.backups} />
+          <EventTargets cluster={cluster.value} />
+        </>
+      )}
+    </>
+  );
+}
+
+function replicaStatus({ id, groups }: Replica) {
+  if (id === null) return <Status kind="critical">not responding</Status>;
+  const lag = Math.max(0, ...groups.map((group) => group.entries_behind));
+  if (lag > 0) return <Status kind="warning">{pluralize(lag, "entry", "entries")} behind</Status>;
+  return groups.some(({ voter }) => voter) ? (
+    <Status kind="ok">up</Status>
+  ) : (
+    <Status kind="plain">up, not a voter</Status>
+  );
+}
+
+function Replicas({ replicas }: { replicas: Replica[] }) {
+  const groupNames = (groups: Replica["groups"]) => groups.map(({ group }) => group).join(", ") || "–";
+  return (
+    <Section title="Metadata replicas">
+      <Table
+        rows={replicas}
+        rowKey={({ address }) => address}
+        columns={[
+          { label: "Replica", class: "nowrap", cell: ({ id }) => (id === null ? "–" : `meta-${id}`) },
+          { label: "State", cell: replicaStatus },
+          { label: "Address", class: "key", cell: ({ address }) => address },
+          { label: "Groups", class: "wide-only", cell: ({ groups }) => groupNames(groups) },
+          {
+            label: "Leads",
+            class: "wide-only",
+            cell: ({ groups }) => groupNames(groups.filter(({ leader }) => leader)),
+          },
+        ]}
+      />
+      {replicas.some(({ id }) => id === null) && (
+        <div class="guide">
+          <ReplicaDownAdvice replicaAddress={replicas.find(({ id }) => id !== null)?.address} />
+        </div>
+      )}
+    </Section>
+  );
+}
+
+function MetadataGroups({ cluster }: { cluster: Cluster }) {
+  return (
+    <Section title="Metadata groups">
+      <p class="muted">Group 0 holds the cluster map, buckets and users. The others hold the objects' metadata.</p>
+      <Table
+        rows={cluster.metadata_groups}
+        rowKey={(group) => group.group_id}
+        columns={[
+          { label: "Group", cell: (group) => group.group_id },
+          {
+            label: "Leader",
+            cell: (group) => (group.leader_id === null ? <Status kind="critical">none</Status> : group.leader),
+          },
+          {
+            label: "Voters up to date",
+            cell: (group) => (
+              <Status kind={group.voters_there === group.voters_total ? "ok" : "warning"}>{group.voters}</Status>
+            ),
+          },
+          { label: "May lose", cell: (group) => pluralize(group.may_lose, "replica") },
+        ]}
+      />
+    </Section>
+  );
+}
+
+function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
+  const silent = leases.filter((lease) => (lease.silent_ms ?? 0) > GATEWAY_SILENCE_MS);
+  return (
+    <Section title="Gateways">
+      <Table
+        rows={leases}
+        rowKey={(_, index) => index}
+        columns={[
+          { label: "Name", class: "key", cell: (lease) => lease.gateway },
+          {
+            label: "State",
+            cell: (lease) =>
+              silent.includes(lease) ? <Status kind="critical">not responding</Status> : <Status kind="ok">up</Status>,
+          },
+          {
+            label: "Last heartbeat",
+            cell: (lease) => (lease.silent_ms === null ? "–" : `${formatDuration(lease.silent_ms / 1000)} ago`),
+          },
+        ]}
+      />
+      {silent.length > 0 && (
+        <div class="guide">
+          <p>
+            The space of deleted objects is not freed while a gateway does not respond. Restart it or, if it is
+            permanently gone, run:
+            {silent.map(({ gateway }) => (
+              <AdminCommand key={gateway} words={["gateway", "forget", gateway]} />
+            ))}
+          </p>
+        </div>
+      )}
+    </Section>
+  );
+}
+
+function Backups({ backups }: { backups: Backup[] }) {
+  const pages = useLocalPages(backups, BACKUPS_PER_PAGE, []);
+  const age = (backup: Backup) => formatDuration((now().getTime() - backup.taken_ms) / 1000);
+  return (
+    <Section title="Metadata backups">
+      <p class="muted">
+        Gateways back up the metadata to the nodes' disks. Restoring a backup requires the cluster key, so keep a copy
+        of it elsewhere.
+      </p>
+      {backups.length === 0 && (
+        <p>
+          <Status kind="warning">There is no backup yet.</Status>
+        </p>
+      )}
+      <Table
+        rows={pages.items}
+        rowKey={(backup) => backup.number}
+        columns={[
+          { label: "Taken", class: "nowrap", cell: (backup) => formatTimestamp(new Date(backup.taken_ms)) },
+          { label: "Age", cell: age },
+          { label: "Number", class: "number wide-only", cell: (backup) => backup.number },
+          { label: "Size", class: "number", cell: (backup) => formatBytes(backup.bytes) },
+        ]}
+      />
+      <Pager pages={pages} subject="backups" />
+      <p>
+        To take one now:
+        <AdminCommand words={["backup-metadata"]} />
+      </p>
+    </Section>
+  );
+}
+
+function EventTargets({ cluster }: { cluster: Cluster }) {
+  const targets = Object.entries(cluster.events).map(([name, backlog]) => ({ name, ...backlog }));
+  if (!targets.length) return null;
+  return (
+    <Section title="Event delivery">
+      <Table
+        rows={targets}
+        rowKey={({ name }) => name}
+        columns={[
+          { label: "Target", cell: ({ name }) => name },
+          {
+            label: "State",
+            cell: ({ error }) => <Status kind={error ? "critical" : "ok"}>{error || "delivering"}</Status>,
+          },
+          { label: "Pending", class: "number", cell: ({ waiting }) => formatCount(waiting) },
+          { label: "Dropped", class: "number", cell: ({ dropped }) => formatCount(dropped) },
+        ]}
+      />
+    </Section>
+  );
+}

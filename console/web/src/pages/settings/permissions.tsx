@@ -1,0 +1,115 @@
+// A bucket's policy and public access block.
+import { useState } from "preact/hooks";
+import { getPolicy, isPublicAccessBlocked, setPolicy, setPublicAccessBlock } from "../../lib/settings.ts";
+import { Checkbox, ErrorNotice, Field, Pending, Section, showToast } from "../../ui/components.tsx";
+import { useAction, useLoad } from "../../ui/load.ts";
+import { isAllowed } from "../props.ts";
+import { AccessCheck } from "./access-check.tsx";
+import type { SettingProps } from "./props.ts";
+
+function policyTemplates(bucket: string): Record<string, unknown> {
+  const statement = (principal: unknown, write: boolean) => ({
+    Version: "2012-10-17",
+    Statement: [
+      { Effect: "Allow", Principal: principal, Action: "s3:ListBucket", Resource: `arn:aws:s3:::${bucket}` },
+      {
+        Effect: "Allow",
+        Principal: principal,
+        Action: write ? ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"] : "s3:GetObject",
+        Resource: `arn:aws:s3:::${bucket}/*`,
+      },
+    ],
+  });
+  const user = { AWS: "arn:aws:iam::000000000000:user/NAME" };
+  return {
+    "Read-only for one user": statement(user, false),
+    "Read and write for one user": statement(user, true),
+    "Public read": statement("*", false),
+  };
+}
+
+export function Permissions({ bucket, me, can }: SettingProps) {
+  return (
+    <>
+      {can("s3:GetBucketPolicy") && <Policy bucket={bucket} canEdit={can("s3:PutBucketPolicy")} />}
+      {can("s3:GetBucketPublicAccessBlock") && (
+        <PublicAccess bucket={bucket} canEdit={can("s3:PutBucketPublicAccessBlock")} />
+      )}
+      {isAllowed(me, "tenfour:GetCluster") && <AccessCheck bucket={bucket} me={me} />}
+    </>
+  );
+}
+
+function Policy({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
+  const saved = useLoad(() => getPolicy(bucket), ["policy", bucket]);
+  const [edited, setEdited] = useState<string>();
+  const text = edited ?? saved.value ?? "";
+  const [error, run] = useAction(() => {
+    showToast(text.trim() ? "Policy saved." : "Policy removed.");
+    setEdited(undefined);
+    saved.reload();
+  });
+  const save = (event: Event) => {
+    event.preventDefault();
+    void run(() => setPolicy(bucket, text));
+  };
+  return (
+    <Section title="Bucket policy">
+      <p>The bucket's owner has full access. A bucket policy grants or denies access to others.</p>
+      <Pending load={saved} />
+      {saved.value !== undefined &&
+        !canEdit &&
+        (text ? <pre class="panel">{text}</pre> : <p class="empty">This bucket has no policy.</p>)}
+      {saved.value !== undefined && canEdit && (
+        <form onSubmit={save}>
+          <Field
+            label="Policy"
+            value={text}
+            rows={text ? 16 : 4}
+            onInput={setEdited}
+            hint="An IAM policy in JSON. Leave it empty to remove the policy."
+          />
+          <p class="toolbar">
+            <span>Templates:</span>
+            {Object.entries(policyTemplates(bucket)).map(([label, template]) => (
+              <button type="button" key={label} onClick={() => setEdited(JSON.stringify(template, null, 2))}>
+                {label}
+              </button>
+            ))}
+          </p>
+          <ErrorNotice error={error} />
+          {edited !== undefined && edited !== saved.value && (
+            <p class="toolbar">
+              <button type="submit" class="primary">
+                Save policy
+              </button>
+              <button type="button" onClick={() => setEdited(undefined)}>
+                Discard changes
+              </button>
+            </p>
+          )}
+        </form>
+      )}
+    </Section>
+  );
+}
+
+function PublicAccess({ bucket, canEdit }: { bucket: string; canEdit: boolean }) {
+  const saved = useLoad(() => isPublicAccessBlocked(bucket), ["public-access", bucket]);
+  const [error, run] = useAction(saved.reload);
+  const change = async (isBlocked: boolean) => {
+    await setPublicAccessBlock(bucket, isBlocked);
+    showToast(isBlocked ? "Public access blocked." : "Public access unblocked.");
+  };
+  return (
+    <Section title="Public access">
+      <Pending load={saved} />
+      <ErrorNotice error={error} />
+      {saved.value !== undefined && (
+        <Checkbox checked={saved.value} disabled={!canEdit} onChange={(isBlocked) => run(() => change(isBlocked))}>
+          Block public access, regardless of the policy
+        </Checkbox>
+      )}
+    </Section>
+  );
+}

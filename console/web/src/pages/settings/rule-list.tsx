@@ -1,0 +1,90 @@
+// A bucket setting that is a list of rules, with dialogs to add, edit and remove one.
+import type { ComponentChildren } from "preact";
+import { useState } from "preact/hooks";
+import { changeRule, getRules, type RuleFormat } from "../../lib/rules.ts";
+import { Pending, showToast } from "../../ui/components.tsx";
+import { ConfirmDialog } from "../../ui/dialog.tsx";
+import { useLoad } from "../../ui/load.ts";
+import { actionsColumn, type Column, Table } from "../../ui/table.tsx";
+
+export interface RuleFormProps<Rule> {
+  rule: Rule;
+  update: (change: Partial<Rule>) => void;
+}
+
+interface RuleListProps<Rule> {
+  bucket: string;
+  format: RuleFormat<Rule>;
+  columns: Column<Rule>[];
+  canEdit: boolean;
+  emptyText: string;
+  /** The initial values of a new rule; undefined if none can be added. */
+  newRule: Rule | undefined;
+  isComplete: (rule: Rule) => boolean;
+  form: (props: RuleFormProps<Rule>) => ComponentChildren;
+}
+
+export function RuleList<Rule extends { id: string }>(props: RuleListProps<Rule>) {
+  const { bucket, format, columns, canEdit, emptyText, newRule, isComplete, form } = props;
+  const rules = useLoad(() => getRules(bucket, format), [format.subresource, bucket]);
+  const [editing, setEditing] = useState<{ saved?: Rule; draft: Rule }>();
+  const [removing, setRemoving] = useState<Rule>();
+  const save = async (before: Rule | undefined, after: Rule | undefined) => {
+    await changeRule(bucket, format, before, after);
+    showToast(after ? "Rule saved." : "Rule removed.");
+    rules.reload();
+  };
+  const buttons = (rule: Rule) => (
+    <>
+      <button type="button" aria-label={`Edit ${rule.id}`} onClick={() => setEditing({ saved: rule, draft: rule })}>
+        Edit
+      </button>
+      <button type="button" aria-label={`Remove ${rule.id}`} onClick={() => setRemoving(rule)}>
+        Remove
+      </button>
+    </>
+  );
+  return (
+    <>
+      <Pending load={rules} />
+      {rules.value?.length === 0 && <p class="empty">{emptyText}</p>}
+      <Table
+        columns={[...columns, canEdit && actionsColumn(buttons)]}
+        rows={rules.value ?? []}
+        rowKey={(_, index) => index}
+      />
+      {canEdit && newRule && rules.value && (
+        <button type="button" class="primary" onClick={() => setEditing({ draft: newRule })}>
+          Add rule
+        </button>
+      )}
+      {editing && (
+        <ConfirmDialog
+          title={editing.saved ? "Edit rule" : "New rule"}
+          confirmLabel="Save"
+          isWide
+          isIncomplete={!isComplete(editing.draft)}
+          onConfirm={() => save(editing.saved, editing.draft)}
+          onClose={() => setEditing(undefined)}
+        >
+          {form({
+            rule: editing.draft,
+            update: (change) =>
+              setEditing((current) => current && { ...current, draft: { ...current.draft, ...change } }),
+          })}
+        </ConfirmDialog>
+      )}
+      {removing && (
+        <ConfirmDialog
+          title={removing.id ? `Remove the rule “${removing.id}”?` : "Remove this rule?"}
+          confirmLabel="Remove"
+          isDangerous
+          onConfirm={() => save(removing, undefined)}
+          onClose={() => setRemoving(undefined)}
+        >
+          <p>It stops applying immediately. The bucket's other rules are kept.</p>
+        </ConfirmDialog>
+      )}
+    </>
+  );
+}

@@ -1,0 +1,67 @@
+// Browser steps for the charts, the page of services, and the advice for each kind of deployment.
+import { deepEqual, equal, match, ok } from "node:assert/strict";
+import { bucketClient, helpersFor } from "./helpers.mjs";
+
+export function operationSteps(page, cluster, { inspect }) {
+  const { link, open, text } = helpersFor(page);
+  const section = (name) => page.getByRole("region", { name, exact: true });
+  const legendShows = (title, pattern) =>
+    page.locator(".chart", { hasText: title }).locator(".legend", { hasText: pattern }).waitFor();
+  return {
+    "the charts have axes, and count S3 requests but not the console's polling": async () => {
+      const { s3 } = bucketClient(cluster, "traffic");
+      await s3("PUT", "");
+      await link("Overview").click();
+      await legendShows("Requests", /All 0\/s/);
+      await s3("PUT", "/a", {}, Buffer.alloc(1 << 20));
+      await legendShows("Throughput", /Received \d+ KiB\/s/);
+      await legendShows("Capacity", /Total [\d.]+ [GT]iB/);
+      equal(await page.locator(".chart").count(), 4);
+      for (const chart of await page.locator(".chart").all()) {
+        ok((await chart.locator(".value-tick").count()) >= 3 && (await chart.locator(".time-tick").count()) >= 2);
+      }
+      equal(await page.getByRole("rowheader", { name: /^(Other|Iam)$/ }).count(), 0);
+    },
+    "lists metadata replicas and gateways, and reports a replica that hangs": async () => {
+      await link("Services").click();
+      await section("Gateways").getByRole("cell", { name: "up" }).waitFor();
+      deepEqual(await section("Metadata replicas").locator("tbody th").allInnerTexts(), ["meta-1", "meta-2", "meta-3"]);
+      await cluster.signal("meta-3", "SIGSTOP");
+      await section("Metadata replicas").getByText("not responding").waitFor();
+      await text(`${cluster.data}/logs`);
+      await inspect(page, "services-degraded");
+      await cluster.signal("meta-3", "SIGCONT");
+      await section("Metadata replicas").getByRole("rowheader", { name: "meta-3" }).waitFor();
+    },
+    "the advice fits clusters on hosts and on Kubernetes": async () => {
+      // The test's cluster is a local one, so these deployments and the failed disk are mocked.
+      await page.route("**/v1/cluster", async (route) => {
+        const json = await (await route.fetch()).json();
+        Object.assign(json.nodes[2].targets[0], {
+          healthy: false,
+          folder: "/mnt/disk-1/tenfour",
+          why: "a flush failed",
+        });
+        await route.fulfill({ json });
+      });
+      const adviceFor = async (deployment) => {
+        await page.route("**/v1/deployment", (route) => route.fulfill({ json: deployment }));
+        await open("hosts");
+        await page.getByText("Add a host").click();
+        await page.locator(".more li").first().waitFor();
+        const addHost = await page.locator(".more").innerText();
+        await link("Node 3").click();
+        await page.locator(".guide .command").first().waitFor();
+        return addHost + (await page.locator(".guide").innerText());
+      };
+      const onHosts = await adviceFor({ kind: "shared-file", file: "/etc/tenfour/cluster.toml" });
+      match(onHosts, /tenfour join 127\.[\d.]+:\d+ --token TOKEN --start/);
+      match(onHosts, /install -d .* \/mnt\/disk-1\/tenfour/);
+      ok(onHosts.includes("/etc/tenfour/cluster.toml") && !onHosts.includes("node.toml"));
+      await inspect(page, "host-failed-disk");
+      const onKubernetes = await adviceFor({ kind: "kubernetes", pod: "s3-gateway-1" });
+      match(onKubernetes, /helm upgrade.*kubectl delete pvc disk-1-s3-node-3 /s);
+      await page.unrouteAll({ behavior: "ignoreErrors" });
+    },
+  };
+}
