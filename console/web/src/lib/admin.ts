@@ -238,3 +238,18 @@ export async function updateNode(
 ): Promise<string> {
   return (await admin<{ told: string }>(`nodes/${node}/${action}`, options)).told;
 }
+
+/** Runs a `tenfour admin` command, such as `kms/rotate`, in the gateway. */
+const runCommand = (name: string, options: Record<string, string> = {}) =>
+  admin<unknown>(`commands/admin/${name}`, options);
+
+/** `null` removes a limit. */
+export const setQuota = (bucket: string, bytes: number | null, objects: number | null) =>
+  runCommand("quota/set", { bucket, bytes: String(bytes ?? "none"), objects: String(objects ?? "none") });
+
+export type KeyAction = "rotate" | "enable" | "disable" | "restrict" | "unrestrict" | "delete" | "cancel-deletion";
+
+export const createKmsKey = (id: string, description: string) => runCommand("kms/create", { id, description });
+export const updateKmsKey = (id: string, action: KeyAction) =>
+  runCommand(`kms/${action}`, action === "delete" ? { id, confirm: id } : { id });
+export const backUpMetadata = () => runCommand("backup-metadata");

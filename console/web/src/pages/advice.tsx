@@ -92,8 +92,13 @@ export function ReplaceDiskAdvice({ disk, node }: { disk: Disk; node: Node }) {
         </li>
       )}
       <li>
-        In {deployment.kind === "shared-file" ? <code>{deployment.file}</code> : "the node's configuration file"} on
-        that host, give the disk the unused id that <code>tenfour status</code> ends with. Then restart the node:
+        If {deployment.kind === "shared-file" ? <code>{deployment.file}</code> : "the node's configuration file"} on
+        that host sets the id {disk.id}, remove it.
+      </li>
+      <li>
+        {disk.state === "lost"
+          ? "Restart the node:"
+          : "Wait until this page shows the disk as lost, which can take ten minutes. Then restart the node:"}
         <Command>systemctl restart tenfour@node</Command>
       </li>
       <li>When the new disk appears on this page, add it to the cluster.</li>

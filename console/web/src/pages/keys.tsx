@@ -1,10 +1,16 @@
-import type { KmsKey } from "../lib/admin.ts";
+// The cluster's encryption keys, for SSE-S3 and SSE-KMS.
+import { useState } from "preact/hooks";
+import { createKmsKey, type KeyAction, type KmsKey, updateKmsKey } from "../lib/admin.ts";
 import { formatDateTime } from "../lib/format.ts";
 import { href } from "../lib/route.ts";
-import { DetailList, Heading, Pending, Status } from "../ui/components.tsx";
+import { DetailList, Field, Heading, Pending, Section, Status, showToast } from "../ui/components.tsx";
+import { ConfirmDialog } from "../ui/dialog.tsx";
 import { Table } from "../ui/table.tsx";
+import { AdminCommand } from "./advice.tsx";
 import { useCluster } from "./overview.tsx";
-import type { PageProps } from "./props.ts";
+import { isAllowed, type PageProps } from "./props.ts";
+
+const MANAGE_KEYS = "tenfour:ManageKeys";
 
 const formatSeconds = (seconds: number | null): string => formatDateTime(new Date((seconds ?? 0) * 1000));
 const lastRotation = (key: KmsKey): string => (key.versions > 1 ? formatSeconds(key.rotated_s) : "never");
@@ -17,15 +23,28 @@ function keyStatus({ state, delete_at_s: deleteAt }: KmsKey) {
   return <Status kind={state === "enabled" ? "ok" : "warning"}>{state}</Status>;
 }
 
-export function Keys() {
+export function Keys({ me }: PageProps) {
   const cluster = useCluster();
+  const [draft, setDraft] = useState<{ id: string; description: string }>();
   const keys = cluster.value?.encryption_keys;
+  const create = async (id: string, description: string) => {
+    await createKmsKey(id, description);
+    showToast(`Created key ${id}.`);
+    cluster.reload();
+  };
   return (
     <>
       <Heading>Encryption keys</Heading>
       <p class="muted">
         The cluster's own keys, for SSE-S3 and SSE-KMS. Keys of Vault and AWS KMS are managed in those services.
       </p>
+      {isAllowed(me, MANAGE_KEYS) && (
+        <div class="toolbar">
+          <button type="button" class="primary" onClick={() => setDraft({ id: "", description: "" })}>
+            New key
+          </button>
+        </div>
+      )}
       <Pending load={cluster} />
       {keys?.length === 0 && (
         <p class="empty">No keys yet. The key “default” is created with the first encrypted object.</p>
@@ -41,14 +60,77 @@ export function Keys() {
           { label: "Last rotated", cell: lastRotation },
         ]}
       />
+      {draft && (
+        <ConfirmDialog
+          title="New key"
+          confirmLabel="Create"
+          isIncomplete={!draft.id}
+          onConfirm={() => create(draft.id, draft.description)}
+          onClose={() => setDraft(undefined)}
+        >
+          <Field
+            label="Key id"
+            value={draft.id}
+            onInput={(id) => setDraft({ ...draft, id })}
+            hint="Letters, digits, and - _ . Requests name the key by this id."
+            autofocus
+            required
+          />
+          <Field
+            label="Description"
+            value={draft.description}
+            onInput={(description) => setDraft({ ...draft, description })}
+            placeholder="optional"
+          />
+        </ConfirmDialog>
+      )}
     </>
   );
 }
 
-export function KeyPage({ params }: PageProps) {
+const ACTIONS: Record<KeyAction, { label: string; effect: string; isDangerous?: boolean }> = {
+  rotate: { label: "Rotate", effect: "New objects use new key material. Existing objects stay readable." },
+  enable: { label: "Enable", effect: "Objects that use this key can be read and written again." },
+  disable: {
+    label: "Disable",
+    effect: "Objects that use this key cannot be read or written until it is enabled again.",
+    isDangerous: true,
+  },
+  restrict: {
+    label: "Restrict",
+    effect: "With SSE-KMS, users then need kms:GenerateDataKey to write and kms:Decrypt to read.",
+  },
+  unrestrict: { label: "Remove restriction", effect: "Everybody who may read or write an object may use its key." },
+  delete: {
+    label: "Schedule deletion",
+    effect:
+      "The key is disabled now and deleted in 30 days. All objects that use it then become permanently unreadable.",
+    isDangerous: true,
+  },
+  "cancel-deletion": { label: "Cancel deletion", effect: "The key is kept. It stays disabled until you enable it." },
+};
+
+function availableActions({ state, restricted }: KmsKey): KeyAction[] {
+  if (state === "pending-deletion") return ["cancel-deletion"];
+  const restriction = restricted ? "unrestrict" : "restrict";
+  return state === "enabled" ? ["rotate", restriction, "disable", "delete"] : ["enable", restriction, "delete"];
+}
+
+export function KeyPage({ params, me }: PageProps) {
   const id = params.id ?? "";
   const cluster = useCluster();
+  const [pending, setPending] = useState<KeyAction>();
+  const [typedId, setTypedId] = useState("");
   const key = cluster.value?.encryption_keys.find((candidate) => candidate.id === id);
+  const apply = async (action: KeyAction) => {
+    await updateKmsKey(id, action);
+    showToast(`Updated key ${id}.`);
+    cluster.reload();
+  };
+  const close = () => {
+    setPending(undefined);
+    setTypedId("");
+  };
   return (
     <>
       <nav class="breadcrumbs" aria-label="Path">
@@ -73,6 +155,51 @@ export function KeyPage({ params }: PageProps) {
             ]}
           />
         </div>
+      )}
+      {key && isAllowed(me, MANAGE_KEYS) && (
+        <Section title="Actions">
+          <ul class="action-list">
+            {availableActions(key).map((action) => (
+              <li key={action}>
+                <button
+                  type="button"
+                  class={ACTIONS[action].isDangerous ? "danger" : ""}
+                  onClick={() => setPending(action)}
+                >
+                  {ACTIONS[action].label}
+                </button>
+                <span>{ACTIONS[action].effect}</span>
+              </li>
+            ))}
+          </ul>
+        </Section>
+      )}
+      {pending && (
+        <ConfirmDialog
+          title={`${ACTIONS[pending].label}: ${id}`}
+          confirmLabel={ACTIONS[pending].label}
+          isDangerous={Boolean(ACTIONS[pending].isDangerous)}
+          isIncomplete={pending === "delete" && typedId !== id}
+          onConfirm={() => apply(pending)}
+          onClose={close}
+        >
+          <p>{ACTIONS[pending].effect}</p>
+          {pending === "delete" && (
+            <>
+              <p>
+                To count these objects first:
+                <AdminCommand words={["kms", "usage", id]} />
+              </p>
+              <Field
+                label="Type the key's id to confirm"
+                value={typedId}
+                onInput={setTypedId}
+                hint="Scheduling can take half a minute."
+                autofocus
+              />
+            </>
+          )}
+        </ConfirmDialog>
       )}
     </>
   );

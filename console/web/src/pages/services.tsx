@@ -1,20 +1,22 @@
 // The cluster's other processes and background work: metadata replicas, gateways, backups and event delivery.
 
-import { type Backup, type Cluster, getServices, type Replica } from "../lib/admin.ts";
+import { useState } from "preact/hooks";
+import { type Backup, backUpMetadata, type Cluster, getServices, type Replica } from "../lib/admin.ts";
 import { formatBytes, formatCount, formatDuration, formatTimestamp, pluralize } from "../lib/format.ts";
 import { now } from "../lib/session.ts";
-import { Heading, Pager, Pending, Section, Status } from "../ui/components.tsx";
-import { useLoad, useLocalPages } from "../ui/load.ts";
+import { ErrorNotice, Heading, Pager, Pending, Section, Status, showToast } from "../ui/components.tsx";
+import { useAction, useLoad, useLocalPages } from "../ui/load.ts";
 import { Table } from "../ui/table.tsx";
 import { AdminCommand, ReplicaDownAdvice } from "./advice.tsx";
 import { useCluster } from "./overview.tsx";
+import { isAllowed, type PageProps } from "./props.ts";
 
 const POLL_INTERVAL_MS = 5000;
 /** As in `tenfour status`. Gateways send a heartbeat every ten seconds. */
 const GATEWAY_SILENCE_MS = 45_000;
 const BACKUPS_PER_PAGE = 10;
 
-export function Services() {
+export function Services({ me }: PageProps) {
   const cluster = useCluster();
   const services = useLoad(getServices, ["services"], POLL_INTERVAL_MS);
   return (
@@ -26,7 +28,11 @@ export function Services() {
         <>
           <MetadataGroups cluster={cluster.value} />
           <Gateways cluster={cluster.value} />
-          <Backups backups={services.value.backups} />
+          <Backups
+            backups={services.value.backups}
+            canBackUp={isAllowed(me, "tenfour:UpdateCluster")}
+            reload={services.reload}
+          />
           <EventTargets cluster={cluster.value} />
         </>
       )}
@@ -134,7 +140,14 @@ function Gateways({ cluster: { leases } }: { cluster: Cluster }) {
   );
 }
 
-function Backups({ backups }: { backups: Backup[] }) {
+function Backups({ backups, canBackUp, reload }: { backups: Backup[]; canBackUp: boolean; reload: () => void }) {
+  const [isBusy, setBusy] = useState(false);
+  const [error, run] = useAction(reload);
+  const backUp = async () => {
+    setBusy(true);
+    await run(() => backUpMetadata().then(() => showToast("Backup complete.")));
+    setBusy(false);
+  };
   const pages = useLocalPages(backups, BACKUPS_PER_PAGE, []);
   const age = (backup: Backup) => formatDuration((now().getTime() - backup.taken_ms) / 1000);
   return (
@@ -159,10 +172,12 @@ function Backups({ backups }: { backups: Backup[] }) {
         ]}
       />
       <Pager pages={pages} subject="backups" />
-      <p>
-        To take one now:
-        <AdminCommand words={["backup-metadata"]} />
-      </p>
+      <ErrorNotice error={error} />
+      {canBackUp && (
+        <button type="button" disabled={isBusy} onClick={backUp}>
+          {isBusy ? "Backing up…" : "Back up now"}
+        </button>
+      )}
     </Section>
   );
 }

@@ -3,7 +3,7 @@ import { deepEqual, equal, match, ok } from "node:assert/strict";
 import { bucketClient, helpersFor } from "./helpers.mjs";
 
 export function operationSteps(page, cluster, { inspect }) {
-  const { link, open, text } = helpersFor(page);
+  const { button, link, open, text } = helpersFor(page);
   const section = (name) => page.getByRole("region", { name, exact: true });
   const legendShows = (title, pattern) =>
     page.locator(".chart", { hasText: title }).locator(".legend", { hasText: pattern }).waitFor();
@@ -32,6 +32,15 @@ export function operationSteps(page, cluster, { inspect }) {
       await inspect(page, "services-degraded");
       await cluster.signal("meta-3", "SIGCONT");
       await section("Metadata replicas").getByRole("rowheader", { name: "meta-3" }).waitFor();
+    },
+    "takes a backup of the metadata": async () => {
+      await open("services");
+      await button("Back up now").waitFor();
+      const rows = section("Metadata backups").locator("tbody tr");
+      const count = await rows.count();
+      await button("Back up now").click();
+      await text("Backup complete.");
+      await rows.nth(count).waitFor();
     },
     "the advice fits clusters on hosts and on Kubernetes": async () => {
       // The test's cluster is a local one, so these deployments and the failed disk are mocked.

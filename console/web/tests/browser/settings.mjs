@@ -91,13 +91,41 @@ export function settingsSteps(page, cluster) {
       await text("Rejected");
       equal((await s3("PUT", "/secret", {}, "a")).headers.get("x-amz-server-side-encryption"), "AES256");
     },
-    "shows a quota and an encryption key": async () => {
-      await cluster.admin("quota", "set", "--bucket", "ledger", "--bytes", "10MiB");
+    "a quota rejects uploads until it is removed": async () => {
       await link("Quota").click();
-      await text("of 10 MiB");
-      await cluster.admin("kms", "create", "orders");
+      await button("Change quota").click();
+      await field("Unit").selectOption({ label: "KiB" });
+      await fill({ "Maximum size": "1.5" });
+      await confirm("Save");
+      await text("of 1.5 KiB");
+      match(await (await send("PUT", "/large", {}, "x".repeat(2000))).text(), /QuotaExceeded/);
+      await button("Change quota").click();
+      await fill({ "Maximum size": "", "Maximum number of objects": "1000" });
+      await confirm("Save");
+      await s3("PUT", "/large", {}, "x".repeat(2000));
+    },
+    "creates, uses, rotates and disables an encryption key": async () => {
+      const apply = async (label) => {
+        await button(label).click();
+        await confirm(label);
+      };
       await open("keys");
-      await link("orders").waitFor();
+      await button("New key").click();
+      await fill({ "Key id": "orders", Description: "The shop's orders" });
+      await confirm("Create");
+      await open("settings?bucket=ledger&tab=encryption");
+      await button("Change encryption").click();
+      await field("Encryption", dialog()).selectOption("aws:kms");
+      await fill({ Key: "orders" });
+      await confirm("Save");
+      match((await s3("PUT", "/order", {}, "a")).headers.get("x-amz-server-side-encryption-aws-kms-key-id"), /orders$/);
+      await open("key?id=orders");
+      await apply("Rotate");
+      await page.locator(".list div", { hasText: /^Versions2$/ }).waitFor();
+      await apply("Disable");
+      equal((await send("GET", "/order")).ok, false);
+      await apply("Enable");
+      equal(await read("/order"), "a");
     },
   };
 }

@@ -1,8 +1,17 @@
-import { listBuckets, type Usage } from "../../lib/admin.ts";
+// A bucket's usage and quota.
+import { useState } from "preact/hooks";
+import { listBuckets, setQuota, type Usage } from "../../lib/admin.ts";
 import { formatBytes, formatCount } from "../../lib/format.ts";
-import { DetailList, Pending, Section, UsageBar } from "../../ui/components.tsx";
+import { DetailList, Field, Pending, Section, Select, showToast, UsageBar } from "../../ui/components.tsx";
+import { ConfirmDialog } from "../../ui/dialog.tsx";
 import { useLoad } from "../../ui/load.ts";
+import { isAllowed } from "../props.ts";
 import type { SettingProps } from "./props.ts";
+
+const UNITS = ["bytes", "KiB", "MiB", "GiB", "TiB", "PiB"].map((name, power): [string, string] => [
+  String(1024 ** power),
+  name,
+]);
 
 /** Null if the user may not see the bucket's usage. */
 export async function loadUsage(bucket: string): Promise<Usage | null> {
@@ -20,8 +29,9 @@ function describeUse(used: number, limit: number | null, format: (value: number)
   );
 }
 
-export function Quota({ bucket }: SettingProps) {
+export function Quota({ bucket, me }: SettingProps) {
   const usage = useLoad(() => loadUsage(bucket), ["usage", bucket]);
+  const [isEditing, setEditing] = useState(false);
   const { value } = usage;
   return (
     <Section title="Quota">
@@ -38,6 +48,71 @@ export function Quota({ bucket }: SettingProps) {
           />
         </div>
       )}
+      {value && isAllowed(me, "tenfour:ManageQuotas") && (
+        <button type="button" onClick={() => setEditing(true)}>
+          Change quota
+        </button>
+      )}
+      {value && isEditing && (
+        <QuotaDialog bucket={bucket} usage={value} onDone={usage.reload} onClose={() => setEditing(false)} />
+      )}
     </Section>
+  );
+}
+
+function QuotaDialog({
+  bucket,
+  usage,
+  onDone,
+  onClose,
+}: {
+  bucket: string;
+  usage: Usage;
+  onDone: () => void;
+  onClose: () => void;
+}) {
+  const savedBytes = usage.quota_bytes;
+  // The largest unit that shows the saved limit exactly.
+  const [unit, setUnit] = useState(
+    () =>
+      (savedBytes ? UNITS.findLast(([bytes]) => savedBytes % Number(bytes) === 0)?.[0] : undefined) ?? String(2 ** 30),
+  );
+  const [size, setSize] = useState(savedBytes === null ? "" : String(savedBytes / Number(unit)));
+  const [objects, setObjects] = useState(String(usage.quota_objects ?? ""));
+  const [maxBytes, maxObjects] = [
+    size ? Math.round(Number(size) * Number(unit)) : null,
+    objects ? Number(objects) : null,
+  ];
+  const save = async () => {
+    await setQuota(bucket, maxBytes, maxObjects);
+    showToast("Quota saved.");
+    onDone();
+  };
+  const isExceeded = usage.bytes > (maxBytes ?? usage.bytes) || usage.objects > (maxObjects ?? usage.objects);
+  return (
+    <ConfirmDialog title={`Quota of ${bucket}`} confirmLabel="Save" onConfirm={save} onClose={onClose}>
+      <div class="field-grid">
+        <Field
+          label="Maximum size"
+          type="number"
+          min={0}
+          step="any"
+          placeholder="no limit"
+          value={size}
+          onInput={setSize}
+          autofocus
+        />
+        <Select label="Unit" value={unit} options={UNITS} onChange={setUnit} />
+      </div>
+      <Field
+        label="Maximum number of objects"
+        type="number"
+        min={0}
+        placeholder="no limit"
+        value={objects}
+        onInput={setObjects}
+      />
+      {isExceeded && <p class="notice">The bucket already holds more. Nothing is deleted, but uploads are rejected.</p>}
+    </ConfirmDialog>
   );
 }
