@@ -113,6 +113,7 @@ def a_user_is_made_and_found(w):
     assert made in [user["UserName"] for user in root.list_users(PathPrefix="/lab/")["Users"]]
     assert made not in [user["UserName"] for user in root.list_users(PathPrefix="/other/")["Users"]]
     expect_error("EntityAlreadyExists", lambda: root.create_user(UserName=made.upper()))
+    expect_error("InvalidInput", lambda: root.tag_user(UserName=made, Tags=[{"Key": "Team", "Value": "a"}, {"Key": "team", "Value": "b"}]))
     root.tag_user(UserName=made, Tags=[{"Key": "b", "Value": ""}])
     root.untag_user(UserName=made, TagKeys=["team"])
     assert root.list_user_tags(UserName=made)["Tags"] == [{"Key": "b", "Value": ""}]

@@ -133,7 +133,11 @@ impl<'a> CallContext<'a> {
                     "Each tag must have a Key and a Value.",
                 ));
             };
-            if tags.insert(key.to_owned(), value.to_owned()).is_some() {
+            let is_duplicate = tags
+                .keys()
+                .any(|earlier: &String| earlier.eq_ignore_ascii_case(key));
+            tags.insert(key.to_owned(), value.to_owned());
+            if is_duplicate {
                 let message =
                     "Duplicate tag keys found. Please note that Tag keys are case insensitive.";
                 return Err(ApiError::new("InvalidInput", 400, message));
