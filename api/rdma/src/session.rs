@@ -40,6 +40,8 @@ const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 enum SessionEnd {
     #[error("protocol violation by the client: {0}")]
     Protocol(&'static str),
+    #[error("a request handler of the gateway panicked")]
+    HandlerPanicked,
     #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
     #[error("invalid message: {0}")]
@@ -157,6 +159,7 @@ impl Session {
                 send_close_notice(&self.context.outgoing, error).await;
             }
             end_reason @ (SessionEnd::Protocol(_)
+            | SessionEnd::HandlerPanicked
             | SessionEnd::Frame(_)
             | SessionEnd::Decode(_)) => {
                 tracing::warn!(
@@ -190,7 +193,7 @@ impl Session {
                     Err(error) => Err(error.into()),
                 },
                 Some(join_result) = self.tasks.join_next() => match join_result {
-                    Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request handler panicked")),
+                    Err(error) if error.is_panic() => Err(SessionEnd::HandlerPanicked),
                     _ => Ok(()),
                 },
                 // The notification may carry a configuration older than the one that admitted this
