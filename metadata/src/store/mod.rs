@@ -54,6 +54,9 @@ pub enum StoreError {
     /// durable.
     #[error("the log store in {} failed: {reason}", dir.display())]
     Failed { dir: PathBuf, reason: String },
+    /// The writer thread failed outside the database, with the same consequences.
+    #[error("failed to write the Raft log: {reason}")]
+    Writer { reason: String },
 }
 
 impl StoreError {

@@ -155,8 +155,7 @@ impl Writer {
             .error
             .get()
             .cloned()
-            .unwrap_or_else(|| StoreError::Failed {
-                dir: Default::default(),
+            .unwrap_or_else(|| StoreError::Writer {
                 reason: "the writer thread has stopped".to_owned(),
             })
     }
@@ -208,8 +207,7 @@ impl WriterThread {
                 self.flush_latency.record(started.elapsed());
             }
             let result = result.unwrap_or_else(|_| {
-                Err(StoreError::Failed {
-                    dir: Default::default(),
+                Err(StoreError::Writer {
                     reason: "sled panicked".to_owned(),
                 })
             });
@@ -233,8 +231,7 @@ impl WriterThread {
                 Request::Append { group, entries, .. } => {
                     for entry in entries {
                         let bytes =
-                            postcard::to_stdvec(entry).map_err(|error| StoreError::Failed {
-                                dir: Default::default(),
+                            postcard::to_stdvec(entry).map_err(|error| StoreError::Writer {
                                 reason: format!("failed to encode an entry: {error}"),
                             })?;
                         self.database
@@ -318,6 +315,12 @@ impl WriterThread {
                     let mark = self.marks.groups.entry(*group).or_default();
                     mark.last = mark.last.max(Some(last_purged.index));
                 }
+                // An append earlier in this batch has just raised the mark of the removed log.
+                Request::Leave {
+                    group, departure, ..
+                } if departure.is_cleaned_up => {
+                    self.marks.groups.entry(*group).or_default().last = None;
+                }
                 Request::Leave { .. } => {}
             }
         }
@@ -326,8 +329,7 @@ impl WriterThread {
 }
 
 fn io_to_store_error(error: std::io::Error) -> StoreError {
-    StoreError::Failed {
-        dir: Default::default(),
+    StoreError::Writer {
         reason: error.to_string(),
     }
 }
