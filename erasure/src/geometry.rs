@@ -9,7 +9,8 @@
 
 use std::ops::Range;
 
-use tenfour_types::limits::{CRC_BLOCK_BYTES, STRIPE_DATA_BYTES_MAX};
+use tenfour_types::Shape;
+use tenfour_types::limits::CRC_BLOCK_BYTES;
 
 /// The dimensions of a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,23 +18,31 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, STRIPE_DATA_BYTES_MAX};
 pub struct StripeGeometry {
     /// Object bytes in the stripe, 1 to `STRIPE_DATA_BYTES_MAX`.
     pub data_bytes: usize,
-    /// Payload size of each of the 14 shards: a tenth of `data_bytes`, rounded up
-    /// ([`tenfour_types::shard_bytes`]).
+    /// Payload size of each shard: an equal share of `data_bytes`, rounded up
+    /// ([`Shape::shard_bytes`]).
     pub shard_bytes: usize,
+    /// The shards that are stored.
+    pub shape: Shape,
 }
 
 impl StripeGeometry {
-    /// Returns the geometry of a stripe with `data_bytes` object bytes, or `None` if that is zero
-    /// or exceeds `STRIPE_DATA_BYTES_MAX`.
+    /// Returns the geometry of a full stripe with `data_bytes` object bytes, or `None` if that is
+    /// zero or exceeds `STRIPE_DATA_BYTES_MAX`.
     #[must_use]
     pub fn new(data_bytes: usize) -> Option<Self> {
-        if data_bytes == 0 || data_bytes > STRIPE_DATA_BYTES_MAX {
-            return None;
-        }
-        Some(Self {
-            data_bytes,
-            shard_bytes: tenfour_types::shard_bytes(data_bytes),
-        })
+        Self::with_shape(data_bytes, Shape::FULL)
+    }
+
+    /// Like [`new`](Self::new), for a stripe of any shape, which limits `data_bytes`.
+    #[must_use]
+    pub fn with_shape(data_bytes: usize, shape: Shape) -> Option<Self> {
+        (1..=shape.data_bytes_max())
+            .contains(&data_bytes)
+            .then(|| Self {
+                data_bytes,
+                shard_bytes: shape.shard_bytes(data_bytes),
+                shape,
+            })
     }
 
     /// Returns the range of the stripe's data that data shard `shard` holds; empty for a shard that
@@ -101,7 +110,9 @@ pub fn whole_blocks(range: Range<usize>, shard_bytes: usize) -> Range<usize> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX};
+    use tenfour_types::limits::{
+        DATA_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX, STRIPE_DATA_BYTES_MAX,
+    };
 
     use super::*;
 

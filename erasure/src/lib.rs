@@ -5,7 +5,8 @@
 //! `galois_8` (GF(2^8) over 0x11d, systematic Vandermonde).
 //!
 //! Start at [`Codec`] in `codec`; [`best`] returns the fastest one for this machine. `kernel` has
-//! the SIMD code, and [`geometry`] the layout of data in a stripe.
+//! the SIMD code, and [`geometry`] the layout of data in a stripe. [`encode_shortened`] and
+//! [`reconstruct_shortened`] handle stripes with fewer data shards.
 //!
 //! The crate also checksums the same data: block CRCs, computed in the encoding pass, and
 //! multi-stream MD5.
@@ -59,6 +60,7 @@ pub mod geometry;
 mod kernel;
 mod md5;
 mod plan;
+mod shortened;
 
 pub use checksum::{
     BadBlock, BlockSums, TooManyBlocks, block_sums, crc64, crc64_combine, crc64_of_blocks,
@@ -68,3 +70,5 @@ pub use codec::{Codec, CodecError, Rebuilt, Source, all, best, by_name};
 pub use field::PARITY_MATRIX;
 pub use md5::{Md5, Md5Lanes};
 pub use plan::Plan;
+pub use shortened::{encode_shortened, reconstruct_shortened};
+pub use tenfour_types::Shape;

@@ -7,7 +7,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_erasure::{
-    BlockSums, Codec, CodecError, PARITY_MATRIX, Rebuilt, Source, all, best, block_sums, by_name,
+    BlockSums, Codec, CodecError, PARITY_MATRIX, Rebuilt, Shape, Source, all, best, block_sums,
+    by_name, encode_shortened, reconstruct_shortened,
 };
 
 type Stripe = [Vec<u8>; 14];
@@ -85,6 +86,64 @@ fn every_codec_rebuilds_all_1471_loss_patterns() {
             }
         }
     }
+}
+
+#[test]
+fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
+    const SHARD_BYTES: usize = 64 * 5;
+    let mut pattern_count = 0;
+    for shape in Shape::all() {
+        let is_stored = |shard: usize| !(shape.data_shards()..10).contains(&shard);
+        // The omitted shards keep their random bytes, which must have no effect.
+        let mut stripe = random_stripe(SHARD_BYTES, shape.data_shards() as u64);
+        let mut expected = stripe.clone();
+        expected[shape.data_shards()..10]
+            .iter_mut()
+            .for_each(|shard| shard.fill(0));
+        ReedSolomon::new(10, 4)
+            .unwrap()
+            .encode(&mut expected[..])
+            .unwrap();
+        stripe[10..].clone_from_slice(&expected[10..]);
+        let patterns: Vec<Vec<usize>> = (0..1 << 14)
+            .map(lost_indices)
+            .filter(|lost| lost.len() <= 5 && lost.iter().all(|shard| is_stored(*shard)))
+            .collect();
+        pattern_count += patterns.iter().filter(|lost| lost.len() <= 4).count();
+        for codec in all() {
+            let mut parity = [[0xa5; SHARD_BYTES]; 4];
+            let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
+            encode_shortened(&*codec, shape, &data_shards(&stripe), &mut outputs, None).unwrap();
+            assert_eq!(
+                parity.concat(),
+                expected[10..].concat(),
+                "{} {shape}",
+                codec.name()
+            );
+            for lost in &patterns {
+                let present = std::array::from_fn(|shard| {
+                    (!lost.contains(&shard)).then_some(&stripe[shard][..])
+                });
+                let mut buffers = vec![[0xa5; SHARD_BYTES]; lost.len()];
+                let slices = buffers.iter_mut().map(|buffer| &mut buffer[..]);
+                let mut outputs: Vec<_> = lost.iter().copied().zip(slices).collect();
+                let result = reconstruct_shortened(&*codec, shape, &present, &mut outputs);
+                if lost.len() == 5 {
+                    assert!(matches!(result, Err(CodecError::TooFewShards { .. })));
+                    continue;
+                }
+                result.unwrap();
+                for (shard, buffer) in lost.iter().zip(&buffers) {
+                    assert!(
+                        buffer[..] == expected[*shard],
+                        "{} {shape} lost {lost:?}",
+                        codec.name()
+                    );
+                }
+            }
+        }
+    }
+    assert_eq!(pattern_count, 4912);
 }
 
 /// The reference crate can reconstruct the original data from our parity.

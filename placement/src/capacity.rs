@@ -7,7 +7,7 @@
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
-use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::Shape;
 
 /// Bytes of shards that can still be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -20,27 +20,36 @@ pub struct FreeCapacity {
 }
 
 /// Returns the usable capacity, given the free bytes of each node, including full ones.
-pub fn free_capacity(free_bytes: &[u64]) -> FreeCapacity {
+pub fn free_capacity(free_bytes: &[u64], shape: Shape) -> FreeCapacity {
     capacity_for_tolerances(
         free_bytes,
-        tolerance_with_even_spread(free_bytes.len()),
-        min_node_tolerance(free_bytes.len()),
+        shape,
+        tolerance_with_even_spread(free_bytes.len(), shape),
+        min_node_tolerance(free_bytes.len(), shape),
     )
 }
 
 /// Like `free_capacity`, given the free bytes of each disk of each node. In small clusters a few
 /// full disks can stop writes although every node has free space, because stripes must also meet
 /// the [minimum disk failure tolerance](Tolerance::floor).
-pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>]) -> FreeCapacity {
+pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapacity {
     let total_free = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
-    let node_estimate = free_capacity(&free_bytes.iter().map(total_free).collect::<Vec<_>>());
-    let max_tolerance = Tolerance::for_layout(&free_bytes.iter().map(Vec::len).collect::<Vec<_>>());
+    let node_estimate = free_capacity(
+        &free_bytes.iter().map(total_free).collect::<Vec<_>>(),
+        shape,
+    );
+    let max_tolerance =
+        Tolerance::for_layout(&free_bytes.iter().map(Vec::len).collect::<Vec<_>>(), shape);
     if max_tolerance.disks == max_tolerance.nodes {
         return node_estimate;
     }
     let floor = max_tolerance.floor();
-    let disk_estimate =
-        capacity_for_tolerances(&free_bytes.concat(), max_tolerance.disks, floor.disks);
+    let disk_estimate = capacity_for_tolerances(
+        &free_bytes.concat(),
+        shape,
+        max_tolerance.disks,
+        floor.disks,
+    );
     // Each estimate ignores the other's limit, and the disks with free space may all be in one
     // node.
     let fits = |shard_bytes: u64| {
@@ -57,10 +66,11 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>]) -> FreeCapacity {
             .iter()
             .map(usable_on_node)
             .fold(0, u64::saturating_add)
-            >= bytes_for(TOTAL_SHARDS)
+            >= bytes_for(shape.total_shards())
     };
     let estimate = node_estimate.shard_bytes.min(disk_estimate.shard_bytes);
-    let shard_bytes = max_satisfying(estimate / TOTAL_SHARDS as u64, fits) * TOTAL_SHARDS as u64;
+    let shard_bytes =
+        max_satisfying(estimate / shape.total_shards() as u64, fits) * shape.total_shards() as u64;
     FreeCapacity {
         shard_bytes,
         full_tolerance_bytes: shard_bytes
@@ -73,38 +83,41 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>]) -> FreeCapacity {
 /// at the minimum tolerance.
 fn capacity_for_tolerances(
     free_bytes: &[u64],
+    shape: Shape,
     max_tolerance: usize,
     min_tolerance: usize,
 ) -> FreeCapacity {
     let mut remaining = free_bytes.to_vec();
     remaining.sort_unstable_by(|a, b| b.cmp(a));
     let mut free_capacity = FreeCapacity::default();
-    while !remaining.is_empty() && tolerance_with_even_spread(remaining.len()) >= min_tolerance {
+    while !remaining.is_empty()
+        && tolerance_with_even_spread(remaining.len(), shape) >= min_tolerance
+    {
         free_capacity.shard_bytes = free_capacity
             .shard_bytes
-            .saturating_add(fill(&mut remaining));
-        if tolerance_with_even_spread(remaining.len()) >= max_tolerance {
+            .saturating_add(fill(&mut remaining, shape));
+        if tolerance_with_even_spread(remaining.len(), shape) >= max_tolerance {
             free_capacity.full_tolerance_bytes = free_capacity.shard_bytes;
         }
-        // The last domain is now full. With 14 or more, `fill` stops only when at most 13 have
-        // space left.
-        remaining.truncate((remaining.len() - 1).min(TOTAL_SHARDS - 1));
+        // The last domain is now full. With a domain for every shard, `fill` stops only when
+        // fewer than that have space left.
+        remaining.truncate((remaining.len() - 1).min(shape.total_shards() - 1));
     }
     free_capacity
 }
 
 /// Returns the number of shards of a stripe that each node gets, and how many nodes get one more.
-fn shards_per_node(node_count: usize) -> (u64, u64) {
+fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
     (
-        (TOTAL_SHARDS / node_count) as u64,
-        (TOTAL_SHARDS % node_count) as u64,
+        (shape.total_shards() / node_count) as u64,
+        (shape.total_shards() % node_count) as u64,
     )
 }
 
-/// Fills the nodes with stripes spread over all of them (or 14 of them), and returns the bytes
+/// Fills the nodes with stripes spread over all of them (or one for each shard), and returns the bytes
 /// used. `remaining` holds each node's free bytes, sorted in descending order before and after.
-fn fill(remaining: &mut [u64]) -> u64 {
-    let (base_shards, nodes_with_extra) = shards_per_node(remaining.len());
+fn fill(remaining: &mut [u64], shape: Shape) -> u64 {
+    let (base_shards, nodes_with_extra) = shards_per_node(remaining.len(), shape);
     let (max_free, min_free) = (
         remaining.first().copied().unwrap_or(0),
         remaining.last().copied().unwrap_or(0),
@@ -128,8 +141,8 @@ fn fill(remaining: &mut [u64]) -> u64 {
             .sum::<u128>()
             >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
     };
-    let bytes_per_shard_max =
-        (total / TOTAL_SHARDS as u64).min(min_free.checked_div(base_shards).unwrap_or(u64::MAX));
+    let bytes_per_shard_max = (total / shape.total_shards() as u64)
+        .min(min_free.checked_div(base_shards).unwrap_or(u64::MAX));
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
         fits(bytes_per_shard, 0)
     });
@@ -142,7 +155,7 @@ fn fill(remaining: &mut [u64]) -> u64 {
         *free_bytes = free_bytes.saturating_sub(used);
     }
     remaining.sort_unstable_by(|a, b| b.cmp(a));
-    bytes_per_shard.saturating_mul(TOTAL_SHARDS as u64)
+    bytes_per_shard.saturating_mul(shape.total_shards() as u64)
 }
 
 /// Binary search for the highest number up to `max` that satisfies a monotonic predicate, which
@@ -164,6 +177,21 @@ fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use tenfour_types::limits::TOTAL_SHARDS;
+
+    fn free_capacity(free_bytes: &[u64]) -> FreeCapacity {
+        super::free_capacity(free_bytes, Shape::FULL)
+    }
+
+    #[test]
+    fn three_nodes_with_shortened_stripes_are_limited_by_the_fullest() {
+        let shape = Shape::new(8).unwrap();
+        let capacity = super::free_capacity(&[400, 900, 900], shape);
+        assert_eq!(
+            (capacity.shard_bytes, shape.data_share(capacity.shard_bytes)),
+            (1200, 800)
+        );
+    }
 
     #[test]
     fn small_disks_limit_usable_capacity() {
@@ -214,6 +242,7 @@ mod tests {
                     .iter()
                     .map(|disks| disks.to_vec())
                     .collect::<Vec<_>>(),
+                Shape::FULL,
             )
             .shard_bytes
         };
@@ -243,7 +272,8 @@ mod tests {
                 .filter(|free_bytes| **free_bytes > 0)
                 .count();
             if node_count == 0
-                || tolerance_with_even_spread(node_count) < min_node_tolerance(free_bytes.len())
+                || tolerance_with_even_spread(node_count, Shape::FULL)
+                    < min_node_tolerance(free_bytes.len(), Shape::FULL)
             {
                 return stripes;
             }

@@ -10,7 +10,7 @@ use crate::spread::Crowding;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{DiskId, NodeId, PlacementGroupId, ShardIndex};
+use tenfour_types::{DiskId, NodeId, PlacementGroupId, Shape, ShardIndex};
 
 /// Number of placement groups sampled before settling for one with unusable disks.
 const GROUP_SAMPLES_MAX: u64 = 16;
@@ -50,16 +50,18 @@ impl ClusterMap {
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
+        shape: Shape,
         has_space: impl Fn(DiskId) -> bool,
     ) -> Vec<ShardIndex> {
         let mut shards_by_node: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
-        for (index, disk) in ShardIndex::all().zip(disks) {
+        let total_shards = shape.total_shards();
+        for index in shape.shards() {
             shards_by_node
-                .entry(self.node_of(*disk))
+                .entry(self.node_of(disks[index.get()]))
                 .or_default()
                 .push(index);
         }
-        if shards_by_node.len() == TOTAL_SHARDS {
+        if shards_by_node.len() == total_shards {
             return Vec::new();
         }
         let writable_disks = self
@@ -70,11 +72,11 @@ impl ClusterMap {
             .map(|(_, disk)| disk.node)
             .collect::<BTreeSet<_>>()
             .len()
-            .clamp(1, TOTAL_SHARDS);
+            .clamp(1, total_shards);
         let mut by_shard_count: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
         by_shard_count.sort_by_key(|shards| Reverse(shards.len()));
         let fair_share =
-            |rank: usize| TOTAL_SHARDS / node_count + usize::from(rank < TOTAL_SHARDS % node_count);
+            |rank: usize| total_shards / node_count + usize::from(rank < total_shards % node_count);
         by_shard_count
             .into_iter()
             .enumerate()

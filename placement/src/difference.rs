@@ -46,7 +46,8 @@ pub enum DeltaError {
 }
 
 impl MapDelta {
-    /// Computes the delta from `old` to `new`.
+    /// Computes the delta from `old` to `new`. It cannot express a change of `node_losses`, and then
+    /// fails to apply.
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
         for (position, group_slots) in new.groups.iter().enumerate() {
@@ -213,7 +214,7 @@ mod tests {
             epoch: Epoch(5),
             nodes,
             disks,
-            groups: Vec::new(),
+            ..ClusterMap::default()
         };
         map.groups = plan(&map, 64);
         map

@@ -188,7 +188,7 @@ mod tests {
             epoch: Epoch(300),
             nodes: (0..nodes).map(node).collect(),
             disks: (0..nodes).map(disk).collect(),
-            groups: Vec::new(),
+            ..ClusterMap::default()
         };
         map.groups = plan(&map, groups);
         map

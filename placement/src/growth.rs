@@ -115,13 +115,13 @@ fn select_moves(
         .into_iter()
         .filter(|(_, moves)| moves.iter().all(is_ready))
         .collect();
+    let shape = map.shape();
     ready_groups.sort_by_key(|(group, _)| {
         let disks = map
             .placement_group(*group)
             .into_iter()
-            .flat_map(|row| &row.slots)
-            .map(|slot| slot.disk);
-        node_tolerance(disks.filter_map(|disk| map.node_of(disk)))
+            .flat_map(|row| shape.shards().map(|index| row.slot(index).disk));
+        node_tolerance(disks.filter_map(|disk| map.node_of(disk)), shape)
     });
     let mut next_batch = Vec::new();
     for (_, moves) in ready_groups {

@@ -7,7 +7,8 @@
 //! lost ([`refill`]) or added and removed ([`rebalance`], or step by step with [`next_moves`]). It
 //! also chooses the placement group for a new stripe ([`ClusterMap::choose_group`]), substitutes
 //! for unavailable disks ([`ClusterMap::substitutes`]), and where to read a shard
-//! ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s.
+//! ([`ClusterMap::holders`]). Map changes are sent as [`MapDelta`]s. A small cluster shortens its
+//! stripes ([`ClusterMap::shape`]), which then use only some slots of their row.
 //!
 //! The same map must give the same rows on every machine, so the crate uses no I/O, clocks,
 //! floating point or ambient randomness. Random choices take a `seed`.
@@ -22,6 +23,7 @@ mod capacity;
 mod choose;
 mod count;
 mod difference;
+mod encoding;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod growth;
@@ -31,6 +33,7 @@ mod moves;
 mod plan;
 mod ranking;
 mod redundancy;
+mod shape;
 mod spread;
 mod tolerance;
 
@@ -42,6 +45,7 @@ pub use map::{ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, Slot
 pub use moves::{Move, diff};
 pub use plan::{plan, rebalance, refill};
 pub use redundancy::{Redundancy, min_node_tolerance, node_tolerance, tolerance_with_even_spread};
+pub use shape::{NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, widest_shape};
 pub use tolerance::Tolerance;
 
 /// Hashes a few numbers with the `SplitMix64` finalizer. The result is the same on every machine.

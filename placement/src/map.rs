@@ -10,7 +10,7 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, Epoch, NodeId, PlacementGroupId, ShardIndex, StripeRow, Wire};
 
 /// One version of the cluster's topology and shard placement.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ClusterMap {
     /// Increases with every change.
     pub epoch: Epoch,
@@ -18,6 +18,9 @@ pub struct ClusterMap {
     pub disks: BTreeMap<DiskId, Disk>,
     /// The placement groups, indexed by id.
     pub groups: Vec<PlacementGroup>,
+    /// The number of node losses that stripes are shortened to survive. 0 below feature level 4,
+    /// where every stripe is full.
+    pub node_losses: u8,
 }
 
 impl Wire for ClusterMap {
@@ -148,10 +151,10 @@ impl ClusterMap {
 
     /// Returns the disks on which a shard may be found, best first: the stripe's override if there
     /// is one, otherwise the slot's disk followed by its sources. The disks may be unusable;
-    /// poisoned disks come last.
+    /// poisoned disks come last. An omitted shard has none.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = DiskId> {
         let override_disk = row.override_for(index);
-        let slot = if override_disk.is_none() {
+        let slot = if override_disk.is_none() && row.shape().stores(index) {
             self.placement_group(row.group)
                 .map(|group| group.slot(index))
         } else {
@@ -167,9 +170,10 @@ impl ClusterMap {
             .chain(lost_disks)
     }
 
-    /// Returns a shard's home: the disk of its slot, ignoring overrides.
+    /// Returns a shard's home: the disk of its slot, ignoring overrides. An omitted shard has none.
     pub fn home(&self, row: &StripeRow, index: ShardIndex) -> Option<DiskId> {
         self.placement_group(row.group)
+            .filter(|_| row.shape().stores(index))
             .map(|group| group.slot(index).disk)
     }
 
@@ -242,6 +246,7 @@ mod tests {
             groups: vec![PlacementGroup {
                 slots: std::array::from_fn(slot),
             }],
+            node_losses: 0,
         }
     }
 

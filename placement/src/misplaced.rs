@@ -12,13 +12,22 @@ use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 
 impl ClusterMap {
     /// Whether a misplaced shard should stay where it is: its current disk still accepts shards,
-    /// and the stripe would tolerate fewer node losses with all shards at home. This can happen
-    /// while slots are moving to new nodes.
+    /// and with all shards at home the stripe would tolerate fewer node losses than now, and than
+    /// the cluster intends. This can happen while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
-        let home_nodes = ShardIndex::all().filter_map(|index| self.node_of(self.home(row, index)?));
-        row.override_for(index)
-            .is_some_and(|override_disk| self.accepts_shards(override_disk))
-            && node_tolerance(home_nodes) < self.redundancy(row).node_tolerance
+        if !row
+            .override_for(index)
+            .is_some_and(|disk| self.accepts_shards(disk))
+        {
+            return false;
+        }
+        let home_nodes = row
+            .shards()
+            .filter_map(|index| self.node_of(self.home(row, index)?));
+        let home_tolerance = node_tolerance(home_nodes, row.shape());
+        // A narrow stripe may happen to be spread better than any placement group will ever be.
+        home_tolerance < self.redundancy(row).node_tolerance
+            && home_tolerance < Some(self.intended_node_tolerance())
     }
 
     /// Whether marking a moving slot as repaired now would reduce the number of node losses that
@@ -45,10 +54,11 @@ impl ClusterMap {
                 Some(override_disk) => Some(override_disk),
                 None => self.guaranteed_holder(self.placement_group(row.group)?.slot(index)),
             };
-            let holders = ShardIndex::all()
+            let holders = row
+                .shards()
                 .filter_map(holder)
                 .filter(|disk| self.is_usable(*disk));
-            node_tolerance(holders.filter_map(|disk| self.node_of(disk)))
+            node_tolerance(holders.filter_map(|disk| self.node_of(disk)), row.shape())
         };
         // The group's other slots may be marked repaired before or after this one.
         tolerance_if(&|other| other == index).min(tolerance_if(&|_| true))
@@ -124,7 +134,9 @@ impl ClusterMap {
                 .filter(|disk| !self.needs_rebuild(*disk))
         };
         let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let nodes = ShardIndex::all().filter_map(|index| self.node_of(holder(index)?));
+        let nodes = row
+            .shards()
+            .filter_map(|index| self.node_of(holder(index)?));
         nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
         let colocated_shards = |index: ShardIndex| {
             holder(index)
@@ -136,7 +148,8 @@ impl ClusterMap {
             .iter()
             .copied()
             .max_by_key(|index| (holder(*index).is_none(), colocated_shards(*index), *index))?;
-        let other_disks: Vec<DiskId> = ShardIndex::all()
+        let other_disks: Vec<DiskId> = row
+            .shards()
             .filter(|other| *other != index)
             .filter_map(holder)
             .collect();

@@ -12,6 +12,9 @@
 //! Third, *balance*: slots move from loaded to idle disks without narrowing any row, via a few
 //! intermediate disks if needed.
 //!
+//! Where stripes are shortened, a fourth step, *arrange*, exchanges disks within each row until the
+//! slots of the stored shards are the widest subset of the row.
+//!
 //! The draw is a hash of group and disk, as in rendezvous hashing, so each disk shares rows with
 //! many others and its repair reads from all of them. Load is slots per unit of weight; width takes
 //! priority over it. Movement is minimal: a slot keeps its position, and keeps its disk unless one
@@ -23,8 +26,8 @@ use crate::ranking::Ranking;
 use crate::spread::{Crowding, FailureDomains, ShardCounts};
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use tenfour_types::DiskId;
-use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
+use tenfour_types::{DiskId, Shape, ShardIndex};
 
 /// A slot with this many sources is no longer moved just for balance.
 const SOURCES_MAX: usize = 4;
@@ -51,6 +54,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
         &domains,
         vec![[VACANT; TOTAL_SHARDS]; group_count],
         vec![[true; TOTAL_SHARDS]; group_count],
+        map.shape(),
     );
     let slot = |&disk_index: &u32| Slot {
         disk: domains.disks[disk_index as usize].id,
@@ -93,7 +97,11 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
                 .map(|slot| slot.sources.len() < SOURCES_MAX)
         })
         .collect();
-    apply_table(old, &Table::solve(&domains, rows, movable), map)
+    apply_table(
+        old,
+        &Table::solve(&domains, rows, movable, map.shape()),
+        map,
+    )
 }
 
 /// Returns the rows after disks were lost or nodes marked out. Only their slots move, all at once,
@@ -117,6 +125,12 @@ pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
         .collect();
     let mut table = Table::new(&domains, rows, Vec::new());
     table.fill();
+    let shape = map.shape();
+    for group in 0..old.len() {
+        if table.rows[group] != table.initial_rows[group] {
+            table.arrange(group, shape);
+        }
+    }
     apply_table(old, &table, map)
 }
 
@@ -170,11 +184,13 @@ impl<'a> Table<'a> {
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
         movable: Vec<[bool; TOTAL_SHARDS]>,
+        shape: Shape,
     ) -> Self {
         let mut table = Self::new(domains, rows, movable);
         table.fill();
         table.widen();
         table.balance();
+        (0..table.rows.len()).for_each(|group| table.arrange(group, shape));
         table
     }
 
@@ -286,6 +302,43 @@ impl<'a> Table<'a> {
         let to = self.best_disk_for(group, counts);
         counts.add(from);
         Some((position, to))
+    }
+
+    /// Exchanges the disks of stored and omitted shards while that spreads the stored ones more
+    /// widely. The row keeps its disks, so its width and the loads stay. Ties go to slots that are
+    /// already moving, stored ones first, since only their moves copy data.
+    fn arrange(&mut self, group: usize, shape: Shape) {
+        if shape == Shape::FULL {
+            return;
+        }
+        let mut counts = ShardCounts::new(self.domains);
+        let stored_positions = || shape.shards().map(ShardIndex::get);
+        stored_positions().for_each(|position| counts.add(self.rows[group][position] as usize));
+        loop {
+            let row = self.rows[group].map(|disk_index| disk_index as usize);
+            let is_open = |position: &usize| self.domains.disks[row[*position]].is_open;
+            let mut exchanges = Vec::new();
+            for stored in stored_positions().filter(is_open) {
+                counts.remove(row[stored]);
+                for omitted in (shape.data_shards()..DATA_SHARDS).filter(is_open) {
+                    let gain =
+                        spread_gain(counts.crowding(row[stored]), counts.crowding(row[omitted]));
+                    let are_moving =
+                        [stored, omitted].map(|position| self.is_moving((group, position)));
+                    exchanges.push((gain, are_moving, stored, omitted));
+                }
+                counts.add(row[stored]);
+            }
+            let best_exchange = exchanges.into_iter().max();
+            let Some((_, _, stored, omitted)) =
+                best_exchange.filter(|(gain, ..)| *gain > (0, 0, 0))
+            else {
+                return;
+            };
+            counts.remove(row[stored]);
+            counts.add(row[omitted]);
+            self.rows[group].swap(stored, omitted);
+        }
     }
 
     fn balance(&mut self) {

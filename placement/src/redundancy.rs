@@ -7,8 +7,8 @@
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
-use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{DiskId, NodeId, ShardIndex, StripeRow};
+
+use tenfour_types::{DiskId, NodeId, Shape, ShardIndex, StripeRow};
 
 /// Number of node losses, and of disk losses, that a new stripe must survive however many disks are
 /// full. Lower only in clusters too small for it.
@@ -26,7 +26,7 @@ pub struct Redundancy {
 }
 
 impl Redundancy {
-    /// Whether all 14 shards are available, each on its slot's disk.
+    /// Whether all shards are available, each on its slot's disk.
     pub fn is_full(&self) -> bool {
         (self.missing, self.misplaced) == (0, 0)
     }
@@ -34,15 +34,17 @@ impl Redundancy {
 
 impl ClusterMap {
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
-        let holders: Vec<DiskId> = ShardIndex::all()
+        let shape = row.shape();
+        let holders: Vec<DiskId> = shape
+            .shards()
             .filter_map(|index| self.shard_holder(row, index))
             .collect();
-        let missing = ShardIndex::all().count() - holders.len();
+        let missing = shape.total_shards() - holders.len();
         let nodes = holders.into_iter().filter_map(|disk| self.node_of(disk));
         Redundancy {
             missing,
             misplaced: row.overrides.len(),
-            node_tolerance: node_tolerance(nodes),
+            node_tolerance: node_tolerance(nodes, shape),
         }
     }
 
@@ -56,19 +58,22 @@ impl ClusterMap {
 }
 
 /// Returns how many arbitrary nodes a stripe can lose, given the node of each shard. `None` if
-/// there are fewer than 10 shards.
-pub fn node_tolerance(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
-    losses_survived(holders)
+/// too few shards are left to read it.
+pub fn node_tolerance(holders: impl Iterator<Item = NodeId>, shape: Shape) -> Option<usize> {
+    losses_survived(holders, shape)
 }
 
 /// Like `node_tolerance`, for any kind of failure domain.
-pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Option<usize> {
+pub(crate) fn losses_survived<D: Ord>(
+    holders: impl Iterator<Item = D>,
+    shape: Shape,
+) -> Option<usize> {
     let mut shards_by_domain: BTreeMap<D, usize> = BTreeMap::new();
     holders.for_each(|domain| *shards_by_domain.entry(domain).or_default() += 1);
     let mut spare_shards = shards_by_domain
         .values()
         .sum::<usize>()
-        .checked_sub(DATA_SHARDS)?;
+        .checked_sub(shape.data_shards())?;
     let mut shard_counts: Vec<usize> = shards_by_domain.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
     let survivable_losses = shard_counts.into_iter().take_while(|shard_count| {
@@ -81,15 +86,15 @@ pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Optio
 }
 
 /// Returns how many arbitrary nodes a stripe can lose if it is spread evenly over `nodes` nodes.
-pub fn tolerance_with_even_spread(nodes: usize) -> usize {
-    let holders = (0..TOTAL_SHARDS).filter_map(|shard| shard.checked_rem(nodes));
-    node_tolerance(holders.map(|node| NodeId(node as u32))).unwrap_or(0)
+pub fn tolerance_with_even_spread(nodes: usize, shape: Shape) -> usize {
+    let holders = (0..shape.total_shards()).filter_map(|shard| shard.checked_rem(nodes));
+    node_tolerance(holders.map(|node| NodeId(node as u32)), shape).unwrap_or(0)
 }
 
 /// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes
 /// up, whether or not they are full. Full disks may reduce a stripe's tolerance only this far.
-pub fn min_node_tolerance(nodes_up: usize) -> usize {
-    tolerance_with_even_spread(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
+pub fn min_node_tolerance(nodes_up: usize, shape: Shape) -> usize {
+    tolerance_with_even_spread(nodes_up, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }
 
 #[cfg(test)]
@@ -165,14 +170,17 @@ mod tests {
     fn tolerance_depends_on_usable_nodes() {
         let tolerances = |node_counts: std::ops::RangeInclusive<usize>| {
             node_counts
-                .map(tolerance_with_even_spread)
+                .map(|nodes| tolerance_with_even_spread(nodes, Shape::FULL))
                 .collect::<Vec<_>>()
         };
         assert_eq!(tolerances(0..=3), [0; 4]);
         assert_eq!(tolerances(4..=6), [1; 3]);
         assert_eq!(tolerances(7..=12), [2; 6]);
         assert_eq!(tolerances(13..=15), [3, 4, 4]);
-        assert_eq!([3, 6, 7, 14, 40].map(min_node_tolerance), [0, 1, 2, 2, 2]);
+        assert_eq!(
+            [3, 6, 7, 14, 40].map(|nodes| min_node_tolerance(nodes, Shape::FULL)),
+            [0, 1, 2, 2, 2]
+        );
     }
 
     #[test]

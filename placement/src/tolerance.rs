@@ -3,10 +3,10 @@
 use crate::map::{ClusterMap, PlacementGroup, Slot};
 use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
-use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
+use tenfour_types::{DiskId, NodeId, Override, Shape, StripeRow};
 
-/// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves ten shards. The two are
-/// alternatives and do not add up.
+/// The number of arbitrary nodes, or of arbitrary disks, whose loss leaves a stripe readable. The
+/// two are alternatives and do not add up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
     /// Nodes, each with all of its disks.
@@ -25,19 +25,19 @@ impl Tolerance {
     pub const NODES_FOR_ANY_FLOOR: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
-    /// The tolerance of a stripe, given the location of each shard; `None` with fewer than ten
-    /// shards.
-    pub fn for_shards(shards: &[(NodeId, DiskId)]) -> Option<Self> {
-        let nodes = losses_survived(shards.iter().map(|(node, _)| node))?;
+    /// The tolerance of a stripe, given the location of each shard; `None` if too few are left
+    /// to read it.
+    pub fn for_shards(shards: &[(NodeId, DiskId)], shape: Shape) -> Option<Self> {
+        let nodes = losses_survived(shards.iter().map(|(node, _)| node), shape)?;
         Some(Self {
             nodes,
-            disks: losses_survived(shards.iter())?,
+            disks: losses_survived(shards.iter(), shape)?,
         })
     }
 
     /// The tolerance of a stripe that is spread as placement spreads it: evenly over nodes, and
     /// then over each node's disks.
-    pub fn for_layout(disks_per_node: &[usize]) -> Self {
+    pub fn for_layout(disks_per_node: &[usize], shape: Shape) -> Self {
         let usable_nodes = disks_per_node
             .iter()
             .filter(|disks| **disks > 0)
@@ -51,8 +51,10 @@ impl Tolerance {
             *shard_count += 1;
             Some((NodeId(node as u32), DiskId(disk as u32)))
         };
-        let shards: Vec<_> = (0..TOTAL_SHARDS).filter_map(&mut place_shard).collect();
-        Self::for_shards(&shards).unwrap_or_default()
+        let shards: Vec<_> = (0..shape.total_shards())
+            .filter_map(&mut place_shard)
+            .collect();
+        Self::for_shards(&shards, shape).unwrap_or_default()
     }
 
     /// Returns the minimum of both tolerances, for nodes and disks separately.
@@ -92,29 +94,35 @@ impl Tolerance {
     }
 
     /// Whether a stripe fits on these disks within both limits.
-    pub fn fits(self, disks_per_node: &[usize]) -> bool {
+    pub fn fits(self, disks_per_node: &[usize], shape: Shape) -> bool {
         let node_capacity =
             |disks: &usize| (disks * self.max_shards_per_disk()).min(self.max_shards_per_node());
-        disks_per_node.iter().map(node_capacity).sum::<usize>() >= TOTAL_SHARDS
+        disks_per_node.iter().map(node_capacity).sum::<usize>() >= shape.total_shards()
     }
 }
 
 impl ClusterMap {
     /// The current tolerance of one stripe; `None` if it cannot be read.
     pub fn stripe_tolerance(&self, row: &StripeRow) -> Option<Tolerance> {
-        self.group_tolerance(self.placement_group(row.group)?, &row.overrides)
+        self.group_tolerance(
+            self.placement_group(row.group)?,
+            &row.overrides,
+            row.shape(),
+        )
     }
 
-    /// The current tolerance of all stripes without overrides; `None` if some cannot be read, or if
-    /// there are no placement groups.
-    pub fn tolerance(&self) -> Option<Tolerance> {
-        self.min_over_groups(|group| self.group_tolerance(group, &[]))
+    /// The current tolerance of all stripes up to this shape that have no overrides; `None` if some
+    /// cannot be read, or if there are no placement groups.
+    pub fn tolerance(&self, shape: Shape) -> Option<Tolerance> {
+        self.min_over_groups(|group| self.group_tolerance(group, &[], shape))
     }
 
     /// The tolerance of the placement groups once all their disks are in service and no slot is
     /// moving.
-    pub fn planned_tolerance(&self) -> Option<Tolerance> {
-        self.min_over_groups(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.disk)))
+    pub fn planned_tolerance(&self, shape: Shape) -> Option<Tolerance> {
+        self.min_over_groups(|group| {
+            self.tolerance_on(shape.shards().map(|index| group.slot(index).disk), shape)
+        })
     }
 
     fn min_over_groups(
@@ -130,14 +138,22 @@ impl ClusterMap {
     /// Returns a placement group's current tolerance. While slots move, older stripes are on the
     /// previous disks and newer stripes on the new disks, so the lower of the two tolerances
     /// applies.
-    fn group_tolerance(&self, group: &PlacementGroup, overrides: &[Override]) -> Option<Tolerance> {
+    fn group_tolerance(
+        &self,
+        group: &PlacementGroup,
+        overrides: &[Override],
+        shape: Shape,
+    ) -> Option<Tolerance> {
         let tolerance_with = |holder: &dyn Fn(&Slot) -> Option<DiskId>| {
-            self.tolerance_on(ShardIndex::all().filter_map(|index| {
-                match overrides.iter().find(|entry| entry.index == index) {
-                    Some(entry) => Some(entry.disk).filter(|disk| self.is_usable(*disk)),
-                    None => holder(group.slot(index)),
-                }
-            }))
+            self.tolerance_on(
+                shape.shards().filter_map(|index| {
+                    match overrides.iter().find(|entry| entry.index == index) {
+                        Some(entry) => Some(entry.disk).filter(|disk| self.is_usable(*disk)),
+                        None => holder(group.slot(index)),
+                    }
+                }),
+                shape,
+            )
         };
         let old_stripe_tolerance = tolerance_with(&|slot| self.guaranteed_holder(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
@@ -148,11 +164,11 @@ impl ClusterMap {
         })?))
     }
 
-    fn tolerance_on(&self, disks: impl Iterator<Item = DiskId>) -> Option<Tolerance> {
+    fn tolerance_on(&self, disks: impl Iterator<Item = DiskId>, shape: Shape) -> Option<Tolerance> {
         let shards: Vec<_> = disks
             .filter_map(|disk| Some((self.node_of(disk)?, disk)))
             .collect();
-        Tolerance::for_shards(&shards)
+        Tolerance::for_shards(&shards, shape)
     }
 }
 
@@ -199,14 +215,22 @@ mod tests {
         ];
         for (layout, nodes, disks) in cases {
             let expected = Tolerance { nodes, disks };
-            assert_eq!(Tolerance::for_layout(layout), expected, "{layout:?}");
-            assert_eq!(cluster(layout).tolerance(), Some(expected), "{layout:?}");
-            assert!(expected.floor().fits(layout), "{layout:?}");
+            assert_eq!(
+                Tolerance::for_layout(layout, Shape::FULL),
+                expected,
+                "{layout:?}"
+            );
+            assert_eq!(
+                cluster(layout).tolerance(Shape::FULL),
+                Some(expected),
+                "{layout:?}"
+            );
+            assert!(expected.floor().fits(layout, Shape::FULL), "{layout:?}");
         }
         assert_eq!(
             (
-                Tolerance::for_layout(&[]),
-                ClusterMap::default().tolerance()
+                Tolerance::for_layout(&[], Shape::FULL),
+                ClusterMap::default().tolerance(Shape::FULL)
             ),
             (Tolerance::default(), None)
         );
@@ -215,19 +239,23 @@ mod tests {
     #[test]
     fn floor_needs_enough_nodes_and_enough_disks() {
         let one_disk = Tolerance { nodes: 0, disks: 1 };
-        assert!(one_disk.fits(&[4]) && one_disk.fits(&[1, 3]) && !one_disk.fits(&[3]));
+        assert!(
+            one_disk.fits(&[4], Shape::FULL)
+                && one_disk.fits(&[1, 3], Shape::FULL)
+                && !one_disk.fits(&[3], Shape::FULL)
+        );
         let node_or_two_disks = Tolerance { nodes: 1, disks: 2 };
         assert!(
-            node_or_two_disks.fits(&[2, 2, 2, 1])
-                && !node_or_two_disks.fits(&[10, 1, 1, 1])
-                && !node_or_two_disks.fits(&[9, 9, 9])
+            node_or_two_disks.fits(&[2, 2, 2, 1], Shape::FULL)
+                && !node_or_two_disks.fits(&[10, 1, 1, 1], Shape::FULL)
+                && !node_or_two_disks.fits(&[9, 9, 9], Shape::FULL)
         );
         assert!(
             Tolerance::MAX
                 .floor()
-                .fits(&[1; Tolerance::NODES_FOR_ANY_FLOOR])
+                .fits(&[1; Tolerance::NODES_FOR_ANY_FLOOR], Shape::FULL)
         );
-        assert!(!Tolerance::default().fits(&[]));
+        assert!(!Tolerance::default().fits(&[], Shape::FULL));
     }
 
     #[test]
@@ -235,6 +263,9 @@ mod tests {
         let mut map = cluster(&[1; 14]);
         map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Draining;
         map.groups = rebalance(&map.groups, &map);
-        assert_eq!(map.tolerance(), Some(Tolerance { nodes: 3, disks: 3 }));
+        assert_eq!(
+            map.tolerance(Shape::FULL),
+            Some(Tolerance { nodes: 3, disks: 3 })
+        );
     }
 }

@@ -59,6 +59,8 @@ pub enum Bug {
     EndNotAuthenticated,
     /// A metadata replica stays in service after a task of one of its Raft groups has died.
     DeadCoreIgnored,
+    /// A reader takes a lost data shard of a shortened stripe for an omitted one, and returns zeros.
+    LostShardIsZero,
 }
 
 /// No planted bug has the given name.
@@ -67,7 +69,7 @@ pub enum Bug {
 pub struct UnknownBug;
 
 impl Bug {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::AckBeforeFsync,
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
@@ -88,6 +90,7 @@ impl Bug {
         Self::NumberNotAuthenticated,
         Self::EndNotAuthenticated,
         Self::DeadCoreIgnored,
+        Self::LostShardIsZero,
     ];
 
     /// Looks up a bug by name. The error lists the known names.
@@ -121,6 +124,7 @@ impl Bug {
             Self::NumberNotAuthenticated => "number-not-sealed",
             Self::EndNotAuthenticated => "end-not-sealed",
             Self::DeadCoreIgnored => "dead-core-ignored",
+            Self::LostShardIsZero => "lost-shard-is-zero",
         }
     }
 }

@@ -112,6 +112,10 @@ pub const ENCRYPT_IN_PLACE: Level = Level(4);
 /// per owner, and need not fit into one message.
 pub const CONFIG_ENTRIES: Level = Level(4);
 
+/// From this level on, stripes may be shortened ([`Shape`](crate::Shape)). Writers need not check
+/// it: the cluster map allows no other shape than 10+4 before.
+pub const SHORTENED_STRIPES: Level = Level(4);
+
 /// The number of variants that a sent or stored enum had at each released level, starting with
 /// [`Level::FIRST`].
 #[derive(Clone, Copy, Debug)]

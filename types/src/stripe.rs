@@ -1,7 +1,7 @@
-//! Rows of the stripe table: the locations and digests of a stripe's 14 shards.
+//! Rows of the stripe table: the locations and digests of a stripe's shards.
 
-use crate::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
-use crate::{Digest, DiskId, Epoch, PlacementGroupId, ShardIndex, StripeId, Wire};
+use crate::limits::TOTAL_SHARDS;
+use crate::{Digest, DiskId, Epoch, PlacementGroupId, Shape, ShardIndex, StripeId, Wire};
 use serde::{Deserialize, Serialize};
 
 /// The location of a shard that is not on its home disk (the disk that its placement group
@@ -21,21 +21,50 @@ pub struct StripeRow {
     pub group: PlacementGroupId,
     /// The map epoch at which the stripe was written.
     pub epoch: Epoch,
-    /// Bytes of object data, from 1 to 10 × `SHARD_BYTES_MAX`. The rest of the data shards is zero
-    /// padding.
+    /// Bytes of object data, from 1 to [`Shape::data_bytes_max`]. The rest of the data shards is
+    /// zero padding.
     pub data_bytes: u32,
     /// Bytes that manifests refer to.
     pub live_bytes: u32,
-    /// The digest of each shard.
+    /// The digest of each shard, or [`StripeRow::OMITTED`].
     pub digests: [Digest; TOTAL_SHARDS],
     /// The shards that are not on their home disks.
     pub overrides: Vec<Override>,
 }
 
 impl StripeRow {
-    /// Returns the payload size of each of the 14 shards.
+    /// Takes the place of the digest of a shard that a shortened stripe omits (*stored*, from feature
+    /// level 4 on). No hash has this value, so every earlier row is a full stripe.
+    pub const OMITTED: Digest = Digest(*b"shard not stored");
+
+    /// Returns the stripe's shape, which ends before the first omitted data shard.
+    pub fn shape(&self) -> Shape {
+        let is_followed_by_omitted =
+            |shape: &Shape| self.digests.get(shape.data_shards()) == Some(&Self::OMITTED);
+        Shape::all()
+            .find(is_followed_by_omitted)
+            .unwrap_or(Shape::FULL)
+    }
+    /// Whether the digests, the length and the overrides all fit one shape.
+    pub fn is_well_formed(&self) -> bool {
+        let shape = self.shape();
+        (1..=shape.data_bytes_max()).contains(&(self.data_bytes as usize))
+            && ShardIndex::all()
+                .zip(&self.digests)
+                .all(|(index, digest)| shape.stores(index) == (*digest != Self::OMITTED))
+            && self.overrides.iter().all(|entry| shape.stores(entry.index))
+    }
+    /// Returns the indexes of the stored shards, in order.
+    pub fn shards(&self) -> impl Iterator<Item = ShardIndex> + use<> {
+        self.shape().shards()
+    }
+    /// Returns the payload size of each shard.
     pub fn shard_bytes(&self) -> usize {
-        shard_bytes(self.data_bytes as usize)
+        self.shape().shard_bytes(self.data_bytes as usize)
+    }
+    /// Returns the bytes that the stripe takes on all disks together.
+    pub fn disk_bytes(&self) -> usize {
+        self.shape().disk_bytes(self.data_bytes as usize)
     }
     /// Returns the disk of the shard's override, if it has one.
     pub fn override_for(&self, index: ShardIndex) -> Option<DiskId> {
@@ -50,11 +79,7 @@ impl Wire for StripeRow {
     const NAME: &'static str = "stripe row";
 }
 
-/// Returns the shard payload size for a stripe of `data_bytes`: a tenth, rounded up to whole cache
-/// lines, and at least `SHARD_BYTES_MIN`.
+/// Returns the shard payload size for a full stripe of `data_bytes`.
 pub fn shard_bytes(data_bytes: usize) -> usize {
-    data_bytes
-        .div_ceil(crate::limits::DATA_SHARDS)
-        .next_multiple_of(SHARD_ALIGN_BYTES)
-        .max(SHARD_BYTES_MIN)
+    Shape::FULL.shard_bytes(data_bytes)
 }

@@ -6,7 +6,9 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
+use tenfour_erasure::{
+    BlockSums, Codec, CodecError, Shape, best, block_sums, encode_shortened, reconstruct_shortened,
+};
 
 use super::{Shards, data_shards, random_stripe};
 use crate::codec::DeviceCodec;
@@ -512,4 +514,28 @@ fn cpu_and_device_are_both_measured() {
     )
     .unwrap();
     assert!(rate > 0.0);
+}
+
+#[test]
+fn device_encodes_and_rebuilds_every_shape() {
+    let Some((codec, counters, _)) = faulty_codec(Fault::None, TIMEOUT) else {
+        return;
+    };
+    let shards = random_stripe(256, 1);
+    for shape in Shape::all() {
+        let [parity, cpu_parity] = [&codec as &dyn Codec, &*best()].map(|codec| {
+            let mut parity = [[0; 256]; 4];
+            let mut outputs = parity.each_mut().map(|shard| &mut shard[..]);
+            encode_shortened(codec, shape, &data_shards(&shards), &mut outputs, None).unwrap();
+            parity
+        });
+        assert_eq!(parity, cpu_parity, "{shape}");
+        let mut present =
+            std::array::from_fn(|shard| (1..10).contains(&shard).then(|| &shards[shard][..]));
+        present[12] = Some(&parity[2][..]);
+        let mut rebuilt = [0; 256];
+        reconstruct_shortened(&codec, shape, &present, &mut [(0, &mut rebuilt[..])]).unwrap();
+        assert_eq!(rebuilt[..], shards[0], "{shape}");
+    }
+    assert_eq!(counters.stripes.load(Ordering::Relaxed), 20);
 }

@@ -6,7 +6,7 @@ use tenfour_placement::{
     ClusterMap, Disk, DiskState, Node, NodeState, default_group_count, diff, extra_moves,
     next_moves, node_tolerance, plan, refill,
 };
-use tenfour_types::{DiskId, Epoch, NodeId};
+use tenfour_types::{DiskId, Epoch, NodeId, Shape};
 
 const SHARDS_PER_STRIPE: usize = 14;
 
@@ -40,7 +40,10 @@ fn cluster(nodes: u32, racks: u32) -> ClusterMap {
 /// Returns the lowest node tolerance of any placement group, based on the slots' disks.
 fn min_tolerance(map: &ClusterMap) -> Option<usize> {
     let group_tolerance = |row: &tenfour_placement::PlacementGroup| {
-        node_tolerance(row.slots.iter().filter_map(|slot| map.node_of(slot.disk)))
+        node_tolerance(
+            row.slots.iter().filter_map(|slot| map.node_of(slot.disk)),
+            Shape::FULL,
+        )
     };
     map.groups.iter().map(group_tolerance).min().flatten()
 }

@@ -8,7 +8,7 @@ use tenfour_placement::{
     ClusterMap, Disk, DiskState, Node, NodeState, PlacementGroup, default_group_count, diff,
     node_tolerance, plan, rebalance, recommended_group_count, refill, tolerance_with_even_spread,
 };
-use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, ShardIndex};
+use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, Shape, ShardIndex};
 
 const SHARDS_PER_STRIPE: usize = 14;
 
@@ -794,14 +794,14 @@ fn new_stripes_use_new_nodes_before_slots_move() {
         };
         assert!(
             (0..16).all(|group| map
-                .overcrowded_shards(&homes(&map, group), |_| true)
+                .overcrowded_shards(&homes(&map, group), Shape::FULL, |_| true)
                 .is_empty()),
             "the planned groups are already evenly spread"
         );
         (initial_nodes..final_nodes).for_each(|node| add_node(&mut map, node as u32, "new", 1));
         for group in 0..16 {
             let mut stripe_disks = homes(&map, group);
-            let crowded_shards = map.overcrowded_shards(&stripe_disks, |_| true);
+            let crowded_shards = map.overcrowded_shards(&stripe_disks, Shape::FULL, |_| true);
             let staying_disks = ShardIndex::all().filter(|index| !crowded_shards.contains(index));
             let staying_disks: Vec<DiskId> = staying_disks
                 .map(|index| stripe_disks[index.get()])
@@ -958,8 +958,8 @@ proptest! {
             Some(substitutes) => {
                 substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
                 prop_assert!(all.iter().all(|target| has_space(*target)));
-                let tolerance = node_tolerance(all.into_iter().filter_map(|target| map.node_of(target)));
-                prop_assert_eq!(tolerance, Some(tolerance_with_even_spread(nodes.len())));
+                let tolerance = node_tolerance(all.into_iter().filter_map(|disk| map.node_of(disk)), Shape::FULL);
+                prop_assert_eq!(tolerance, Some(tolerance_with_even_spread(nodes.len(), Shape::FULL)));
             }
         }
     }

@@ -1,0 +1,51 @@
+//! Shortened stripes, which have fewer than ten data shards.
+//!
+//! The omitted data shards count as zeros. These functions supply the zeros and call an ordinary
+//! [`Codec`], so every kernel, and the GPU, handles every [`Shape`].
+
+use std::sync::LazyLock;
+
+use tenfour_types::Shape;
+use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
+
+use crate::checksum::BlockSums;
+use crate::codec::{Codec, CodecError};
+
+/// Returns an omitted shard. If `shard_bytes` exceeds `SHARD_BYTES_MAX`, the result is empty, which
+/// codecs reject.
+fn zero_shard(shard_bytes: usize) -> &'static [u8] {
+    static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; SHARD_BYTES_MAX]);
+    ZEROS.get(..shard_bytes).unwrap_or_default()
+}
+
+/// Like [`Codec::encode`], for a stripe of any shape. The entries of `data` for omitted shards are
+/// ignored. The shards of a shortened stripe must be at most `SHARD_BYTES_MAX` long.
+pub fn encode_shortened(
+    codec: &dyn Codec,
+    shape: Shape,
+    data: &[&[u8]; DATA_SHARDS],
+    parity: &mut [&mut [u8]; PARITY_SHARDS],
+    sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
+) -> Result<(), CodecError> {
+    let mut data = *data;
+    let shard_bytes = data[0].len();
+    data[shape.data_shards()..].fill_with(|| zero_shard(shard_bytes));
+    codec.encode(&data, parity, sums)
+}
+
+/// Like [`Codec::reconstruct`], for a stripe of any shape: as many shards as it has data shards are
+/// enough. Parity keeps the indexes 10 to 13, and the entries of `present` for omitted shards are
+/// ignored. Errors count the omitted shards as present.
+pub fn reconstruct_shortened(
+    codec: &dyn Codec,
+    shape: Shape,
+    present: &[Option<&[u8]>; TOTAL_SHARDS],
+    rebuild: &mut [(usize, &mut [u8])],
+) -> Result<(), CodecError> {
+    let Some(shard_bytes) = rebuild.first().map(|(_, buffer)| buffer.len()) else {
+        return Ok(());
+    };
+    let mut present = *present;
+    present[shape.data_shards()..DATA_SHARDS].fill_with(|| Some(zero_shard(shard_bytes)));
+    codec.reconstruct(&present, rebuild)
+}

@@ -1,0 +1,251 @@
+//! Decides the shape of a cluster's new stripes, from its number of nodes.
+
+use crate::map::{ClusterMap, DiskState, NodeState};
+use crate::redundancy::tolerance_with_even_spread;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use tenfour_types::Shape;
+use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
+
+/// [`ClusterMap::node_losses`] of a cluster whose operator has not chosen a value.
+pub const NODE_LOSSES_DEFAULT: u8 = 1;
+/// Largest [`ClusterMap::node_losses`]. With more, a cluster could write 1+4 stripes, and the rows
+/// of a 5 GiB PUT would not fit into one command.
+pub const NODE_LOSSES_MAX: u8 = 2;
+/// From this many nodes on, full stripes survive [`NODE_LOSSES_MAX`].
+const NODES_FOR_FULL_SHAPE: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / NODE_LOSSES_MAX as usize);
+
+/// Returns the widest shape that survives the loss of `node_losses` out of `nodes` nodes. If there
+/// are too few nodes for that, it survives the loss of all but one.
+pub fn widest_shape(nodes: usize, node_losses: u8) -> Shape {
+    let losses = usize::from(node_losses.min(NODE_LOSSES_MAX)).min(nodes.saturating_sub(1));
+    if losses == 0 || nodes >= NODES_FOR_FULL_SHAPE {
+        return Shape::FULL;
+    }
+    Shape::all()
+        .rfind(|shape| tolerance_with_even_spread(nodes, *shape) >= losses)
+        .unwrap_or(Shape::FULL)
+}
+
+impl ClusterMap {
+    /// Returns the shape of new stripes. Placement groups are laid out for it, and a narrower stripe
+    /// uses a subset of its slots, so it survives at least as many losses.
+    pub fn shape(&self) -> Shape {
+        widest_shape(self.member_count(NODES_FOR_FULL_SHAPE), self.node_losses)
+    }
+
+    /// Returns the shapes that a stripe with little data may have.
+    pub fn shapes(&self) -> RangeInclusive<Shape> {
+        match self.node_losses {
+            0 => Shape::FULL..=Shape::FULL,
+            _ => Shape::NARROWEST..=self.shape(),
+        }
+    }
+
+    /// Returns the number of node losses that new stripes survive once all slots are in place.
+    pub fn intended_node_tolerance(&self) -> usize {
+        tolerance_with_even_spread(self.member_count(TOTAL_SHARDS), self.shape())
+    }
+
+    /// Counts the nodes that are meant to hold shards, up to `limit`. A node that is down, or whose
+    /// disks have all failed, still counts: a passing failure must not change the shape.
+    fn member_count(&self, limit: usize) -> usize {
+        let (mut members, mut failed, mut inactive) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        for disk in self.disks.values() {
+            if self
+                .nodes
+                .get(&disk.node)
+                .is_none_or(|node| node.state == NodeState::Out)
+            {
+                continue;
+            }
+            match disk.state {
+                DiskState::Up => members.insert(disk.node),
+                DiskState::Poisoned => failed.insert(disk.node),
+                DiskState::Draining | DiskState::Held | DiskState::Out => {
+                    inactive.insert(disk.node)
+                }
+            };
+            if members.len() == limit {
+                return limit;
+            }
+        }
+        members.extend(failed.difference(&inactive));
+        members.len().min(limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::map::{Disk, Node};
+    use crate::{Tolerance, diff, plan, rebalance, refill};
+    use tenfour_types::{
+        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId,
+        ShardIndex, StripeId, StripeRow, Wire,
+    };
+
+    fn add_node(map: &mut ClusterMap, id: u32, disks: u32) {
+        let (endpoints, rack, state) = (Vec::new(), format!("r{}", id % 2), NodeState::Up);
+        map.nodes.insert(
+            NodeId(id),
+            Node {
+                endpoints,
+                rack,
+                state,
+            },
+        );
+        for number in 0..disks {
+            let disk = Disk {
+                node: NodeId(id),
+                weight: 1 + id % 2,
+                state: DiskState::Up,
+            };
+            map.disks.insert(DiskId(100 * id + number), disk);
+        }
+    }
+
+    fn cluster(nodes: u32, disks: u32, node_losses: u8) -> ClusterMap {
+        let mut map = ClusterMap {
+            node_losses,
+            ..ClusterMap::default()
+        };
+        (1..=nodes).for_each(|id| add_node(&mut map, id, disks));
+        map.groups = plan(&map, 32);
+        map
+    }
+
+    /// Asserts that the groups survive what is intended, and that the balancer is satisfied.
+    fn assert_settled(map: &ClusterMap) {
+        let tolerance = map.planned_tolerance(map.shape()).unwrap();
+        assert_eq!(
+            tolerance.nodes,
+            map.intended_node_tolerance(),
+            "{}",
+            map.shape()
+        );
+        assert_eq!(diff(&map.groups, &rebalance(&map.groups, map)), []);
+    }
+
+    #[test]
+    fn shape_is_the_widest_that_survives_the_losses() {
+        let data_shards = |losses| {
+            (1..=8)
+                .map(|nodes| widest_shape(nodes, losses).data_shards())
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(data_shards(0), [10; 8]);
+        assert_eq!(data_shards(1), [10, 4, 8, 10, 10, 10, 10, 10]);
+        assert_eq!(data_shards(2), [10, 4, 2, 4, 6, 8, 10, 10]);
+    }
+
+    #[test]
+    fn only_deliberate_changes_alter_the_shape() {
+        let mut map = cluster(3, 1, 1);
+        map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Down;
+        map.disks.get_mut(&DiskId(200)).unwrap().state = DiskState::Poisoned;
+        add_node(&mut map, 4, 1);
+        map.disks.get_mut(&DiskId(400)).unwrap().state = DiskState::Held;
+        assert_eq!(map.shape().data_shards(), 8);
+        map.disks.get_mut(&DiskId(300)).unwrap().state = DiskState::Draining;
+        assert_eq!(map.shape().data_shards(), 4);
+    }
+
+    #[test]
+    fn groups_keep_the_tolerance_through_upgrade_disk_loss_and_growth() {
+        for (nodes, disks, losses) in [
+            (2, 1, 1),
+            (2, 5, 1),
+            (3, 1, 1),
+            (3, 2, 1),
+            (3, 6, 1),
+            (3, 2, 2),
+            (4, 2, 2),
+            (5, 3, 2),
+            (6, 2, 2),
+        ] {
+            let map = cluster(nodes, disks, losses);
+            assert_eq!(map.intended_node_tolerance(), usize::from(losses));
+            assert_settled(&map);
+            let layout = vec![disks as usize; nodes as usize];
+            let predicted = Tolerance::for_layout(&layout, map.shape());
+            assert_eq!(map.tolerance(map.shape()), Some(predicted), "{layout:?}");
+
+            let mut map = cluster(nodes, disks, 0);
+            map.node_losses = losses;
+            assert_eq!(
+                refill(&map.groups, &map),
+                map.groups,
+                "only the balancer rearranges"
+            );
+            map.groups = rebalance(&map.groups, &map);
+            assert_settled(&map);
+            if disks > 1 {
+                map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
+                map.groups = refill(&map.groups, &map);
+                let tolerance = map.planned_tolerance(map.shape()).unwrap();
+                assert_eq!(tolerance.nodes, usize::from(losses), "{layout:?}");
+            }
+            let old_shape = map.shape();
+            add_node(&mut map, 9, disks);
+            map.groups = rebalance(&map.groups, &map);
+            assert!(map.shape() > old_shape);
+            for shape in [old_shape, map.shape()] {
+                assert!(map.planned_tolerance(shape).unwrap().nodes >= usize::from(losses));
+            }
+        }
+    }
+
+    #[test]
+    fn omitted_shards_have_no_holder_and_narrow_stripes_return_home() {
+        let map = cluster(3, 1, 1);
+        let digest = |index| {
+            if (1..10).contains(&index) {
+                StripeRow::OMITTED
+            } else {
+                Digest([1; 16])
+            }
+        };
+        for group in (0..32).map(PlacementGroupId) {
+            let mut row = StripeRow {
+                id: StripeId {
+                    meta_group: MetaGroupId(1),
+                    lease: LeaseId(1),
+                    counter: 1,
+                },
+                group,
+                epoch: Epoch(1),
+                data_bytes: 1,
+                live_bytes: 1,
+                digests: std::array::from_fn(digest),
+                overrides: Vec::new(),
+            };
+            assert_eq!(
+                ShardIndex::all()
+                    .flat_map(|index| map.holders(&row, index))
+                    .count(),
+                5
+            );
+            assert!(map.redundancy(&row).is_full());
+            assert!(map.stripe_tolerance(&row).unwrap().nodes >= 1);
+            for (index, disk) in row.shards().zip([100, 200, 300, 100, 200]) {
+                row.overrides = vec![Override {
+                    index,
+                    disk: DiskId(disk),
+                }];
+                assert!(!map.should_stay_misplaced(&row, index));
+            }
+        }
+    }
+
+    #[test]
+    fn map_keeps_its_encoding_until_stripes_are_shortened() {
+        assert_eq!(ClusterMap::default().to_bytes(), [1, 0, 0, 0, 0]);
+        let mut map = cluster(3, 1, 0);
+        let earlier_bytes = map.to_bytes();
+        map.node_losses = 2;
+        assert!(map.to_bytes().ends_with(&earlier_bytes[1..]));
+        assert_eq!(ClusterMap::from_bytes(&map.to_bytes()), Ok(map));
+    }
+}

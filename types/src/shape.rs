@@ -1,0 +1,161 @@
+//! The shape of a stripe: how many of the ten data shards it stores.
+//!
+//! A *shortened* stripe stores the first *k* data shards and all four parity shards. The other data
+//! shards are *omitted*: they are zeros by definition, and are never stored, sent or read. Shards
+//! keep their indexes, so every shape uses the same code and survives the loss of any four shards.
+
+use crate::ShardIndex;
+use crate::limits::{
+    DATA_SHARDS, PARITY_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX, SHARD_BYTES_MIN,
+};
+use crate::record::record_bytes;
+use std::fmt;
+use std::ops::RangeInclusive;
+
+/// The weight of one shard's message, flush and index entry, in bytes of disk space. It decides how
+/// much padding [`Shape::cheapest`] accepts to save a write.
+const WRITE_COST_BYTES: usize = 20 << 10;
+
+/// The number of data shards that a stripe stores, from 1 to 10. Wider shapes compare as greater.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Shape(u8);
+
+impl Shape {
+    /// 10+4, the only shape below feature level 4.
+    pub const FULL: Self = Self(DATA_SHARDS as u8);
+    /// 1+4.
+    pub const NARROWEST: Self = Self(1);
+
+    /// Returns `None` unless `data_shards` is from 1 to 10.
+    pub const fn new(data_shards: usize) -> Option<Self> {
+        if data_shards >= 1 && data_shards <= DATA_SHARDS {
+            Some(Self(data_shards as u8))
+        } else {
+            None
+        }
+    }
+
+    /// Returns all shapes, narrowest first.
+    pub fn all() -> impl DoubleEndedIterator<Item = Self> + Clone {
+        (1..=DATA_SHARDS as u8).map(Self)
+    }
+
+    /// Returns the number of stored data shards, which is also the number of shards that a
+    /// reconstruction reads.
+    pub const fn data_shards(self) -> usize {
+        self.0 as usize
+    }
+
+    /// Returns the number of stored shards, including parity.
+    pub const fn total_shards(self) -> usize {
+        self.data_shards() + PARITY_SHARDS
+    }
+
+    /// Whether the shard is stored, as opposed to omitted.
+    pub const fn stores(self, index: ShardIndex) -> bool {
+        index.get() < self.data_shards() || !index.is_data()
+    }
+
+    /// Returns the indexes of the stored shards, in order.
+    pub fn shards(self) -> impl Iterator<Item = ShardIndex> {
+        ShardIndex::all().filter(move |index| self.stores(*index))
+    }
+
+    /// Returns the largest number of object bytes in a stripe.
+    pub const fn data_bytes_max(self) -> usize {
+        self.data_shards() * SHARD_BYTES_MAX
+    }
+
+    /// Returns the payload size of each shard of a stripe with `data_bytes`: an equal share, rounded
+    /// up to whole cache lines, and at least `SHARD_BYTES_MIN`.
+    pub fn shard_bytes(self, data_bytes: usize) -> usize {
+        data_bytes
+            .div_ceil(self.data_shards())
+            .next_multiple_of(SHARD_ALIGN_BYTES)
+            .max(SHARD_BYTES_MIN)
+    }
+
+    /// Returns the bytes that a stripe with `data_bytes` takes on all disks together.
+    pub fn disk_bytes(self, data_bytes: usize) -> usize {
+        self.total_shards() * record_bytes(self.shard_bytes(data_bytes))
+    }
+
+    /// Returns the part of `disk_bytes` that is data rather than parity.
+    pub const fn data_share(self, disk_bytes: u64) -> u64 {
+        disk_bytes / self.total_shards() as u64 * self.data_shards() as u64
+    }
+
+    /// Returns the shape among `shapes` that stores `data_bytes` at the lowest cost in writes and
+    /// disk space. It never takes more space than the widest one.
+    pub fn cheapest(shapes: &RangeInclusive<Self>, data_bytes: usize) -> Self {
+        let widest = *shapes.end();
+        let is_candidate = |shape: &Self| {
+            shapes.contains(shape)
+                && data_bytes <= shape.data_bytes_max()
+                && shape.disk_bytes(data_bytes) <= widest.disk_bytes(data_bytes)
+        };
+        let cost = |shape: &Self| {
+            let disk_bytes = shape.disk_bytes(data_bytes);
+            (
+                disk_bytes + shape.total_shards() * WRITE_COST_BYTES,
+                disk_bytes,
+            )
+        };
+        Self::all()
+            .filter(is_candidate)
+            .min_by_key(cost)
+            .unwrap_or(widest)
+    }
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+{PARITY_SHARDS}", self.0)
+    }
+}
+impl fmt::Debug for Shape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortened_stripe_stores_leading_data_shards_and_all_parity() {
+        let indexes: Vec<usize> = Shape(2).shards().map(ShardIndex::get).collect();
+        assert_eq!(indexes, [0, 1, 10, 11, 12, 13]);
+        assert!(Shape::FULL.shards().eq(ShardIndex::all()));
+        assert_eq!((Shape::new(0), Shape::new(11)), (None, None));
+    }
+
+    #[test]
+    fn small_stripes_get_few_shards_and_never_more_space() {
+        let any_shape = Shape::NARROWEST..=Shape::FULL;
+        for (data_bytes, data_shards, disk_kib) in [
+            (1, 1, 20),
+            (3904, 1, 20),
+            (4096, 1, 40),
+            (8192, 3, 28),
+            (100 << 10, 9, 156),
+            (1 << 20, 10, 1456),
+        ] {
+            let shape = Shape::cheapest(&any_shape, data_bytes);
+            assert_eq!(
+                (shape.data_shards(), shape.disk_bytes(data_bytes) >> 10),
+                (data_shards, disk_kib),
+                "{data_bytes} bytes"
+            );
+        }
+        assert_eq!(
+            Shape::cheapest(&(Shape::FULL..=Shape::FULL), 1),
+            Shape::FULL
+        );
+        assert_eq!(
+            Shape::cheapest(&(Shape::NARROWEST..=Shape(4)), 1 << 20),
+            Shape(4)
+        );
+    }
+}
