@@ -9,11 +9,13 @@ mod fabric;
 mod gateway;
 mod list;
 mod load;
+mod lone;
 mod processes;
 mod rdma;
 mod repair;
 mod s3;
 mod scale;
+mod temporary;
 mod train;
 mod transport;
 mod versions;
@@ -48,6 +50,9 @@ pub enum BenchCommand {
     /// Start a temporary cluster, fail a disk, and measure the repair: rate, bytes read, CPU time,
     /// and time to full redundancy.
     Repair(repair::RepairArguments),
+    /// Start two temporary clusters, and compare shortened with full stripes for small objects that
+    /// are stored one at a time: CPU time and disk space.
+    Lone(lone::LoneArguments),
     /// Time listings of many keys under a few common prefixes. The time should not grow with the
     /// number of keys skipped.
     List(list::ListArguments),
@@ -73,6 +78,7 @@ impl BenchCommand {
             | Self::Encode(_)
             | Self::Encryption(_)
             | Self::List(_)
+            | Self::Lone(_)
             | Self::Repair(_)
             | Self::Versions(_)
             | Self::Scale(_) => cores,
@@ -89,6 +95,7 @@ pub async fn run(command: BenchCommand) -> Result<()> {
         BenchCommand::FabricPeer(arguments) => fabric::run_peer(arguments).await,
         BenchCommand::Rdma(arguments) => rdma::run(arguments).await,
         BenchCommand::Train(arguments) => train::run(arguments).await,
+        BenchCommand::Lone(arguments) => lone::run(arguments).await,
         BenchCommand::List(arguments) => list::run(arguments).await,
         BenchCommand::Repair(arguments) => repair::run(arguments).await,
         BenchCommand::Versions(arguments) => versions::run(arguments).await,

@@ -10,24 +10,25 @@
 pub(super) mod model;
 
 use super::processes::cpu_seconds;
+use super::temporary;
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_client::{Pattern, S3};
-use tenfour_daemon::config::{self, NodeFile, defaults};
+use tenfour_daemon::config::{self, NodeFile};
 use tenfour_daemon::internal_gateway::start_internal_gateway;
-use tenfour_daemon::local::addresses::free_addresses;
+
 use tenfour_daemon::local::cluster::LocalCluster;
-use tenfour_daemon::local::console::ConsoleListen;
+
 use tenfour_daemon::local::fabric::FabricArguments;
-use tenfour_daemon::local::layout::ClusterOptions;
+
 use tenfour_daemon::table;
 use tenfour_daemon::verify::verify_widths;
 use tenfour_metadata_client::api::cluster::RepairProgress;
 use tenfour_report::cluster_status;
 use tenfour_report::stripes::{all_stripes, count_misplaced_shards};
-use tenfour_report::units::{ByteSize, Period};
+use tenfour_report::units::ByteSize;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -88,42 +89,9 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
             arguments.object
         );
     }
-    let parent = arguments.folder.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = tempfile::Builder::new()
-        .prefix("tenfour-bench-")
-        .tempdir_in(&parent)
-        .with_context(|| {
-            format!(
-                "failed to create a temporary directory in {}",
-                parent.display()
-            )
-        })?;
+    let dir = temporary::directory(arguments.folder.as_deref())?;
     eprintln!("starting a cluster in {} …", dir.path().display());
-    let options = ClusterOptions {
-        s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
-        console: ConsoleListen::Disabled,
-        rdma_address: None,
-        tls: None,
-        node_count: None,
-        gateway_count: 1,
-        region: None,
-        domain: None,
-        fabric: arguments.fabric.clone(),
-        etag: "fast".to_owned(),
-        codec: "auto".to_owned(),
-        credentials: None,
-        segment: ByteSize::mib(64),
-        cache: ByteSize::default(),
-        metadata_backup_every: Period::default(),
-        lifecycle_day: defaults::lifecycle_day(),
-        encrypt: false,
-        sse_c_without_tls: false,
-        sigv2: defaults::sigv2(),
-        events: Vec::new(),
-        audit_log: None,
-        master_key_file: None,
-        kms: Vec::new(),
-    };
+    let options = temporary::cluster_options(&arguments.fabric, "fast")?;
     let cluster = LocalCluster::start(dir.path(), options, true).await?;
     let measurement = measure(&arguments, &cluster).await;
     cluster.stop().await;
@@ -279,7 +247,7 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     gateway.shutdown().await;
     if width_summary.full_width_stripes < width_summary.stripes || width_summary.stripes == 0 {
         bail!(
-            "only {} of {} stripes have 14 intact shards after the repair",
+            "only {} of {} stripes have all shards intact after the repair",
             width_summary.full_width_stripes,
             width_summary.stripes
         );

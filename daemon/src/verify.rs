@@ -6,40 +6,29 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::{ClusterMap, NodeState};
-
 use tenfour_report::stripes::fetch_page;
-use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{ShardIndex, StripeRow};
 
 /// Number of stripe rows fetched and verified per batch.
 const BATCH_STRIPES: u32 = 1024;
 
 /// Summary of the number of intact shards per stripe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WidthSummary {
     /// Total number of stripes.
     pub stripes: usize,
-    /// Stripes with all 14 shards durable and intact.
+    /// Stripes with all their shards durable and intact.
     pub full_width_stripes: usize,
-    /// Lowest number of intact shards in any stripe (14 if there are no stripes).
-    pub min_intact: usize,
-}
-
-impl Default for WidthSummary {
-    fn default() -> Self {
-        Self {
-            stripes: 0,
-            full_width_stripes: 0,
-            min_intact: TOTAL_SHARDS,
-        }
-    }
+    /// Highest number of missing or damaged shards in any stripe. More than four make it unreadable.
+    pub max_missing: usize,
 }
 
 impl WidthSummary {
-    fn add(&mut self, intact_shards: usize) {
+    fn add(&mut self, row: &StripeRow, intact_shards: usize) {
+        let missing_shards = row.shape().total_shards().saturating_sub(intact_shards);
         self.stripes += 1;
-        self.full_width_stripes += usize::from(intact_shards == TOTAL_SHARDS);
-        self.min_intact = self.min_intact.min(intact_shards);
+        self.full_width_stripes += usize::from(missing_shards == 0);
+        self.max_missing = self.max_missing.max(missing_shards);
     }
 }
 
@@ -79,7 +68,7 @@ async fn verify_rows(
         let (full_width_rows, degraded_rows): (Vec<_>, Vec<_>) = rows
             .into_iter()
             .zip(intact_shards)
-            .partition(|(_, intact_shards)| *intact_shards == TOTAL_SHARDS);
+            .partition(|(row, intact_shards)| *intact_shards == row.shape().total_shards());
         // A missing shard may have been moved, or deleted with its object, since the row was read.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
@@ -90,7 +79,7 @@ async fn verify_rows(
         full_width_rows
             .into_iter()
             .chain(final_rows)
-            .for_each(|(_, intact_shards)| summary.add(intact_shards));
+            .for_each(|(row, intact_shards)| summary.add(&row, intact_shards));
         rows = rows_to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
@@ -108,7 +97,7 @@ fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
         map.holders(row, *index)
             .any(|disk| map.node_of(disk).is_some_and(is_up))
     };
-    ShardIndex::all().filter(is_reachable).count()
+    row.shards().filter(is_reachable).count()
 }
 
 /// Refreshes the rows' placement and drops deleted stripes, keeping each row's count of intact

@@ -1,12 +1,12 @@
-//! The write fan-out: stores an encoded stripe as 14 durable shards, or fails. It never succeeds
-//! with fewer.
+//! The write fan-out: makes all shards of an encoded stripe durable (14 of a full one), or fails.
+//! It never succeeds with fewer.
 //!
-//! All 14 records are posted together, once each of their nodes has a free staging slot (a receive
+//! All records are posted together, once each of their nodes has a free staging slot (a receive
 //! buffer). If a shard is rejected, its node is lost, or its response is overdue, the shard is also
 //! written to a substitute disk. The first durable copy is recorded, and the other becomes garbage.
 //! A node with a newer cluster map rejects a shard whose placement group slot has moved; the
-//! fan-out then continues with that map. A [`DurableStripe`] can only be built from 14 node
-//! acknowledgements.
+//! fan-out then continues with that map. A [`DurableStripe`] can only be built from an
+//! acknowledgement of every shard.
 
 mod availability;
 mod placement;
@@ -41,7 +41,7 @@ const HOME_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
 
-/// Why a stripe could not be stored as 14 durable shards.
+/// Why a stripe could not be stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FanoutError {
     #[error("{0}")]
@@ -58,26 +58,28 @@ impl From<StripeError> for FanoutError {
     }
 }
 
-/// A stripe with 14 durable shards, and their locations.
+/// A stripe whose shards are all durable, and their locations.
 pub(crate) struct DurableStripe {
     row: StripeRow,
     transports: Transports,
 }
 
 impl DurableStripe {
+    /// Returns `None` unless every stored shard was acknowledged.
     fn new(
         stripe: &AddressedStripe,
         epoch: Epoch,
         placement: &Placement,
-        holders: [(DiskId, StoreAck); TOTAL_SHARDS],
+        holders: &[Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
         transports: Transports,
-    ) -> Self {
-        let displaced_shards = ShardIndex::all()
-            .zip(&holders)
-            .filter(|(index, (disk, _))| placement.home_disks[index.get()] != *disk);
-        let overrides = displaced_shards
-            .map(|(index, (disk, _))| Override { index, disk: *disk })
-            .collect();
+    ) -> Option<Self> {
+        let mut overrides = Vec::new();
+        for index in stripe.shape().shards() {
+            let (disk, _) = holders[index.get()].as_ref()?;
+            if placement.home_disks[index.get()] != *disk {
+                overrides.push(Override { index, disk: *disk });
+            }
+        }
         let row = StripeRow {
             id: stripe.id(),
             group: placement.group,
@@ -87,7 +89,7 @@ impl DurableStripe {
             digests: stripe.digests,
             overrides,
         };
-        Self { row, transports }
+        Some(Self { row, transports })
     }
 
     /// Returns the transports that carried the shards.
@@ -114,7 +116,13 @@ pub(crate) async fn write_stripe_shards(
         placement,
         min_tolerance,
         credits,
-    } = placement::reserve(shared, encoded_stripe.id(), deadline).await?;
+    } = placement::reserve(
+        shared,
+        encoded_stripe.id(),
+        encoded_stripe.shape(),
+        deadline,
+    )
+    .await?;
     failpoints::trigger(failpoints::CREDITED);
     let substitute_count = placement
         .initial_disks
@@ -159,25 +167,12 @@ pub(crate) async fn write_stripe_shards(
         ..
     } = fanout;
     write_result?;
-    let mut durable_shards = durable.into_iter();
-    let holders = std::array::from_fn(|_| durable_shards.next().flatten());
-    match all_present(holders) {
-        Some(holders) => {
-            increment(&shared.counters.stripes);
-            Ok(DurableStripe::new(
-                &stripe, map.epoch, &placement, holders, transports,
-            ))
-        }
-        None => Err(FanoutError::Unavailable(
-            "fewer than 14 shards were acknowledged".to_owned(),
-        )),
-    }
-}
-
-/// Returns all 14 values, or `None` if any is missing.
-fn all_present<T>(values: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]> {
-    let values: Vec<T> = values.into_iter().flatten().collect();
-    values.try_into().ok()
+    let durable_stripe = DurableStripe::new(&stripe, map.epoch, &placement, &durable, transports)
+        .ok_or_else(|| {
+        FanoutError::Unavailable("not all shards were acknowledged".to_owned())
+    })?;
+    increment(&shared.counters.stripes);
+    Ok(durable_stripe)
 }
 
 /// One attempt to write a shard to a disk.
@@ -233,10 +228,8 @@ impl<'a> Fanout<'a> {
     /// remaining shards wait for a slot on that node before trying a substitute, because two shards
     /// on one disk lower the stripe's failure tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
-        for ((index, disk), credit) in ShardIndex::all()
-            .zip(self.placement.initial_disks)
-            .zip(credits)
-        {
+        for (index, credit) in self.stripe.shape().shards().zip(credits) {
+            let disk = self.placement.initial_disks[index.get()];
             failpoints::trigger(failpoints::SENDING);
             match (credit, self.stripe.record(index)) {
                 (Some(credit), Some(record)) => self.post(index, disk, credit, record, None),
@@ -289,7 +282,8 @@ impl<'a> Fanout<'a> {
         let mut acquire_future: Option<AcquireFuture<'a>> = None;
         let mut map_refresh: Option<MapRefresh<'a>> = None;
         let mut next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
-        while self.durable_copies.iter().any(Option::is_none) {
+        let shape = self.stripe.shape();
+        while shape.shards().any(|index| self.is_not_durable(index)) {
             if acquire_future.is_none() {
                 acquire_future = self.acquire_next(deadline)?;
             }
@@ -302,7 +296,7 @@ impl<'a> Fanout<'a> {
                 .iter()
                 .filter(|attempt| !attempt.is_finished)
                 .count();
-            let min_responses = if self.attempts.len() > TOTAL_SHARDS {
+            let min_responses = if self.attempts.len() > shape.total_shards() {
                 1
             } else {
                 outstanding_count
@@ -420,7 +414,7 @@ impl<'a> Fanout<'a> {
 
     /// Accepts standby copies whose first-choice disk has failed or exceeded its grace period.
     fn promote_standbys(&mut self) {
-        for index in ShardIndex::all() {
+        for index in self.stripe.shape().shards() {
             if self.is_not_durable(index)
                 && !self.is_home_pending(index)
                 && let Some(standby) = self
@@ -438,8 +432,9 @@ impl<'a> Fanout<'a> {
     /// first choice.
     fn reduces_spread(&self, index: ShardIndex, disk: DiskId) -> bool {
         let node = self.map.node_of(disk);
-        let other_shards = ShardIndex::all()
-            .zip(self.placement.initial_disks)
+        let other_shards = self
+            .placement
+            .initial_locations()
             .filter(|(other_index, _)| *other_index != index);
         self.placement.initial_disks[index.get()] != disk
             && other_shards
@@ -459,7 +454,7 @@ impl<'a> Fanout<'a> {
     /// Requests a substitute for every shard whose latest attempt is overdue.
     fn hedge(&mut self) {
         let hedge_delay = self.shared.nodes.store_hedge_delay();
-        for index in ShardIndex::all() {
+        for index in self.stripe.shape().shards() {
             let latest_attempt = self
                 .attempts
                 .iter()

@@ -5,7 +5,7 @@
 //! remotely. The data is not inspected until the grant is sealed (revoked). It is returned only if
 //! the blocks match the shard's checksum table, and that table matches the digest in the stripe
 //! row. A missing, damaged or overdue shard is reconstructed from ten others, of which only the
-//! required blocks are fetched.
+//! required blocks are fetched. The shards that a shortened stripe omits count among the ten.
 
 mod holders;
 mod plan;
@@ -118,13 +118,14 @@ impl Gather {
     ) -> Result<Option<Self>, GatherError> {
         let invalid_row =
             || GatherError::Unavailable(format!("invalid stripe row for {:?}", row.id));
-        let geometry = StripeGeometry::new(row.data_bytes as usize).ok_or_else(invalid_row)?;
+        let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
+            .ok_or_else(invalid_row)?;
         let mut gather = Self {
             shared: shared.clone(),
             map: shared.metadata.map(),
             health_view: shared.nodes.view_for_reading(),
             row: row.clone(),
-            shards: std::array::from_fn(|_| ShardState::default()),
+            shards: plan::initial_states(geometry.shape),
             failed_holders: Vec::new(),
             excluded_parity: Vec::new(),
             needed_ranges: plan::needed_ranges(geometry, range),
@@ -153,7 +154,8 @@ impl Gather {
         range: Range<usize>,
     ) -> Transports {
         let map = shared.metadata.map();
-        let Some(geometry) = StripeGeometry::new(row.data_bytes as usize) else {
+        let Some(geometry) = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
+        else {
             return Transports::default();
         };
         let links = plan::needed_ranges(geometry, range)

@@ -530,6 +530,9 @@ impl ObjectReader {
     /// Returns the segment that contains `position`, querying the metadata service for more
     /// segments if needed.
     async fn current_segment(&mut self) -> Result<Segment, ReadError> {
+        if self.version_pin.take_renewed() {
+            self.segments.clear();
+        }
         for _ in 0..2 {
             while let Some(segment) = self.segments.front() {
                 let end = segment.object_offset + u64::from(segment.extent.bytes);

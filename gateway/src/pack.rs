@@ -1,5 +1,5 @@
 //! Packs small objects of one metadata group that arrive together into a shared stripe, so that
-//! they need only 14 writes and 14 flushes in total.
+//! they need only one write and one flush per shard in total. A stripe with little data is shortened.
 //!
 //! The stripes of all groups are written as one batch, so that nodes and metadata replicas can
 //! flush once for all of them too. [`batch_timer`] decides when: immediately if no batch is in
@@ -20,9 +20,11 @@ use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
 use crate::shared::Shared;
 use crate::stripe::{StripeBuilder, buffer_sizes};
 use batch_timer::BatchTimer;
+use futures::future::join_all;
 use layout::{Layout, SHORT_BYTES_MAX, plan_layout};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -34,7 +36,7 @@ use tenfour_ops::transfer::WriteError;
 use tenfour_ops::transport::Transports;
 use tenfour_rdma::Buffer;
 use tenfour_types::limits::DATA_SHARDS;
-use tenfour_types::{Extent, MetaGroupId, StripeId, StripeRow};
+use tenfour_types::{Extent, MetaGroupId, Shape, StripeId, StripeRow};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -324,12 +326,12 @@ impl Batch {
         let trace = objects
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());
-        let write_future = self
-            .packer
-            .shared
-            .counters
-            .pack
-            .measure(write_stripe(self, group, objects));
+        let shared = &self.packer.shared;
+        let shapes = shared.metadata.map().shapes();
+        let writes = split_to_fit(objects, *shapes.end())
+            .into_iter()
+            .map(|objects| write_stripe(self, group, &shapes, objects));
+        let write_future = shared.counters.pack.measure(join_all(writes));
         trace::scope(trace, write_future).await;
     }
 }
@@ -352,8 +354,31 @@ impl Drop for Batch {
     }
 }
 
+/// Splits the objects into runs that each fit in a stripe of this shape. Only the narrow stripes of
+/// very small clusters need more than one.
+fn split_to_fit(objects: Vec<PendingObject>, shape: Shape) -> Vec<Vec<PendingObject>> {
+    let (mut runs, mut run_bytes) = (Vec::<Vec<PendingObject>>::new(), 0);
+    for object in objects {
+        let bytes = object.small_object.stored_bytes();
+        run_bytes += bytes;
+        match runs.last_mut() {
+            Some(run) if run_bytes <= shape.data_bytes_max() => run.push(object),
+            _ => {
+                runs.push(vec![object]);
+                run_bytes = bytes;
+            }
+        }
+    }
+    runs
+}
+
 /// Writes one stripe, and sends each object its result.
-async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
+async fn write_stripe(
+    batch: &Arc<Batch>,
+    group: MetaGroupId,
+    shapes: &RangeInclusive<Shape>,
+    objects: Vec<PendingObject>,
+) {
     let shared = &*batch.packer.shared;
     let ticket = shared.lease.load().allocate_stripe(group);
     let (small_objects, result_senders): (Vec<_>, Vec<_>) = objects
@@ -364,7 +389,7 @@ async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<Pendi
         .iter()
         .map(|small_object| small_object.bytes.len())
         .collect();
-    match make_durable(shared, ticket.id(), small_objects).await {
+    match make_durable(shared, ticket.id(), shapes, small_objects).await {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
             let row = stripe.into_row();
@@ -434,12 +459,13 @@ fn fill_stripe(
 async fn make_durable(
     shared: &Shared,
     id: StripeId,
+    shapes: &RangeInclusive<Shape>,
     objects: Vec<SmallObject>,
 ) -> Result<(Layout, DurableStripe), WriteError> {
     let lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
     let too_large_error =
         || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
-    let layout = plan_layout(&lengths).ok_or_else(too_large_error)?;
+    let layout = plan_layout(&lengths, shapes).ok_or_else(too_large_error)?;
     let buffers = shared
         .memory
         .take(&buffer_sizes(layout.geometry))

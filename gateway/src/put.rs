@@ -9,7 +9,7 @@
 //! encrypted before they enter stripe memory ([`encrypted`]), so parity, nodes and repair see only
 //! ciphertext.
 //!
-//! Invariant: a PUT is acknowledged only after every stripe has 14 durable shards
+//! Invariant: a PUT is acknowledged only after all shards of every stripe are durable
 //! ([`DurableStripe`]) and the commit has succeeded.
 
 mod encrypted;
@@ -117,7 +117,11 @@ impl Gateway {
             .new_hasher(source.size(), EtagOptions::for_source(source));
         let mut in_flight = FuturesUnordered::new();
         let mut written_stripes = WrittenStripes::default();
-        let mut planner = StripePlanner::new(source.size(), data_key.is_some());
+        let mut planner = StripePlanner::new(
+            source.size(),
+            shared.metadata.map().shape(),
+            data_key.is_some(),
+        );
         for stripe_number in 0.. {
             // Wait for the first bytes before allocating, so that idle uploads hold no buffer.
             drive_writes_during(
@@ -187,8 +191,8 @@ impl Gateway {
             };
             failpoints::trigger(failpoints::ENCODED);
 
-            // 4. Choose a placement group, a fully available one if possible, and take all 14
-            //    staging slots or none; write the 14 records concurrently.
+            // 4. Choose a placement group, a fully available one if possible, and take all
+            //    staging slots or none; write the records concurrently.
             // 5. Each node revokes its slot, verifies and persists the shard, and only then
             //    responds. Meanwhile the data is hashed for the ETag, in the memory that it is sent
             //    from.
@@ -338,7 +342,7 @@ where
     .await
 }
 
-/// One stripe of the object with 14 durable shards.
+/// One stripe of the object whose shards are all durable.
 struct WrittenStripe {
     stripe_number: usize,
     ticket: StripeTicket,
@@ -421,7 +425,7 @@ impl WrittenStripes {
     }
 }
 
-/// An object's data with 14 durable shards per stripe, not yet committed.
+/// An object's data in durable stripes, not yet committed.
 #[derive(Default)]
 pub(crate) struct DurableData {
     pub(crate) tickets: Vec<StripeTicket>,

@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::IndexQuery;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_placement::{ClusterMap, Slot};
-use tenfour_types::limits::DATA_SHARDS;
+
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -125,8 +125,10 @@ fn check_readable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady>
                 .is_some_and(|node| health.is_connected(node))
         })
     };
+    let shape = map.shape();
     if map.groups.iter().any(|placement_group| {
-        placement_group.slots.iter().filter(is_reachable).count() >= DATA_SHARDS
+        let slots = shape.shards().map(|index| placement_group.slot(index));
+        slots.filter(is_reachable).count() >= shape.data_shards()
     }) {
         return Ok(());
     }

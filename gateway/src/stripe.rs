@@ -1,21 +1,21 @@
 //! The stages of a stripe being written: filled with object data, encoded in place, and addressed
-//! to 14 disks.
+//! to disks.
 //!
 //! Each stage consumes the previous one, so data cannot change after it has been checksummed. Data
 //! is copied only once, by the source, into the stripe's memory. Each shard has its own buffer,
-//! held until its node has accepted the shard, so a hung node pins only a fourteenth of each
-//! stripe.
+//! held until its node has accepted the shard, so a hung node pins only its own shard of each
+//! stripe. Omitted shards have no buffer, so a buffer's position equals its shard's index only for
+//! data shards.
 
 mod encoding;
 
-use std::array;
 use std::ops::Range;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{BlockSums, CodecError, crc64, crc64_combine, crc64_of_blocks};
 use tenfour_rdma::{Buffer, Frozen};
-use tenfour_types::limits::{CRC_BLOCK_BYTES, DATA_SHARDS, TOTAL_SHARDS};
+use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes};
-use tenfour_types::{Digest, DiskId, Epoch, ShardIndex, StripeId};
+use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
 
 /// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict
 /// each other from the L1 cache.
@@ -38,28 +38,30 @@ fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
 }
 
 /// Returns the buffer size for each shard of a stripe.
-pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> [usize; TOTAL_SHARDS] {
+pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> Vec<usize> {
     let record_bytes = header_bytes(geometry.shard_bytes) + geometry.shard_bytes;
-    array::from_fn(|shard| record_start(geometry, shard) + record_bytes)
+    (0..geometry.shape.total_shards())
+        .map(|shard| record_start(geometry, shard) + record_bytes)
+        .collect()
 }
 
 /// A stripe that is being filled with data.
 pub(crate) struct StripeBuilder {
-    shards: [Buffer; TOTAL_SHARDS],
+    shards: Vec<Buffer>,
     geometry: StripeGeometry,
     filled_bytes: usize,
 }
 
-/// All 14 shards, without their headers.
+/// All shards, without their headers.
 pub(crate) struct EncodedStripe {
-    shards: [Buffer; TOTAL_SHARDS],
+    shards: Vec<Buffer>,
     geometry: StripeGeometry,
     block_checksums: Box<[BlockSums; TOTAL_SHARDS]>,
     id: StripeId,
     digests: [Digest; TOTAL_SHARDS],
 }
 
-/// All 14 records in wire format, each with the header for its first-choice disk. Immutable.
+/// All records in wire format, each with the header for its first-choice disk. Immutable.
 pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
@@ -88,11 +90,11 @@ fn copy_in_chunks(source: &[u8], destination: &mut [u8]) {
 }
 
 impl StripeBuilder {
-    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` unless there are
-    /// 14.
+    /// The buffers must have the lengths given by [`buffer_sizes`]. Returns `None` unless there is
+    /// one for each stored shard.
     pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
-        Some(Self {
-            shards: buffers.try_into().ok()?,
+        (buffers.len() == geometry.shape.total_shards()).then_some(Self {
+            shards: buffers,
             geometry,
             filled_bytes: 0,
         })
@@ -103,7 +105,11 @@ impl StripeBuilder {
         let shard = self.filled_bytes / self.geometry.shard_bytes;
         let data_range = self.geometry.shard_data(shard);
         let filled_in_shard = self.filled_bytes.saturating_sub(data_range.start);
-        match self.shards.get_mut(shard).filter(|_| shard < DATA_SHARDS) {
+        match self
+            .shards
+            .get_mut(shard)
+            .filter(|_| shard < self.geometry.shape.data_shards())
+        {
             Some(buffer) => payload_mut(self.geometry, shard, buffer)
                 .get_mut(filled_in_shard..data_range.len())
                 .unwrap_or_default(),
@@ -153,9 +159,14 @@ impl StripeBuilder {
     /// Shrinks the stripe to the data received so far, which is laid out again for the smaller
     /// geometry.
     pub(crate) fn truncate(mut self) -> Option<Self> {
-        let geometry = StripeGeometry::new(self.filled_bytes)?;
+        let geometry = StripeGeometry::with_shape(self.filled_bytes, self.geometry.shape)?;
         let mut bytes = Vec::with_capacity(self.filled_bytes);
-        for (shard, buffer) in self.shards.iter_mut().enumerate().take(DATA_SHARDS) {
+        for (shard, buffer) in self
+            .shards
+            .iter_mut()
+            .enumerate()
+            .take(self.geometry.shape.data_shards())
+        {
             let payload = payload_mut(self.geometry, shard, buffer);
             let filled_bytes = payload.len().min(self.filled_bytes - bytes.len());
             bytes.extend_from_slice(payload.get(..filled_bytes)?);
@@ -193,11 +204,15 @@ impl EncodedStripe {
         self.id
     }
 
+    pub(crate) fn shape(&self) -> Shape {
+        self.geometry.shape
+    }
+
     fn object_bytes(&self) -> impl Iterator<Item = &[u8]> {
         self.shards
             .iter()
             .enumerate()
-            .take(DATA_SHARDS)
+            .take(self.geometry.shape.data_shards())
             .map(|(shard, buffer)| {
                 let range = object_range(self.geometry, shard);
                 buffer.get(range).unwrap_or_default()
@@ -209,7 +224,7 @@ impl EncodedStripe {
     pub(crate) fn data_block_checksums(&self) -> impl Iterator<Item = u64> {
         self.block_checksums
             .iter()
-            .take(DATA_SHARDS)
+            .take(self.geometry.shape.data_shards())
             .flat_map(|block_checksums| block_checksums.iter().copied())
     }
 
@@ -252,21 +267,16 @@ impl EncodedStripe {
         } = self;
         let header_bytes = header_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
-        let shard_inputs = ShardIndex::all()
-            .zip(shards)
-            .zip(disks)
-            .zip(block_checksums.iter())
-            .zip(&mut records);
-        for ((((index, mut buffer), disk), block_checksums), record) in shard_inputs {
-            let start = record_start(geometry, index.get());
-            let header = shard_header(id, geometry, &digests, epoch, index, *disk);
+        for (position, (index, mut buffer)) in geometry.shape.shards().zip(shards).enumerate() {
+            let start = record_start(geometry, position);
+            let header = shard_header(id, geometry, &digests, epoch, index, disks[index.get()]);
             let header_buffer = buffer
                 .get_mut(start..start + header_bytes)
                 .ok_or(StripeError::BufferTooSmall)?;
-            if !header.write(block_checksums, crc64, header_buffer) {
+            if !header.write(&block_checksums[index.get()], crc64, header_buffer) {
                 return Err(StripeError::BufferTooSmall);
             }
-            *record = buffer
+            records[index.get()] = buffer
                 .freeze()
                 .slice(start..start + header_bytes + geometry.shard_bytes);
         }
@@ -283,6 +293,10 @@ impl EncodedStripe {
 impl AddressedStripe {
     pub(crate) fn id(&self) -> StripeId {
         self.id
+    }
+
+    pub(crate) fn shape(&self) -> Shape {
+        self.geometry.shape
     }
 
     pub(crate) fn data_bytes(&self) -> u32 {
@@ -305,7 +319,7 @@ impl AddressedStripe {
         self.records
             .iter()
             .enumerate()
-            .take(DATA_SHARDS)
+            .take(self.geometry.shape.data_shards())
             .filter_map(move |(shard, record)| {
                 let bytes = self.geometry.shard_data(shard).len();
                 record
@@ -460,8 +474,10 @@ mod tests {
 
     fn empty_builder(domain: &Domain, data_bytes: usize) -> StripeBuilder {
         let geometry = StripeGeometry::new(data_bytes).unwrap();
-        let buffers = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-        StripeBuilder::new(buffers.into(), geometry).unwrap()
+        let buffers = buffer_sizes(geometry)
+            .into_iter()
+            .map(|bytes| domain.pool().try_lease(bytes).unwrap());
+        StripeBuilder::new(buffers.collect(), geometry).unwrap()
     }
 
     #[test]

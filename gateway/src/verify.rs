@@ -17,12 +17,12 @@ const SHARDS_PER_REQUEST: usize = 200;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
-    /// Returns, for each row, how many of its 14 shards are intact on disk.
+    /// Returns, for each row, how many of its shards are intact on disk.
     pub async fn count_intact_shards(&self, rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
         let mut by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
         for (position, row) in rows.iter().enumerate() {
-            for index in ShardIndex::all() {
+            for index in row.shards() {
                 for disk in map.holders(row, index) {
                     let shard = ShardRef {
                         stripe: row.id,

@@ -1,8 +1,8 @@
 //! Reads a cluster's disks without the metadata service, mainly to recover metadata backups.
 //!
 //! Disks are read directly from their directories while no node runs, or through nodes that are
-//! waiting for metadata. Any ten shards of a stripe suffice, wherever they are, so up to four of
-//! fourteen disks may be missing. This module writes no records, and verifies everything that it
+//! waiting for metadata. Shards are used wherever they are, and any four of a stripe may be
+//! missing. This module writes no records, and verifies everything that it
 //! reads: shards by their digests, backup chunks with the cluster key.
 
 mod discovery;
@@ -18,13 +18,17 @@ use std::io::{self, Read};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use tenfour_erasure::{best, reconstruct_shortened};
 use tenfour_metadata_client::backup::{
-    Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_stripe_id, open,
+    Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_shape, chunk_stripe_id, open,
+    with_shape,
 };
 use tenfour_rdma::ClusterKey;
-use tenfour_types::limits::{DATA_SHARDS, DIGEST_BYTES, TOTAL_SHARDS};
+use tenfour_types::limits::{DIGEST_BYTES, TOTAL_SHARDS};
 use tenfour_types::shard_service::ShardError;
-use tenfour_types::{ClusterId, Digest, DiskId, MetaGroupId, NodeId, ShardIndex, StripeId, Wire};
+use tenfour_types::{
+    ClusterId, Digest, DiskId, MetaGroupId, NodeId, Shape, ShardIndex, StripeId, Wire,
+};
 use thiserror::Error;
 
 /// Page size for long listings of copies.
@@ -72,9 +76,12 @@ pub struct RecoveryDisks {
 /// Why a stripe cannot be read.
 #[derive(Debug, Error)]
 pub enum RecoveryError {
-    /// Fewer than ten shards are readable.
-    #[error("only {readable_shards} of its 14 shards are readable; 10 are required")]
-    TooFewShards { readable_shards: usize },
+    /// More than four shards are missing or damaged.
+    #[error("only {readable_shards} of its {} shards are readable; {} are required", .shape.total_shards(), .shape.data_shards())]
+    TooFewShards {
+        readable_shards: usize,
+        shape: Shape,
+    },
     /// Decryption or authentication failed.
     #[error(transparent)]
     Seal(#[from] SealError),
@@ -101,8 +108,8 @@ pub enum IncompleteBackup {
     /// Its catalogue cannot be read.
     #[error("failed to read its catalogue: {0}")]
     Catalogue(#[from] RecoveryError),
-    /// Some chunks have fewer than ten shards on the available disks.
-    #[error("{chunks} of its chunks have fewer than 10 shards on these disks")]
+    /// Some chunks have too few shards on the available disks.
+    #[error("{chunks} of its chunks have too few shards on these disks")]
     Missing { chunks: usize },
 }
 
@@ -160,22 +167,37 @@ impl RecoveryDisks {
         number: u64,
         shard_masks: &BTreeMap<StripeId, u16>,
     ) -> Result<Backup, IncompleteBackup> {
-        let catalogue_stripe = chunk_stripe_id(number, 0);
+        let shape = self.backup_shape(number);
+        let catalogue_stripe = with_shape(chunk_stripe_id(number, 0), shape);
         if !shard_masks.contains_key(&catalogue_stripe) {
             return Err(IncompleteBackup::Unfinished);
         }
-        let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe)?)
+        let backup = Backup::from_bytes(&self.read_chunk(catalogue_stripe, shape)?)
             .map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
         let is_lost = |stripe: &StripeId| {
             shard_masks
-                .get(stripe)
-                .is_none_or(|shard_mask| (shard_mask.count_ones() as usize) < DATA_SHARDS)
+                .get(&with_shape(*stripe, shape))
+                .is_none_or(|shard_mask| (shard_mask.count_ones() as usize) < shape.data_shards())
         };
         match backup.catalogue.chunk_stripe_ids().filter(is_lost).count() {
             0 => Ok(backup),
             chunks => Err(IncompleteBackup::Missing { chunks }),
         }
+    }
+
+    /// Returns the shape of a backup's stripes, as the id of its first chunk on any disk gives it.
+    /// It is never guessed from the shards that are left, which would take lost ones for omitted.
+    fn backup_shape(&self, number: u64) -> Shape {
+        let first_chunks = self
+            .sources
+            .iter()
+            .filter_map(|source| copies_from(&**source, chunk_stripe_id(number, 0), 1).next());
+        first_chunks
+            .map(|copy| copy.key.stripe)
+            .find(|stripe| stripe.lease.0 == number)
+            .and_then(chunk_shape)
+            .unwrap_or(Shape::FULL)
     }
 
     /// Returns a reader for one group's snapshot.
@@ -189,6 +211,7 @@ impl RecoveryDisks {
         Box::new(SnapshotReader {
             disks: Arc::clone(self),
             backup_number,
+            shape: None,
             chunks,
             current_chunk: io::Cursor::default(),
         })
@@ -247,22 +270,22 @@ impl RecoveryDisks {
     }
 
     /// Reads and decrypts a backup chunk.
-    fn read_chunk(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
+    fn read_chunk(&self, stripe: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
         Ok(open(
             &self.key,
             self.cluster,
             stripe,
-            &self.read_stripe(stripe)?,
+            &self.read_stripe(stripe, shape)?,
         )?)
     }
 
-    /// Reads a stripe's data, including padding, from any ten readable shards.
-    fn read_stripe(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
+    /// Reads a stripe's data, including padding, from any shards that are readable.
+    fn read_stripe(&self, stripe: StripeId, shape: Shape) -> Result<Vec<u8>, RecoveryError> {
         let mut shards: [Option<Vec<u8>>; TOTAL_SHARDS] = [const { None }; TOTAL_SHARDS];
         let mut readable_shards = 0;
         for source in &self.sources {
             for copy in copies_from(&**source, stripe, TOTAL_SHARDS) {
-                if copy.key.stripe != stripe || readable_shards == DATA_SHARDS {
+                if copy.key.stripe != stripe || readable_shards == shape.data_shards() {
                     break;
                 }
                 let Some(slot @ None) = shards.get_mut(copy.key.index.get()) else {
@@ -286,10 +309,13 @@ impl RecoveryDisks {
                 }
             }
         }
-        if readable_shards < DATA_SHARDS {
-            return Err(RecoveryError::TooFewShards { readable_shards });
+        if readable_shards < shape.data_shards() {
+            return Err(RecoveryError::TooFewShards {
+                readable_shards,
+                shape,
+            });
         }
-        decode_data(&shards).ok_or(RecoveryError::InconsistentShards)
+        decode_data(&shards, shape).ok_or(RecoveryError::InconsistentShards)
     }
 }
 
@@ -360,7 +386,7 @@ fn object_shards(source: &dyn RecoverySource) -> impl Iterator<Item = StoredShar
 }
 
 /// Concatenates the data shards, reconstructing any that are missing.
-fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
+fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option<Vec<u8>> {
     let shard_bytes = shards.iter().flatten().map(Vec::len).max()?;
     if shards
         .iter()
@@ -369,7 +395,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
     {
         return None;
     }
-    let mut data = vec![0; shard_bytes * DATA_SHARDS];
+    let mut data = vec![0; shard_bytes * shape.data_shards()];
     let mut missing_shards = Vec::new();
     for (index, slot) in ShardIndex::all().zip(data.chunks_mut(shard_bytes)) {
         match shards.get(index.get()).and_then(Option::as_ref) {
@@ -378,9 +404,7 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
         }
     }
     let present_shards = shards.each_ref().map(Option::as_deref);
-    tenfour_erasure::best()
-        .reconstruct(&present_shards, &mut missing_shards)
-        .ok()?;
+    reconstruct_shortened(&*best(), shape, &present_shards, &mut missing_shards).ok()?;
     Some(data)
 }
 
@@ -388,6 +412,8 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
 struct SnapshotReader {
     disks: Arc<RecoveryDisks>,
     backup_number: u64,
+    /// Looked up by the first read, which may block.
+    shape: Option<Shape>,
     chunks: Range<u64>,
     current_chunk: io::Cursor<Vec<u8>>,
 }
@@ -402,15 +428,16 @@ impl Read for SnapshotReader {
             let Some(chunk_number) = self.chunks.next() else {
                 return Ok(0);
             };
-            let content = self
-                .disks
-                .read_chunk(chunk_stripe_id(self.backup_number, chunk_number))
-                .map_err(|error| {
-                    io::Error::other(format!(
-                        "chunk {chunk_number} of backup {}: {error}",
-                        self.backup_number
-                    ))
-                })?;
+            let shape = *self
+                .shape
+                .get_or_insert_with(|| self.disks.backup_shape(self.backup_number));
+            let stripe = with_shape(chunk_stripe_id(self.backup_number, chunk_number), shape);
+            let content = self.disks.read_chunk(stripe, shape).map_err(|error| {
+                io::Error::other(format!(
+                    "chunk {chunk_number} of backup {}: {error}",
+                    self.backup_number
+                ))
+            })?;
             self.current_chunk = io::Cursor::new(content);
         }
     }

@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{
     ClusterMap, DiskState, NodeState, PlacementGroup, node_tolerance, rebalance,
 };
-use tenfour_types::{DiskId, NodeId};
+use tenfour_types::{DiskId, NodeId, Shape};
 
 /// Returns the map with all currently unhealthy disks marked as lost. The real map marks a disk
 /// only once its loss is certain.
@@ -61,17 +61,22 @@ pub fn silent_nodes(
         .collect()
 }
 
-/// Whether some placement group has fewer than ten shards in service.
-pub fn is_unreadable(map: &ClusterMap) -> bool {
-    !map.groups.is_empty() && map.tolerance().is_none()
+/// Whether some placement group has too few shards in service for stripes up to the `widest` shape.
+pub fn is_unreadable(map: &ClusterMap, widest: Shape) -> bool {
+    !map.groups.is_empty() && map.tolerance(widest).is_none()
 }
 
-/// Returns how many arbitrary node failures the cluster will tolerate once rebalancing has finished
-/// and all nodes are up.
-pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
+/// Returns how many arbitrary node failures stripes of this shape will tolerate once rebalancing
+/// has finished and all nodes are up.
+pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
     let groups = rebalance(&map.groups, map);
     let group_tolerance = |group: &PlacementGroup| {
-        node_tolerance(group.slots.iter().filter_map(|slot| map.node_of(slot.disk)))
+        node_tolerance(
+            shape
+                .shards()
+                .filter_map(|index| map.node_of(group.slot(index).disk)),
+            shape,
+        )
     };
     groups.iter().map(group_tolerance).min().flatten()
 }

@@ -20,6 +20,7 @@ pub mod overview;
 pub mod rebalancing;
 pub mod repair;
 pub mod scrub;
+pub mod shapes;
 pub mod sizing;
 pub mod space;
 pub mod splitting;

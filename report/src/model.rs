@@ -6,6 +6,7 @@
 //! linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
+use crate::shapes::Shapes;
 use crate::stripes::{StripeRedundancy, is_responsive};
 use crate::{ReportError, cluster_status, events};
 use futures::future::join_all;
@@ -80,6 +81,8 @@ pub struct Health {
     pub effective_map: ClusterMap,
     /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
+    /// The shapes of the stripes.
+    pub shapes: Shapes,
     /// How many more nodes or disks may be lost; `None` if some objects cannot be read, or if there
     /// are no placement groups.
     pub tolerance: Option<Tolerance>,
@@ -106,7 +109,13 @@ impl Health {
             timeout(budget.response_timeout, events::fetch_backlogs(metadata)),
         );
         let (status, silent_nodes) = heartbeats?;
-        let mut health = Self::new(status, silent_nodes, replicas?);
+        let shapes = timeout(
+            budget.response_timeout,
+            Shapes::fetch(metadata, &status.map),
+        )
+        .await;
+        let shapes = shapes.unwrap_or_else(|_| Shapes::unknown(&status.map));
+        let mut health = Self::new(status, silent_nodes, replicas?).with_shapes(shapes);
         health.event_backlogs = events.unwrap_or_default();
         let mut available_groups = Vec::new();
         for (group, has_responded) in groups.into_iter().zip(responsiveness) {
@@ -133,7 +142,7 @@ impl Health {
         Ok(health.with_stripes(stripes))
     }
 
-    /// Returns the health of a cluster, assuming that no shard is misplaced.
+    /// Returns the health of a cluster, assuming that no shard is misplaced and no stripe too wide.
     pub fn new(
         status: ClusterStatus,
         silent_nodes: BTreeSet<NodeId>,
@@ -145,8 +154,10 @@ impl Health {
             .iter_mut()
             .filter(|(id, _)| silent_nodes.contains(id));
         silent_entries.for_each(|(_, node)| node.state = NodeState::Down);
+        let shapes = Shapes::settled(&status.map);
         Self {
-            tolerance: map.tolerance(),
+            tolerance: map.tolerance(shapes.widest),
+            shapes,
             stripes: StripeRedundancy {
                 is_complete: true,
                 has_exact_counts: true,
@@ -158,6 +169,15 @@ impl Health {
             silent_nodes,
             effective_map: map,
             metadata,
+        }
+    }
+
+    /// Bases the tolerance on the widest stripes. Call it before [`Self::with_stripes`].
+    pub fn with_shapes(self, shapes: Shapes) -> Self {
+        Self {
+            tolerance: self.effective_map.tolerance(shapes.widest),
+            shapes,
+            ..self
         }
     }
 

@@ -6,6 +6,7 @@
 
 use crate::ReportError;
 use crate::health::{is_unreadable, planned_node_tolerance};
+use crate::shapes::Shapes;
 use crate::stripes::{count_misplaced_shards, stored_bytes};
 use crate::units::ByteSize;
 use std::collections::BTreeMap;
@@ -119,9 +120,11 @@ pub async fn drain(
         .values_mut()
         .filter(|disk| disk.node == node);
     disks.for_each(|disk| disk.state = DiskState::Draining);
+    // New stripes may become narrower, but the stored ones keep their shape until they are restriped.
+    let widest = Shapes::fetch(metadata, &map).await.widest;
     let (current_tolerance, drained_tolerance) = (
-        planned_node_tolerance(&map),
-        planned_node_tolerance(&drained_map),
+        planned_node_tolerance(&map, widest),
+        planned_node_tolerance(&drained_map, widest),
     );
     if drained_tolerance < current_tolerance && !force {
         return Err(needs_override(format!(
@@ -225,9 +228,9 @@ pub async fn declare_lost(
              is only for a node that is lost with its disks"
         )));
     }
-    if is_unreadable(&map) && !accept_loss {
+    if !accept_loss && is_unreadable(&map, Shapes::fetch(metadata, &map).await.widest) {
         let reason = format!(
-            "without node {node_number}, some objects have fewer than ten shards and would be lost \
+            "without node {node_number}, some objects have too few shards and would be lost \
              permanently. Start the other nodes that are down first"
         );
         return Err(NodeActionError::NeedsOverride {
@@ -379,7 +382,11 @@ fn usable_capacity(map: &ClusterMap) -> u64 {
     for (_, disk) in map.disks.iter().filter(|(id, _)| map.accepts_shards(**id)) {
         *bytes_per_node.entry(disk.node).or_default() += u64::from(disk.weight) << 30;
     }
-    free_capacity(&bytes_per_node.into_values().collect::<Vec<_>>()).shard_bytes
+    free_capacity(
+        &bytes_per_node.into_values().collect::<Vec<_>>(),
+        map.shape(),
+    )
+    .shard_bytes
 }
 
 #[cfg(test)]

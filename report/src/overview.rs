@@ -127,6 +127,7 @@ impl Overview {
             "worst_stripe_survives": stripes.worst_tolerance.map(|worst| worst.nodes),
             "stripes_counted_all": stripes.is_complete,
             "stripe_counts_exact": stripes.has_exact_counts,
+            "stripe_shape": self.health.shapes.as_json(map),
             "space": space::as_json(status),
             "repair": repair,
             "garbage": garbage::as_json(status),

@@ -13,8 +13,8 @@ pub fn warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<Strin
             disks => format!("It survives the loss of any {disks} disks"),
         };
         warnings.push(format!(
-            "warning: this cluster does not survive the loss of a host: that takes four or more \
-             hosts with a node, since a stripe can lose only 4 of its 14 shards. {disk_tolerance_text}."
+            "warning: this cluster does not survive the loss of a host: that takes two or more \
+             hosts with a node (four below feature level 4). {disk_tolerance_text}."
         ));
     }
     if let Some(replica_count @ 1..=2) = replica_count {

@@ -7,7 +7,7 @@ use crate::units::ByteSize;
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk};
-use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
+
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
 
@@ -93,18 +93,18 @@ pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
             .filter(|disk| disk.healthy && accepts_shards(&status.map, *node, disk.disk));
         Some(writable_disks.map(free_bytes).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
     };
+    let shape = status.map.shape();
     let space = free_capacity_by_disk(
         &status
             .disks
             .iter()
             .filter_map(node_free_bytes)
             .collect::<Vec<_>>(),
+        shape,
     );
-    // Ten of fourteen shards are data.
-    let to_object_bytes = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     ObjectSpace {
-        total_bytes: to_object_bytes(space.shard_bytes),
-        full_width_bytes: to_object_bytes(space.full_tolerance_bytes),
+        total_bytes: shape.data_share(space.shard_bytes),
+        full_width_bytes: shape.data_share(space.full_tolerance_bytes),
     }
 }
 

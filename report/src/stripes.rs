@@ -6,8 +6,7 @@ use tenfour_metadata_client::api::index::STRIPES_MAX;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, Tolerance};
-use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::record::record_bytes;
+
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -65,10 +64,7 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
         .await?
         {
             cursor = rows.last().map(|row| row.id);
-            bytes += rows
-                .iter()
-                .map(|row| (record_bytes(row.shard_bytes()) * TOTAL_SHARDS) as u64)
-                .sum::<u64>();
+            bytes += rows.iter().map(|row| row.disk_bytes() as u64).sum::<u64>();
             if Instant::now() > deadline {
                 return Ok(bytes);
             }

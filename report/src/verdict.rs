@@ -11,7 +11,6 @@ use crate::{events, repair};
 use serde_json::{Value, json};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
-use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 
 /// Percentage of free object capacity below which the state is a warning.
 const LOW_SPACE_PERCENT: u64 = 20;
@@ -58,11 +57,12 @@ pub struct Verdict {
 impl Verdict {
     /// Rates a cluster.
     pub fn new(health: &Health) -> Self {
-        let checks: [fn(&Health) -> Option<Finding>; 6] = [
+        let checks: [fn(&Health) -> Option<Finding>; 7] = [
             check_metadata,
             check_space,
             check_gateways,
             check_stripes,
+            check_shapes,
             check_garbage,
             check_events,
         ];
@@ -160,7 +160,9 @@ fn check_nodes(health: &Health) -> Finding {
     };
     let down_nodes: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
     let (offline_disk_count, out_node_ids) = (describe_offline_disks(status).len(), out_nodes(map));
-    let planned_tolerance = map.planned_tolerance().unwrap_or_default();
+    let planned_tolerance = map
+        .planned_tolerance(health.shapes.widest)
+        .unwrap_or_default();
     let is_all_up = down_nodes.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
     let state = match tolerance {
         None => State::Critical,
@@ -299,7 +301,7 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let usage = SpaceUsage::for_cluster(status);
     usage.fullest_disk?;
     let object_space = object_bytes_left(status);
-    let stored_bytes = usage.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
+    let stored_bytes = status.map.shape().data_share(usage.used_bytes);
     let percent = (u128::from(object_space.total_bytes) * 100
         / u128::from(object_space.total_bytes + stored_bytes).max(1)) as u64;
     let low_space = || format!("{percent} % of the capacity for objects is free");
@@ -363,6 +365,20 @@ fn check_stripes(health: &Health) -> Option<Finding> {
          fewer losses."
     );
     (is_settled && shards_left > 0).then_some((State::Warning, text))
+}
+
+/// Reports stripes that are too wide for the node losses that the cluster is meant to survive.
+fn check_shapes(Health { shapes, .. }: &Health) -> Option<Finding> {
+    let shape = shapes.current;
+    let text = match shapes.wider_stripes {
+        Some(0) => return None,
+        Some(count) => format!(
+            "{count} stripes are wider than {shape}, and survive fewer node losses until they are \
+             restriped: see `tenfour admin stripes --help`."
+        ),
+        None => format!("Not all stripes could be counted yet, so some may be wider than {shape}."),
+    };
+    Some((State::Warning, text))
 }
 
 fn check_garbage(health: &Health) -> Option<Finding> {
@@ -500,6 +516,44 @@ mod tests {
     fn rate(status: ClusterStatus) -> (State, String) {
         let verdict = Verdict::new(&health(status));
         (verdict.state, verdict.summary)
+    }
+
+    #[test]
+    fn three_nodes_survive_one_only_without_wider_stripes() {
+        let mut status = cluster(3, 6, GIB);
+        let map = Arc::make_mut(&mut status.map);
+        map.node_losses = 1;
+        map.groups = plan(map, 4);
+        let uncounted = crate::shapes::Shapes::unknown(map);
+        let counted = crate::shapes::Shapes {
+            wider_stripes: Some(7),
+            ..uncounted
+        };
+        let state_and_nodes = |health: Health| {
+            (
+                Verdict::new(&health).state,
+                health.tolerance.map(|tolerance| tolerance.nodes),
+            )
+        };
+        let one_down = with_nodes_in_state(status.clone(), 1, NodeState::Down);
+        assert_eq!(
+            state_and_nodes(health(status.clone())),
+            (State::Ok, Some(1))
+        );
+        assert_eq!(
+            state_and_nodes(health(one_down.clone())),
+            (State::Critical, Some(0))
+        );
+        for shapes in [uncounted, counted] {
+            assert_eq!(
+                state_and_nodes(health(status.clone()).with_shapes(shapes)),
+                (State::Warning, Some(0))
+            );
+            assert_eq!(
+                state_and_nodes(health(one_down.clone()).with_shapes(shapes)),
+                (State::Critical, None)
+            );
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use tenfour_daemon::local::keys::{create_master_key, generate_access_key, genera
 use tenfour_daemon::log::notice;
 use tenfour_daemon::process::validate::Validate;
 use tenfour_daemon::table;
-use tenfour_placement::Tolerance;
+use tenfour_placement::{NODE_LOSSES_DEFAULT, Tolerance, widest_shape};
 use tenfour_report::sizing;
 use tenfour_types::HostPort;
 
@@ -263,7 +263,10 @@ fn warn_if_small(disks_per_node: &[usize], replica_count: usize) {
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {
-        Tolerance::for_layout(disks_per_node)
+        Tolerance::for_layout(
+            disks_per_node,
+            widest_shape(disks_per_node.len(), NODE_LOSSES_DEFAULT),
+        )
     };
     sizing::warnings(tolerance, Some(replica_count))
         .iter()

@@ -132,6 +132,7 @@ impl Report {
             map.groups.len()
         );
         session.print(stripes::to_text(&overview.health.stripes));
+        session.print(overview.health.shapes.to_text(map));
         session.print(space::to_text(status));
         session.print(repair::to_text(status));
         session.print(garbage::to_text(status));

@@ -291,13 +291,13 @@ impl<'a> Demo<'a> {
         let WidthSummary {
             stripes,
             full_width_stripes: full,
-            min_intact: min_intact_shards,
+            max_missing,
         } = verify_widths(&self.gateway, &rows).await?;
         let passed = stripes > 0 && full == stripes;
         self.record(
             label,
             passed,
-            format!("{full} of {stripes} stripes; the worst has {min_intact_shards} shards"),
+            format!("{full} of {stripes} stripes; the worst lacks {max_missing} shards"),
         );
         Ok(rows.iter().map(|row| row.id).collect())
     }

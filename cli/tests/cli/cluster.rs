@@ -480,7 +480,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             WidthSummary {
                 stripes: 2,
                 full_width_stripes: 2,
-                min_intact: 14
+                max_missing: 0
             }
         );
         client.delete("deleted").await?;
@@ -489,7 +489,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             .count_intact_shards(&rows)
             .await
             .iter()
-            .all(|intact_shards| *intact_shards == 14)
+            .all(|intact_shards| *intact_shards == 12)
         {
             assert!(
                 started.elapsed() < Duration::from_secs(120),
@@ -502,7 +502,7 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             WidthSummary {
                 stripes: 1,
                 full_width_stripes: 1,
-                min_intact: 14
+                max_missing: 0
             }
         );
         Ok(())

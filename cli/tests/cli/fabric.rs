@@ -56,7 +56,7 @@ fn transport_used_is_reported() {
         let counters = &status(&cluster)["gateways"];
         let counter = |name: String| counters[name].as_u64().expect("a counter");
         assert!(
-            counter(format!("{expected_transport}_stored_shards")) >= 14,
+            counter(format!("{expected_transport}_stored_shards")) >= 12,
             "{counters}"
         );
         assert!(

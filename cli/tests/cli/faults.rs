@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_client::{ClientError, Pattern, S3};
 use tenfour_daemon::config::{self, GatewayFile};
 use tenfour_gateway::failpoints;
+use tenfour_types::Shape;
 
 /// Two stripes, so that a crash can fall between them.
 const OBJECT_BYTES: u64 = 11 << 20;
@@ -253,9 +254,9 @@ async fn read_is_new_version(
     }
 }
 
-/// Uses strace to check that each of the 14 nodes flushes between the request and the response.
+/// Uses strace to check that each node with a shard flushes between the request and the response.
 #[test]
-fn fourteen_flushes_precede_the_response() {
+fn flushes_of_all_shards_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
         assert!(
             std::env::var_os("CI").is_none(),
@@ -273,6 +274,8 @@ fn fourteen_flushes_precede_the_response() {
     let node_pids = cluster.pids("node");
     assert_eq!(node_pids.len(), 14);
     for bytes in [1, 5000, 3 << 20] {
+        let shards =
+            Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), bytes as usize).total_shards();
         let log_path = test_dir.path().join("strace.log");
         let mut strace = Command::new("strace");
         strace
@@ -293,8 +296,9 @@ fn fourteen_flushes_precede_the_response() {
         strace.wait().expect("strace");
         let trace = std::fs::read_to_string(&log_path).expect("its log");
         let flushed_count = count_flushed_nodes(&trace, &node_pids, started, responded_at);
-        assert_eq!(
-            flushed_count, 14,
+        // A node without a shard may flush for reasons of its own.
+        assert!(
+            flushed_count >= shards,
             "{bytes} bytes: nodes that flushed between {started} and {responded_at}:\n{trace}"
         );
     }

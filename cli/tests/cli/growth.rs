@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, MetaFile, Plan};
+use tenfour_types::Shape;
 
 const OBJECT_COUNT: u64 = 200;
 /// Maximum ratio of bytes moved to the theoretical minimum.
@@ -343,13 +344,15 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Returns the total size of the shards of an object of `object_bytes` bytes.
+/// Returns the total size of the shards of an object that was stored alone, in one stripe, on
+/// three nodes.
 fn total_shard_bytes(object_bytes: u64) -> f64 {
-    let encoded_size = |bytes: u64| tenfour_types::shard_bytes(bytes as usize) * 14;
-    let full_stripe_bytes: u64 = 10 << 20;
-    (0..object_bytes.div_ceil(full_stripe_bytes))
-        .map(|index| {
-            encoded_size((object_bytes - index * full_stripe_bytes).min(full_stripe_bytes)) as f64
-        })
-        .sum()
+    let widest = Shape::new(8).expect("the shape on three nodes");
+    let bytes = object_bytes as usize;
+    let shape = match bytes {
+        0 => return 0.0,
+        1..=0x4_0000 => Shape::cheapest(&(Shape::NARROWEST..=widest), bytes),
+        _ => widest,
+    };
+    (shape.shard_bytes(bytes) * shape.total_shards()) as f64
 }

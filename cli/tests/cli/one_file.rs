@@ -125,10 +125,7 @@ fn three_hosts_run_from_one_config_file() {
     assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
     for output in [&config_new_output, &check_output, &lay_groups_output] {
         let warning = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            warning.contains(HOST_LOSS_WARNING) && warning.contains("any 1 disk"),
-            "{output:?}"
-        );
+        assert!(!warning.contains(HOST_LOSS_WARNING), "{output:?}");
     }
     let wrong_host_output = run_tenfour(&["gateway", "--config", &config, "--host", "storage-1"]);
     assert_eq!(
@@ -173,7 +170,8 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
     for (host_count, replicas, expected_warnings) in [
         (4, "3", [false, false]),
         (4, "1", [false, true]),
-        (2, "2", [true, true]),
+        (2, "2", [false, true]),
+        (1, "1", [true, true]),
     ] {
         let dir = temp_dir
             .path()

@@ -572,3 +572,130 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         }
     });
 }
+
+/// Three nodes of be64bb09 survive the loss of none. After the upgrade their objects are restriped,
+/// unchanged, and `status` says when one may be lost. Without the release's binary, this build
+/// stands in for it, pinned to its level.
+#[test]
+fn three_nodes_of_be64bb09_restripe_and_then_survive_the_loss_of_one() {
+    let test_dir = TestDirectory::new();
+    let launcher = test_dir.path().join("launcher");
+    let release_binary =
+        installed_tool("released/be64bb09/tenfour").unwrap_or(tenfour_binary().into());
+    let script = format!(
+        "#!/bin/sh\nshift 2\nexec '{}' \"$@\"\n",
+        release_binary.display()
+    );
+    std::fs::write(&launcher, script).expect("the launcher");
+    std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
+        .expect("the launcher");
+    let options = [
+        "--nodes",
+        "3",
+        "--cache",
+        "0",
+        "--metadata-backup-every",
+        "3s",
+    ];
+    let env_vars = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
+    let cluster = TestCluster::try_start(
+        &test_dir,
+        1,
+        &[&options[..], &["--level", "3"]].concat(),
+        &env_vars,
+    )
+    .expect("a cluster at level 3");
+    let requests = block_on(store_objects_of_every_kind(&cluster.client(0, "wide")));
+    let read_all = |cluster: &TestCluster| {
+        let client = cluster.client(0, "wide");
+        let read = async |(key, version): &(String, String)| {
+            let query = [("versionId", version.as_str())];
+            let response = eventually(async || {
+                client
+                    .ask("GET", Some(key), &query, &[], bytes::Bytes::new())
+                    .await
+            })
+            .await;
+            let names = ["etag", "last-modified", "x-amz-server-side-encryption"];
+            (
+                names.map(|name| response.headers.get(name).cloned()),
+                response.body,
+            )
+        };
+        block_on(futures::future::join_all(requests.iter().map(read)))
+    };
+    let status = |cluster: &TestCluster| -> serde_json::Value {
+        let output = Command::new(tenfour_binary())
+            .args(["status", "--json", "--data"])
+            .arg(&cluster.dir)
+            .output();
+        serde_json::from_slice(&output.expect("the command").stdout).expect("JSON")
+    };
+    let responses = read_all(&cluster);
+    assert_eq!(status(&cluster)["nodes_that_may_be_lost"], 0);
+    cluster.stop();
+
+    let cluster = TestCluster::start(&test_dir, 1, &[&options[..], &["--level", "4"]].concat());
+    block_on(async {
+        let section = cluster_section_of(&cluster.dir).expect("its plan");
+        raise_level(&cluster, &connect(&section).await.expect("metadata")).await;
+    });
+    let (started, mut saw_wider_stripes) = (Instant::now(), false);
+    loop {
+        let status = status(&cluster);
+        let is_ok = status["health"]["state"] == "ok";
+        if status["stripe_shape"]["wider_stripes"] != 0 {
+            saw_wider_stripes = true;
+            assert!(
+                !is_ok && status["nodes_that_may_be_lost"] != 1,
+                "{status:#}"
+            );
+        } else if is_ok && status["nodes_that_may_be_lost"] == 1 {
+            break;
+        }
+        assert!(started.elapsed() < 2 * RESTART_TIMEOUT, "{status:#}");
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    assert!(saw_wider_stripes);
+    for node in 1..=3 {
+        let pids = cluster.node_pids(&[node]);
+        send_signal(&pids, "-STOP");
+        let is_unchanged = read_all(&cluster) == responses;
+        send_signal(&pids, "-CONT");
+        assert!(is_unchanged, "without node {node}");
+    }
+}
+
+/// Stores plain, encrypted, multipart and noncurrent versions. Returns their keys and version ids.
+async fn store_objects_of_every_kind(client: &S3) -> Vec<(String, String)> {
+    client.create_bucket().await.expect("bucket");
+    let upload = client.create_upload("parts").await.expect("an upload");
+    let mut etags = Vec::new();
+    for (number, bytes) in [(1, 5 << 20), (2, 1000)] {
+        let etag = client
+            .upload_part("parts", &upload, number, Pattern::new(number.into(), bytes))
+            .await;
+        etags.push(etag.expect("a part"));
+    }
+    client
+        .complete_upload("parts", &upload, &etags)
+        .await
+        .expect("the object");
+    client.enable_versioning().await.expect("versioning");
+    let mut versions = vec![("parts".to_owned(), "null".to_owned())];
+    for (seed, bytes) in (0..).zip([0, 1, 4096, 100_000, 300_000, 9 << 20]) {
+        for (key, headers) in [
+            ("plain", &[][..]),
+            ("encrypted", &[("x-amz-server-side-encryption", "AES256")]),
+        ] {
+            let response = client
+                .ask("PUT", Some(key), &[], headers, Pattern::new(seed, bytes))
+                .await;
+            let response = response.expect("a version");
+            let version = response.header("x-amz-version-id").expect("its id");
+            versions.push((key.to_owned(), version.to_owned()));
+        }
+    }
+    client.delete("plain").await.expect("a delete marker");
+    versions
+}

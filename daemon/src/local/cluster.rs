@@ -18,6 +18,7 @@ use tenfour_metadata_client::api::cluster::ClusterSuccess;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_placement::NodeState;
 use tenfour_report::health::is_unreadable;
+use tenfour_report::shapes::Shapes;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
@@ -275,7 +276,7 @@ async fn wait_for_enough_nodes(
             node.state = NodeState::Down;
         }
     }
-    if is_unreadable(&map) {
+    if is_unreadable(&map, Shapes::fetch(metadata, &map).await.widest) {
         wait_for_all(nodes).await
     } else {
         Ok(())

@@ -236,6 +236,7 @@ async fn serve(
     let backup_interval = file.metadata_backup_every.0;
     let backup_task = gateway.schedule_backups(backup_interval, file.metadata_backups_kept.0);
     let repack_task = gateway.start_repacking(backup_interval);
+    let restripe_task = gateway.start_restriping(backup_interval);
     let lifecycle_task = gateway.start_lifecycle();
     let event_delivery_task = gateway.deliver_events();
     let counters_fn = &|| {
@@ -280,6 +281,7 @@ async fn serve(
         backup_task,
         lifecycle_task,
         repack_task,
+        restripe_task,
         event_delivery_task,
     ));
 }

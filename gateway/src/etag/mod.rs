@@ -380,9 +380,10 @@ mod tests {
             for length in [1_usize, 3904, 3905, 39_040, 39_041, 64 << 10] {
                 let bytes: Vec<u8> = (0..length).map(|index| (index * 7 % 251) as u8).collect();
                 let geometry = StripeGeometry::new(length).unwrap();
-                let buffers =
-                    buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-                let mut builder = StripeBuilder::new(buffers.into(), geometry).unwrap();
+                let buffers = buffer_sizes(geometry)
+                    .into_iter()
+                    .map(|bytes| domain.pool().try_lease(bytes).unwrap());
+                let mut builder = StripeBuilder::new(buffers.collect(), geometry).unwrap();
                 builder.append(&bytes);
                 assert!(builder.is_full());
                 let mut hasher = etag_factory.new_hasher(length as u64, WITH_MD5);

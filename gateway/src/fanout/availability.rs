@@ -11,7 +11,7 @@ use crate::nodes::{HealthView, Nodes, RejectReason};
 use std::collections::BTreeMap;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{DiskId, MetaGroupId, NodeId, StripeId};
+use tenfour_types::{DiskId, MetaGroupId, NodeId, Shape, ShardIndex, StripeId};
 
 /// Maximum number of full disks listed in an error message.
 const LISTED_DISKS_MAX: usize = 8;
@@ -115,9 +115,12 @@ impl<'a> UnavailableDisks<'a> {
             };
             disk_counts = self.disks_per_node(is_on_responsive_node);
         }
-        Tolerance::for_layout(&disk_counts.into_values().collect::<Vec<_>>())
-            .floor()
-            .min_with(self.min_tolerance_cap)
+        Tolerance::for_layout(
+            &disk_counts.into_values().collect::<Vec<_>>(),
+            self.map.shape(),
+        )
+        .floor()
+        .min_with(self.min_tolerance_cap)
     }
 
     /// Returns the maximum number of the stripe's shards on one disk.
@@ -152,21 +155,29 @@ impl<'a> UnavailableDisks<'a> {
                 .into_values()
                 .collect::<Vec<_>>()
         };
-        !self.any_full() || self.min_tolerance().fits(&disks_with_space())
+        !self.any_full()
+            || self
+                .min_tolerance()
+                .fits(&disks_with_space(), self.map.shape())
     }
 
     /// Returns whether a stripe on these disks meets the minimum tolerance. Each shard without a
     /// disk yet is assumed to get a node of its own.
-    pub(super) fn meets_min_tolerance(&self, shard_disks: &[Option<DiskId>; TOTAL_SHARDS]) -> bool {
+    pub(super) fn meets_min_tolerance(
+        &self,
+        shard_disks: &[Option<DiskId>; TOTAL_SHARDS],
+        shape: Shape,
+    ) -> bool {
         if !self.any_full() {
             return true;
         }
-        let locate_shard = |(disk, position): (&Option<DiskId>, u32)| {
+        let locate_shard = |index: ShardIndex| {
+            let (disk, position) = (shard_disks[index.get()], index.get() as u32);
             let known_location = disk.and_then(|disk| Some((self.map.node_of(disk)?, disk)));
             known_location.unwrap_or((NodeId(u32::MAX - position), DiskId(0)))
         };
-        let shards: Vec<_> = shard_disks.iter().zip(0..).map(locate_shard).collect();
-        Tolerance::for_shards(&shards)
+        let shards: Vec<_> = shape.shards().map(locate_shard).collect();
+        Tolerance::for_shards(&shards, shape)
             .is_some_and(|tolerance| tolerance.is_at_least(self.min_tolerance()))
     }
 
@@ -253,16 +264,17 @@ mod tests {
         let shard_disks = shard_disks.try_into().unwrap();
         let at_write_start = with_connected_nodes(6);
         assert!(
-            at_write_start.meets_min_tolerance(&shard_disks) && at_write_start.has_enough_space()
+            at_write_start.meets_min_tolerance(&shard_disks, Shape::FULL)
+                && at_write_start.has_enough_space()
         );
         assert!(
-            !with_connected_nodes(7).meets_min_tolerance(&shard_disks),
+            !with_connected_nodes(7).meets_min_tolerance(&shard_disks, Shape::FULL),
             "a new stripe must be spread over all seven nodes"
         );
         assert!(
             with_connected_nodes(7)
                 .cap_tolerance(at_write_start.min_tolerance())
-                .meets_min_tolerance(&shard_disks)
+                .meets_min_tolerance(&shard_disks, Shape::FULL)
         );
     }
 }

@@ -1,5 +1,5 @@
 //! Prepares a fan-out: chooses the stripe's placement group, picks substitutes for unavailable
-//! disks, and reserves all 14 staging slots at once.
+//! disks, and reserves all staging slots at once.
 
 use super::FanoutError;
 use super::availability::UnavailableDisks;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::Scaled;
 use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::{DiskId, NodeId, PlacementGroupId, ShardIndex, StripeId};
+use tenfour_types::{DiskId, NodeId, PlacementGroupId, Shape, ShardIndex, StripeId};
 use tokio::time::{Instant, sleep, timeout};
 
-/// Maximum number of placement groups tried in search of a group whose 14 nodes are responsive.
+/// Maximum number of placement groups tried in search of a group whose nodes are responsive.
 const GROUPS_TRIED_MAX: u64 = 8;
 /// Maximum number of placement groups tried when a fully responsive group has been found, but its
 /// disks are fuller than other disks of the cluster.
@@ -34,7 +34,7 @@ pub(super) struct Reservation {
     /// The failure tolerance that the placement was required to have. Only enforced while a disk is
     /// full.
     pub(super) min_tolerance: Tolerance,
-    /// One staging slot per shard. `None` only if a node has fewer slots than shards to store.
+    /// One staging slot per stored shard. `None` only if a node has fewer slots than shards to store.
     pub(super) credits: Vec<Option<Credit>>,
 }
 
@@ -44,11 +44,12 @@ pub(super) struct Reservation {
 pub(super) async fn reserve(
     shared: &Shared,
     stripe: StripeId,
+    shape: Shape,
     deadline: Instant,
 ) -> Result<Reservation, FanoutError> {
     loop {
         let map = shared.metadata.map();
-        let (placement, min_tolerance) = Placement::choose(shared, stripe, &map).await?;
+        let (placement, min_tolerance) = Placement::choose(shared, stripe, shape, &map).await?;
         if let Some(credits) = placement.acquire_credits(shared, &map, deadline).await {
             return Ok(Reservation {
                 map,
@@ -67,20 +68,29 @@ pub(super) async fn reserve(
 }
 
 /// A placement group, the disks that it assigns to the shards (`home_disks`), and the disks that
-/// the shards are first written to (`initial_disks`).
+/// the shards are first written to (`initial_disks`). The entries of omitted shards are not used.
 pub(super) struct Placement {
+    shape: Shape,
     pub(super) group: PlacementGroupId,
     pub(super) home_disks: [DiskId; TOTAL_SHARDS],
     pub(super) initial_disks: [DiskId; TOTAL_SHARDS],
 }
 
 impl Placement {
-    /// Chooses a placement, preferably one whose 14 disks are all responsive; unavailable disks get
+    /// Returns each stored shard, and the disk that it is first written to.
+    pub(super) fn initial_locations(&self) -> impl Iterator<Item = (ShardIndex, DiskId)> + '_ {
+        self.shape
+            .shards()
+            .map(|index| (index, self.initial_disks[index.get()]))
+    }
+
+    /// Chooses a placement, preferably one whose disks are all responsive; unavailable disks get
     /// substitutes at once. If too few are healthy, falls back to slow or rejecting disks, and then
     /// retries briefly. Also returns the failure tolerance that the placement had to meet.
     async fn choose(
         shared: &Shared,
         stripe: StripeId,
+        shape: Shape,
         map: &ClusterMap,
     ) -> Result<(Self, Tolerance), FanoutError> {
         let seed = rand::random();
@@ -95,13 +105,17 @@ impl Placement {
                 );
                 let placement = Self::best_candidate(
                     map,
+                    shape,
                     |disk| unavailable_disks.contains(disk),
                     &disk_fill,
                     max_per_disk,
                     seed,
                 );
                 if let Some(placement) = placement.filter(|placement| {
-                    unavailable_disks.meets_min_tolerance(&placement.initial_disks.map(Some))
+                    // A narrow stripe may still fit, but a full cluster rejects objects of every size.
+                    (shape >= map.shape() || unavailable_disks.has_enough_space())
+                        && unavailable_disks
+                            .meets_min_tolerance(&placement.initial_disks.map(Some), shape)
                 }) {
                     return Ok((placement, unavailable_disks.min_tolerance()));
                 }
@@ -123,6 +137,7 @@ impl Placement {
     /// breaking ties in favour of less full disks. No disk gets more than `max_per_disk` shards.
     fn best_candidate(
         map: &ClusterMap,
+        shape: Shape,
         is_unavailable: impl Fn(DiskId) -> bool,
         disk_fill: &DiskFill,
         max_per_disk: usize,
@@ -139,13 +154,13 @@ impl Placement {
             }
             let group = map.choose_group(seed.wrapping_add(attempt))?;
             let row = map.placement_group(group)?;
-            let unavailable_shards: Vec<_> = ShardIndex::all()
+            let unavailable_shards: Vec<_> = shape
+                .shards()
                 .filter(|index| is_unavailable(row.slot(*index).disk))
                 .collect();
-            let excess_fill = row
-                .slots
-                .iter()
-                .map(|slot| disk_fill.excess_units(slot.disk))
+            let excess_fill = shape
+                .shards()
+                .map(|index| disk_fill.excess_units(row.slot(index).disk))
                 .sum();
             let is_ideal = unavailable_shards.is_empty() && excess_fill == 0;
             if best_group
@@ -167,17 +182,22 @@ impl Placement {
             .each_ref()
             .map(|slot| slot.disk);
         let mut initial_disks = home_disks;
-        let overcrowded_shards = map.overcrowded_shards(&home_disks, |disk| !is_unavailable(disk));
+        // A narrow stripe need not be spread more evenly than the cluster's other stripes.
+        let overcrowded_shards =
+            map.overcrowded_shards(&home_disks, shape.max(map.shape()), |disk| {
+                !is_unavailable(disk)
+            });
         displaced_shards.extend(
             overcrowded_shards
                 .into_iter()
-                .filter(|index| !is_unavailable(home_disks[index.get()])),
+                .filter(|index| shape.stores(*index) && !is_unavailable(home_disks[index.get()])),
         );
         let mut used_disks: Vec<DiskId> = Vec::with_capacity(TOTAL_SHARDS);
         let is_at_limit = |used_disks: &[DiskId], disk| {
             used_disks.iter().filter(|other| **other == disk).count() >= max_per_disk
         };
-        for (index, disk) in ShardIndex::all().zip(home_disks) {
+        for index in shape.shards() {
+            let disk = home_disks[index.get()];
             match displaced_shards.contains(&index) {
                 true => {}
                 false if is_at_limit(&used_disks, disk) => displaced_shards.push(index),
@@ -200,6 +220,7 @@ impl Placement {
             used_disks.push(disk);
         }
         Some(Self {
+            shape,
             group,
             home_disks,
             initial_disks,
@@ -217,8 +238,8 @@ impl Placement {
         let (nodes, credits) = (&shared.nodes, shared.nodes.credits());
         let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
         let mut has_slot = [false; TOTAL_SHARDS];
-        for (disk, has_slot) in self.initial_disks.iter().zip(&mut has_slot) {
-            let node = map.node_of(*disk)?;
+        for ((_, disk), has_slot) in self.initial_locations().zip(&mut has_slot) {
+            let node = map.node_of(disk)?;
             let earlier_shards = requested_nodes
                 .iter()
                 .filter(|other| **other == node)
@@ -241,7 +262,7 @@ impl Placement {
                         map.node_of(disk)
                             .is_some_and(|node| health_view.is_ready(node, disk))
                     };
-                    if !self.initial_disks.iter().copied().all(is_ready) {
+                    if !self.initial_locations().all(|(_, disk)| is_ready(disk)) {
                         return None;
                     }
                 }
@@ -251,6 +272,7 @@ impl Placement {
         Some(
             has_slot
                 .into_iter()
+                .take(self.shape.total_shards())
                 .map(|has_slot| {
                     if has_slot {
                         acquired_credits.next()
@@ -292,6 +314,7 @@ mod tests {
             let is_full = |disk: DiskId| used_bytes[&disk] >= capacity(disk);
             let placement = Placement::best_candidate(
                 map,
+                Shape::FULL,
                 is_full,
                 &disk_fill,
                 TOTAL_SHARDS,
@@ -359,7 +382,8 @@ mod tests {
         // Both disk sizes have the same weight in the placement groups.
         let capacity = |disk: DiskId| if disk.0 < 10 { 1000 } else { 1900 };
         let free_bytes: Vec<u64> = map.disks.keys().map(|disk| capacity(*disk)).collect();
-        let optimum = free_capacity(&free_bytes).full_tolerance_bytes / TOTAL_SHARDS as u64;
+        let optimum =
+            free_capacity(&free_bytes, Shape::FULL).full_tolerance_bytes / TOTAL_SHARDS as u64;
         let [untracked_count, tracked_count] =
             [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
         assert!(

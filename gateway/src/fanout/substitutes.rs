@@ -94,7 +94,7 @@ impl Fanout<'_> {
                     .copied()?;
                 shard_disks[index.get()] = Some(substitute);
                 unavailable_disks
-                    .meets_min_tolerance(&shard_disks)
+                    .meets_min_tolerance(&shard_disks, self.stripe.shape())
                     .then_some(substitute)
             })
     }
@@ -164,7 +164,7 @@ impl Fanout<'_> {
             return Ok(());
         }
         let unavailable_disks = self.unavailable_disks(false);
-        if unavailable_disks.meets_min_tolerance(&self.expected_disks()) {
+        if unavailable_disks.meets_min_tolerance(&self.expected_disks(), self.stripe.shape()) {
             return Ok(());
         }
         if !unavailable_disks.has_enough_space() {
@@ -186,8 +186,9 @@ impl Fanout<'_> {
 
     pub(super) fn timeout_error(&self) -> FanoutError {
         let durable_count = self.durable_copies.iter().flatten().count();
+        let total_shards = self.stripe.shape().total_shards();
         FanoutError::Unavailable(format!(
-            "only {durable_count} of {TOTAL_SHARDS} shards are durable, and no other disk is responding"
+            "only {durable_count} of {total_shards} shards are durable, and no other disk is responding"
         ))
     }
 }

@@ -50,7 +50,7 @@ impl Gather {
     /// Updates each shard's flags: `is_failed` if it has no usable holder, and `is_late` if its
     /// holder is not ready.
     pub(super) fn refresh_holders(&mut self) {
-        for index in ShardIndex::all() {
+        for index in self.row.shards() {
             let holder = self.next_holder(index);
             let shard = &mut self.shards[index.get()];
             shard.is_failed = holder.is_none();
@@ -212,7 +212,11 @@ impl Gather {
             .collect();
         let stripe = self.row.id;
         tracing::warn!(%stripe, reasons = reasons.join("; "), "failed to read a stripe");
-        let available_count = self.shards.iter().filter(|shard| !shard.is_failed).count();
+        let available_count = self
+            .shards
+            .iter()
+            .filter(|shard| !shard.is_failed && !shard.is_omitted)
+            .count();
         GatherError::Unavailable(format!(
             "{stripe:?}: only {available_count} shards are available"
         ))

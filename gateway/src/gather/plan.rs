@@ -3,8 +3,8 @@
 
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, whole_blocks};
-use tenfour_types::ShardIndex;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
+use tenfour_types::{Shape, ShardIndex};
 
 /// The requested bytes of one data shard.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,6 +28,16 @@ pub(super) struct ShardState {
     pub(super) is_failed: bool,
     /// The shard is overdue: it is used if it arrives, but not waited for.
     pub(super) is_late: bool,
+    /// The stripe omits the shard, so all its blocks are known to be zeros.
+    pub(super) is_omitted: bool,
+}
+
+/// Returns the state of each shard before anything is fetched.
+pub(super) fn initial_states(shape: Shape) -> [ShardState; TOTAL_SHARDS] {
+    std::array::from_fn(|shard| ShardState {
+        is_omitted: ShardIndex::new(shard).is_some_and(|index| !shape.stores(index)),
+        ..ShardState::default()
+    })
 }
 
 impl ShardState {
@@ -38,9 +48,11 @@ impl ShardState {
     }
 
     pub(super) fn has_blocks(&self, range: &Range<usize>) -> bool {
-        self.received_ranges
-            .iter()
-            .any(|received_range| covers(received_range, range))
+        self.is_omitted
+            || self
+                .received_ranges
+                .iter()
+                .any(|received_range| covers(received_range, range))
     }
 
     fn is_in_flight(&self, range: &Range<usize>) -> bool {
@@ -230,7 +242,7 @@ mod tests {
     const FULL_SHARD: Range<usize> = 0..SHARD_BYTES_MAX;
 
     fn initial_states() -> [ShardState; TOTAL_SHARDS] {
-        std::array::from_fn(|_| ShardState::default())
+        super::initial_states(Shape::FULL)
     }
 
     fn ranges_of_full_stripe(range: Range<usize>) -> Vec<ShardRange> {
@@ -244,6 +256,28 @@ mod tests {
                 .map(|(index, range)| (index.get(), range))
                 .collect(),
             FetchPlan::Impossible => panic!("no fetch plan is possible"),
+        }
+    }
+
+    #[test]
+    fn shortened_stripe_is_rebuilt_from_as_many_shards_as_it_has_data_shards() {
+        for shape in Shape::all() {
+            let shard_ranges =
+                needed_ranges(StripeGeometry::with_shape(50_000, shape).unwrap(), 0..1);
+            let mut shards = super::initial_states(shape);
+            let mut stored_shards = shape.shards();
+            for index in stored_shards.by_ref().take(4) {
+                shards[index.get()].is_failed = true;
+            }
+            let requests = unwrap_fetches(plan_fetches(&shard_ranges, &shards));
+            assert!(
+                requests
+                    .iter()
+                    .map(|(index, _)| *index)
+                    .eq(stored_shards.map(ShardIndex::get))
+            );
+            shards[13].is_failed = true;
+            assert_eq!(plan_fetches(&shard_ranges, &shards), FetchPlan::Impossible);
         }
     }
 

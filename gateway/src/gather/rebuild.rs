@@ -10,11 +10,11 @@ use super::{Gather, GatherError, plan};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
-use tenfour_erasure::block_sums;
-use tenfour_types::ShardIndex;
+use tenfour_erasure::{block_sums, reconstruct_shortened};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
+use tenfour_types::{Shape, ShardIndex};
 
 /// Reconstructed blocks of a missing shard.
 pub(super) struct RebuiltBlocks {
@@ -32,6 +32,15 @@ impl Gather {
         else {
             return Ok(Some(Vec::new()));
         };
+        let shape = self.row.shape();
+        if is_planted(Bug::LostShardIsZero) && shape != Shape::FULL {
+            let zeros = |index| RebuiltBlocks {
+                index,
+                range: range.clone(),
+                bytes: vec![0; range.len()].into(),
+            };
+            return Ok(Some(missing_shards.into_iter().map(zeros).collect()));
+        }
         let mut input_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
         for chunk in self
             .fetched_blocks
@@ -49,13 +58,12 @@ impl Gather {
             .iter_mut()
             .map(|(index, bytes)| (*index, bytes.as_mut_slice()))
             .collect();
-        self.shared
-            .codec
-            .reconstruct(&input_shards, &mut outputs)
-            .map_err(|error| {
+        reconstruct_shortened(&*self.shared.codec, shape, &input_shards, &mut outputs).map_err(
+            |error| {
                 tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
                 self.unavailable_error()
-            })?;
+            },
+        )?;
         self.shared
             .counters
             .reconstructions

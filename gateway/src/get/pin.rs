@@ -8,6 +8,8 @@
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexResponse;
 use tenfour_metadata_client::{MetadataError, ReadTicket};
 use tokio::task::JoinHandle;
@@ -17,14 +19,20 @@ use tokio::time::sleep;
 pub(super) struct VersionPin {
     /// Held here until the first bytes are delivered.
     ticket: Option<ReadTicket>,
-    renewal_task: Option<JoinHandle<()>>,
+    renewal: Option<Renewal>,
+}
+
+struct Renewal {
+    task: JoinHandle<()>,
+    /// Set by the task before it releases a ticket.
+    is_renewed: Arc<AtomicBool>,
 }
 
 impl VersionPin {
     pub(super) fn new(ticket: ReadTicket) -> Self {
         Self {
             ticket: Some(ticket),
-            renewal_task: None,
+            renewal: None,
         }
     }
 
@@ -39,28 +47,47 @@ impl VersionPin {
         if let Some(ticket) = self.ticket.take()
             && has_more
         {
-            self.renewal_task = Some(tokio::spawn(renew_while_current(
+            let is_renewed = Arc::<AtomicBool>::default();
+            let task = tokio::spawn(renew_while_current(
                 gateway.clone(),
                 object.clone(),
                 ticket,
-            )));
+                is_renewed.clone(),
+            ));
+            self.renewal = Some(Renewal { task, is_renewed });
         }
+    }
+
+    /// Whether the ticket was renewed since the last call. A new ticket pins only the data's current
+    /// location, and the version may have been restriped since it was looked up.
+    pub(super) fn take_renewed(&self) -> bool {
+        self.renewal
+            .as_ref()
+            .is_some_and(|renewal| renewal.is_renewed.swap(false, Ordering::AcqRel))
     }
 }
 
 impl Drop for VersionPin {
     fn drop(&mut self) {
-        if let Some(renewal_task) = &self.renewal_task {
-            renewal_task.abort();
+        if let Some(renewal) = &self.renewal {
+            renewal.task.abort();
         }
     }
 }
 
-async fn renew_while_current(gateway: Gateway, object: ObjectVersion, mut ticket: ReadTicket) {
+async fn renew_while_current(
+    gateway: Gateway,
+    object: ObjectVersion,
+    mut ticket: ReadTicket,
+    is_renewed: Arc<AtomicBool>,
+) {
     loop {
         sleep(gateway.shared.read_renewal_interval).await;
         match renew(&gateway, &object).await {
-            Ok(Some(new_ticket)) => ticket = new_ticket,
+            Ok(Some(new_ticket)) => {
+                is_renewed.store(true, Ordering::Release);
+                ticket = new_ticket;
+            }
             Ok(None) => break,
             Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }

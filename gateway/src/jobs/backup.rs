@@ -27,11 +27,12 @@ use tenfour_metadata_client::api::{
     BackupInfo, Backups, ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
 use tenfour_metadata_client::backup::{
-    Backup, CHUNK_BYTES_MAX, Catalogue, GroupSnapshot, SealError, Sealer, chunk_stripe_id,
+    Backup, Catalogue, GroupSnapshot, SealError, Sealer, chunk_bytes_max, chunk_stripe_id,
+    with_shape,
 };
 use tenfour_metadata_client::{Export, LogPositions, MetadataError};
 use tenfour_ops::now_ms;
-use tenfour_types::{DiskId, MetaGroupId, StripeId, Wire};
+use tenfour_types::{DiskId, MetaGroupId, Shape, StripeId, Wire};
 use thiserror::Error;
 use tokio::time::{Instant, sleep_until};
 
@@ -44,7 +45,7 @@ pub enum BackupError {
     /// Another gateway is taking a backup, or has just taken one.
     #[error(transparent)]
     Rejected(#[from] ClusterRejection),
-    /// A chunk could not be stored as 14 durable shards.
+    /// A chunk could not be stored.
     #[error("failed to store a backup chunk: {0}")]
     Store(String),
     /// A chunk could not be encrypted, which indicates a bug.
@@ -211,6 +212,7 @@ impl Gateway {
             gateway: self,
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
             number,
+            shape: self.metadata().map().shape(),
             next_chunk: 1,
             rate_limit,
         };
@@ -308,6 +310,8 @@ struct BackupWriter<'a> {
     gateway: &'a Gateway,
     sealer: Arc<Sealer>,
     number: u64,
+    /// The shape of all chunks.
+    shape: Shape,
     /// Number of the next chunk.
     next_chunk: u64,
     /// Rate limit in bytes per second.
@@ -324,15 +328,15 @@ impl BackupWriter<'_> {
             chunk_count: 0,
             bytes: 0,
         };
-        let mut buffer = Vec::new();
+        let (mut buffer, chunk_bytes) = (Vec::new(), chunk_bytes_max(self.shape));
         loop {
             let chunk = export.next_chunk().await?;
             let is_end = chunk.is_none();
             let chunk = chunk.unwrap_or_default();
             snapshot.bytes += chunk.len() as u64;
             buffer.extend_from_slice(&chunk);
-            while buffer.len() >= CHUNK_BYTES_MAX || (is_end && !buffer.is_empty()) {
-                let rest = buffer.split_off(buffer.len().min(CHUNK_BYTES_MAX));
+            while buffer.len() >= chunk_bytes || (is_end && !buffer.is_empty()) {
+                let rest = buffer.split_off(buffer.len().min(chunk_bytes));
                 let content = std::mem::replace(&mut buffer, rest);
                 let min_write_duration = self.rate_limit.map(|rate_limit| {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
@@ -351,13 +355,15 @@ impl BackupWriter<'_> {
         }
     }
 
-    /// Encrypts one chunk, and stores it as 14 durable shards.
-    async fn write(&self, stripe: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
+    /// Encrypts one chunk, and stores it durably.
+    async fn write(&self, chunk: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
+        let stripe = with_shape(chunk, self.shape);
         let sealer = Arc::clone(&self.sealer);
         let seal_task = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));
         let ciphertext = seal_task.await.map_err(|error| store_error(&error))??;
         let shared = &*self.gateway.shared;
-        let geometry = StripeGeometry::new(ciphertext.len()).ok_or(SealError::TooLong)?;
+        let geometry =
+            StripeGeometry::with_shape(ciphertext.len(), self.shape).ok_or(SealError::TooLong)?;
         let buffers = shared
             .memory
             .take(&buffer_sizes(geometry))

@@ -76,7 +76,7 @@ enum RepackError {
 }
 
 /// Authorizes the cluster's own access to one bucket.
-struct InternalAccess(BucketId);
+pub(super) struct InternalAccess(pub(super) BucketId);
 
 impl Authorize for InternalAccess {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
@@ -113,15 +113,26 @@ impl Gateway {
         }))
     }
 
-    /// Repacks the group if it is assigned to this gateway. Skips repacking if there are only
-    /// manual backups, because those must keep referencing the data of unchanged objects.
+    /// Whether this gateway may move the group's objects to other stripes. It may not if there are
+    /// only manual backups, because those must keep referencing the data of unchanged objects.
+    pub(super) async fn may_rewrite(
+        &self,
+        group: MetaGroupId,
+        has_automatic_backups: bool,
+    ) -> Result<bool, MetadataError> {
+        Ok(self.is_assigned(group).await?
+            && (has_automatic_backups || self.backups().await?.newest().is_none()))
+    }
+
+    /// Repacks the group if it is assigned to this gateway.
     async fn repack_if_assigned(
         &self,
         group: MetaGroupId,
         has_automatic_backups: bool,
     ) -> Result<(), MetadataError> {
-        let is_allowed = self.metadata().level() >= REPACKING && self.is_assigned(group).await?;
-        if is_allowed && (has_automatic_backups || self.backups().await?.newest().is_none()) {
+        if self.metadata().level() >= REPACKING
+            && self.may_rewrite(group, has_automatic_backups).await?
+        {
             let moved_count = self.repack(group).await?;
             tracing::debug!(%group, moved = moved_count, "repacked small objects");
         }
@@ -135,7 +146,7 @@ impl Gateway {
         let (mut marker, mut moved_count) = (None, 0);
         loop {
             let started = Instant::now();
-            if self.is_nearly_full().await? {
+            if self.is_nearly_full(MIN_FREE_DIVISOR).await? {
                 tracing::warn!(
                     %group,
                     moved = moved_count,
@@ -175,10 +186,11 @@ impl Gateway {
         }
     }
 
-    /// Whether the nodes report so little free space that it should be left to client writes.
-    async fn is_nearly_full(&self) -> Result<bool, MetadataError> {
+    /// Whether the nodes report so little free space that it should be left to client writes: at
+    /// most the capacity divided by `free_divisor`.
+    pub(super) async fn is_nearly_full(&self, free_divisor: u64) -> Result<bool, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Status).await? {
-            ClusterResponse::Status(status) => Ok(is_nearly_full(&status)),
+            ClusterResponse::Status(status) => Ok(is_nearly_full(&status, free_divisor)),
             _ => Err(unexpected_response()),
         }
     }
@@ -310,7 +322,7 @@ impl Gateway {
     }
 }
 
-fn is_nearly_full(status: &ClusterStatus) -> bool {
+fn is_nearly_full(status: &ClusterStatus, free_divisor: u64) -> bool {
     let statuses = status.disks.values().flatten();
     let writable_disks = statuses
         .filter(|disk_status| disk_status.healthy && status.map.accepts_shards(disk_status.disk));
@@ -321,7 +333,7 @@ fn is_nearly_full(status: &ClusterStatus) -> bool {
                 capacity.saturating_add(disk_status.capacity_bytes),
             )
         });
-    capacity > 0 && capacity.saturating_sub(used_bytes) <= capacity / MIN_FREE_DIVISOR
+    capacity > 0 && capacity.saturating_sub(used_bytes) <= capacity / free_divisor
 }
 
 fn log_skipped(object: &Repackable, error: &RepackError) {
@@ -380,17 +392,20 @@ mod tests {
                 flushes: 0,
             };
             let (map, disks) = (Arc::new(map), [(node, vec![status])].into());
-            is_nearly_full(&ClusterStatus {
-                map,
-                disks,
-                ..ClusterStatus::default()
-            })
+            is_nearly_full(
+                &ClusterStatus {
+                    map,
+                    disks,
+                    ..ClusterStatus::default()
+                },
+                MIN_FREE_DIVISOR,
+            )
         };
         assert!(is_nearly_full_at(1500, true) && !is_nearly_full_at(1499, true));
         assert!(
             !is_nearly_full_at(1600, false),
             "the usage of an unhealthy disk is unknown"
         );
-        assert!(!is_nearly_full(&ClusterStatus::default()));
+        assert!(!is_nearly_full(&ClusterStatus::default(), MIN_FREE_DIVISOR));
     }
 }

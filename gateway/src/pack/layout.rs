@@ -1,18 +1,19 @@
 //! Computes the positions of small objects in a shared stripe, as a pure function of their lengths.
 
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use tenfour_encryption::stored_bytes;
 use tenfour_erasure::geometry::StripeGeometry;
-use tenfour_types::limits::{DATA_SHARDS, SHARD_ALIGN_BYTES, SHARD_BYTES_MIN, TOTAL_SHARDS};
-use tenfour_types::record::record_bytes;
+use tenfour_types::Shape;
+use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 
 /// Objects up to this size count as short.
 pub(super) const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Aligning short objects to shards may use this many times the disk space of a contiguous layout.
 const SPACE_FACTOR_MAX: usize = 2;
 /// For longer objects, padding costs more than a GET from two nodes. All shards together may
-/// therefore use at most this many halves of the objects' size (1.5 times).
-const LONG_OBJECT_SPACE_HALVES_MAX: usize = 3;
+/// therefore use only this fraction more than the objects and their parity: 1.5 times the objects'
+/// size in a full stripe.
+const LONG_OBJECT_PADDING_DIVISOR: usize = 14;
 
 /// The layout of a shared stripe.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,40 +23,46 @@ pub(super) struct Layout {
     pub(super) ranges: Vec<Range<usize>>,
 }
 
-/// Plans the layout of a stripe. A single object gets an ordinary stripe. Otherwise each object is
-/// placed within one shard, so that its GET reads from one node, provided that this wastes little
+/// Plans the layout of a stripe. A single object gets the cheapest of `shapes`. Otherwise each
+/// object is placed within one shard, so that its GET reads from one node, provided that this wastes little
 /// disk space and uses no more than separate stripes would. Failing that, objects are contiguous,
 /// and a GET reads one more node per shard boundary crossed. Returns `None` if there is no data, or
 /// more than fits in a stripe.
-pub(super) fn plan_layout(lengths: &[usize]) -> Option<Layout> {
-    let contiguous_layout = plan_contiguous(lengths)?;
+pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
+    let contiguous_layout = plan_contiguous(lengths, shapes)?;
     if lengths.len() == 1 {
         return Some(contiguous_layout);
     }
     let separate_bytes: usize = lengths
         .iter()
-        .filter_map(|bytes| Some(disk_bytes(StripeGeometry::new(*bytes)?)))
+        .map(|bytes| Shape::cheapest(shapes, *bytes).disk_bytes(*bytes))
         .sum();
     let is_short = lengths
         .iter()
         .all(|bytes| *bytes <= stored_bytes(SHORT_BYTES_MAX));
+    let widest = *shapes.end();
     let max_bytes = if is_short {
         SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
-        LONG_OBJECT_SPACE_HALVES_MAX * lengths.iter().sum::<usize>() / (2 * TOTAL_SHARDS)
+        let encoded_bytes =
+            lengths.iter().sum::<usize>() * widest.total_shards() / widest.data_shards();
+        encoded_bytes + encoded_bytes / LONG_OBJECT_PADDING_DIVISOR
     };
     let max_bytes = max_bytes.min(separate_bytes);
-    let aligned_layout =
-        plan_shard_aligned(lengths).filter(|layout| disk_bytes(layout.geometry) <= max_bytes);
+    // More data shards than objects would hold only padding.
+    let aligned_shape =
+        Shape::new(lengths.len()).map_or(widest, |shape| shape.clamp(*shapes.start(), widest));
+    let aligned_layout = plan_shard_aligned(lengths, aligned_shape)
+        .filter(|layout| disk_bytes(layout.geometry) <= max_bytes);
     Some(aligned_layout.unwrap_or(contiguous_layout))
 }
 
-/// Returns the bytes that each node stores for the stripe.
+/// Returns the bytes that the stripe takes on all disks together.
 fn disk_bytes(geometry: StripeGeometry) -> usize {
-    record_bytes(geometry.shard_bytes)
+    geometry.shape.disk_bytes(geometry.data_bytes)
 }
 
-fn plan_contiguous(lengths: &[usize]) -> Option<Layout> {
+fn plan_contiguous(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<Layout> {
     let mut end = 0;
     let ranges = lengths.iter().map(|bytes| {
         end += bytes;
@@ -63,16 +70,16 @@ fn plan_contiguous(lengths: &[usize]) -> Option<Layout> {
     });
     let ranges = ranges.collect();
     Some(Layout {
-        geometry: StripeGeometry::new(end)?,
+        geometry: StripeGeometry::with_shape(end, Shape::cheapest(shapes, end))?,
         ranges,
     })
 }
 
 /// Places the objects longest first, each in the least full shard.
-fn plan_shard_aligned(lengths: &[usize]) -> Option<Layout> {
+fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
     let mut longest_first: Vec<usize> = (0..lengths.len()).collect();
     longest_first.sort_by_key(|object_index| std::cmp::Reverse(lengths.get(*object_index)));
-    let mut shard_fill = [0; DATA_SHARDS];
+    let mut shard_fill = vec![0; shape.data_shards()];
     let mut shard_positions = vec![(0, 0..0); lengths.len()];
     for object_index in longest_first {
         let (shard, end) = shard_fill
@@ -92,7 +99,7 @@ fn plan_shard_aligned(lengths: &[usize]) -> Option<Layout> {
     };
     let ranges = shard_positions.into_iter().map(to_stripe_range).collect();
     Some(Layout {
-        geometry: StripeGeometry::new(DATA_SHARDS * shard_bytes)?,
+        geometry: StripeGeometry::with_shape(shape.data_shards() * shard_bytes, shape)?,
         ranges,
     })
 }
@@ -101,6 +108,26 @@ fn plan_shard_aligned(lengths: &[usize]) -> Option<Layout> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    /// Plans a layout as below feature level 4.
+    fn plan_layout(lengths: &[usize]) -> Option<Layout> {
+        super::plan_layout(lengths, &(Shape::FULL..=Shape::FULL))
+    }
+
+    #[test]
+    fn few_objects_get_a_shard_each_in_a_shortened_stripe() {
+        for widest in [Shape::new(4).unwrap(), Shape::FULL] {
+            for count in 1..=12 {
+                let layout =
+                    super::plan_layout(&vec![4096; count], &(Shape::NARROWEST..=widest)).unwrap();
+                assert_eq!(
+                    layout.geometry.shape.data_shards(),
+                    count.min(widest.data_shards())
+                );
+                assert_eq!(shards_touched(&layout), vec![1; count]);
+            }
+        }
+    }
 
     fn shards_touched(layout: &Layout) -> Vec<usize> {
         layout
@@ -132,8 +159,8 @@ mod tests {
         assert_eq!(shards_touched(&layout), [1; 10]);
         assert_eq!(
             disk_bytes(layout.geometry),
-            8192,
-            "ten separate stripes would take 40,960"
+            14 * 8192,
+            "ten separate stripes would take five times as much"
         );
         assert_eq!(shards_touched(&plan_layout(&[4096; 16]).unwrap()), [1; 16]);
     }
@@ -142,14 +169,13 @@ mod tests {
     fn outlier_does_not_cause_padding() {
         let layout = plan_layout(&[65_536, 1000]).unwrap();
         assert_eq!(layout.ranges, [0..65_536, 65_536..66_536]);
-        assert_eq!(disk_bytes(layout.geometry), 8192);
+        assert_eq!(disk_bytes(layout.geometry), 14 * 8192);
     }
 
     #[test]
     fn larger_objects_are_aligned_only_with_little_padding() {
-        let (object_bytes, total_disk_bytes) = (100 << 10, |layout: &Layout| {
-            TOTAL_SHARDS * disk_bytes(layout.geometry)
-        });
+        let (object_bytes, total_disk_bytes) =
+            (100 << 10, |layout: &Layout| disk_bytes(layout.geometry));
         let ten_objects = plan_layout(&[object_bytes; 10]).unwrap();
         assert_eq!(shards_touched(&ten_objects), [1; 10]);
         for (count, shards_max) in [

@@ -14,7 +14,7 @@ use tenfour_encryption::{plaintext_bytes, stored_bytes};
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_ops::transfer::{Source, SourceError, WriteError};
 use tenfour_rdma::Buffer;
-use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tenfour_types::Shape;
 use tokio::time::{Instant, timeout};
 
 /// Minimum planned length of a short stripe, in bytes. A stripe of this length is never cut short.
@@ -26,6 +26,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tracks a PUT's remaining bytes, and sizes its stripes.
 pub(super) struct StripePlanner {
+    /// The shape of all stripes of the request.
+    shape: Shape,
     remaining_bytes: u64,
     /// Bytes in earlier stripes.
     consumed_bytes: u64,
@@ -37,12 +39,13 @@ pub(super) struct StripePlanner {
 }
 
 impl StripePlanner {
-    pub(super) fn new(size: u64, is_encrypted: bool) -> Self {
+    pub(super) fn new(size: u64, shape: Shape, is_encrypted: bool) -> Self {
         Self {
+            shape,
             remaining_bytes: size,
             consumed_bytes: 0,
             is_encrypted,
-            expected_bytes: STRIPE_DATA_BYTES_MAX,
+            expected_bytes: shape.data_bytes_max(),
             short_stripes: 0,
         }
     }
@@ -63,16 +66,17 @@ impl StripePlanner {
         let max_bytes = if self.may_be_short(memory) {
             self.expected_bytes
         } else {
-            STRIPE_DATA_BYTES_MAX
+            self.shape.data_bytes_max()
         };
         let bytes = self
             .remaining_bytes
             .min(self.object_bytes(max_bytes) as u64) as usize;
-        StripeGeometry::new(if self.is_encrypted {
+        let data_bytes = if self.is_encrypted {
             stored_bytes(bytes)
         } else {
             bytes
-        })
+        };
+        StripeGeometry::with_shape(data_bytes, self.shape)
     }
 
     /// Returns how many bytes of the object fit in `stripe_bytes` bytes of a stripe.
@@ -148,9 +152,10 @@ impl StripePlanner {
     pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, grace: Duration) {
         self.remaining_bytes -= bytes as u64;
         self.consumed_bytes += bytes as u64;
-        self.short_stripes += usize::from(bytes < self.object_bytes(STRIPE_DATA_BYTES_MAX));
+        self.short_stripes += usize::from(bytes < self.object_bytes(self.shape.data_bytes_max()));
         let expected_bytes = bytes as u128 * grace.as_micros() / elapsed.as_micros().max(1);
         let expected_bytes = usize::try_from(expected_bytes).unwrap_or(usize::MAX);
-        self.expected_bytes = expected_bytes.clamp(SHORT_STRIPE_BYTES_MIN, STRIPE_DATA_BYTES_MAX);
+        self.expected_bytes =
+            expected_bytes.clamp(SHORT_STRIPE_BYTES_MIN, self.shape.data_bytes_max());
     }
 }

@@ -3,10 +3,10 @@
 
 use super::{EncodedStripe, StripeBuilder, StripeError, payload_mut};
 use std::array;
-use tenfour_erasure::{BlockSums, Codec};
+use tenfour_erasure::{BlockSums, Codec, encode_shortened};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
-use tenfour_types::{Digest, ShardIndex, StripeId};
+use tenfour_types::{StripeId, StripeRow};
 use tokio::task::yield_now;
 
 /// Bytes of each shard encoded per step; a multiple of the block size. The 14 chunks together
@@ -55,7 +55,12 @@ struct IncrementalEncoder {
 impl IncrementalEncoder {
     fn new(mut builder: StripeBuilder) -> Self {
         let geometry = builder.geometry;
-        for (shard, buffer) in builder.shards.iter_mut().enumerate().take(DATA_SHARDS) {
+        for (shard, buffer) in builder
+            .shards
+            .iter_mut()
+            .enumerate()
+            .take(geometry.shape.data_shards())
+        {
             let padding =
                 payload_mut(geometry, shard, buffer).get_mut(geometry.shard_data(shard).len()..);
             padding.unwrap_or_default().fill(0);
@@ -86,12 +91,22 @@ impl IncrementalEncoder {
                 .unwrap_or_default()
         });
         let mut data: [&[u8]; DATA_SHARDS] = [&[]; DATA_SHARDS];
-        for (slot, chunk) in data.iter_mut().zip(chunks.by_ref()) {
+        for (slot, chunk) in data
+            .iter_mut()
+            .take(geometry.shape.data_shards())
+            .zip(chunks.by_ref())
+        {
             *slot = chunk;
         }
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
             array::from_fn(|_| chunks.next().unwrap_or_default());
-        codec.encode(&data, &mut parity, Some(&mut self.chunk_checksums))?;
+        encode_shortened(
+            codec,
+            geometry.shape,
+            &data,
+            &mut parity,
+            Some(&mut self.chunk_checksums),
+        )?;
         for (shard_checksums, chunk_checksums) in self
             .block_checksums
             .iter_mut()
@@ -116,11 +131,10 @@ impl IncrementalEncoder {
             block_checksums,
             ..
         } = self;
-        let mut digests = [Digest([0; _]); TOTAL_SHARDS];
-        for (index, (digest, block_checksums)) in
-            ShardIndex::all().zip(digests.iter_mut().zip(block_checksums.iter()))
-        {
-            *digest = shard_digest(id, index, geometry.shard_bytes as u32, block_checksums);
+        let mut digests = [StripeRow::OMITTED; TOTAL_SHARDS];
+        for index in geometry.shape.shards() {
+            let checksums = &block_checksums[index.get()];
+            digests[index.get()] = shard_digest(id, index, geometry.shard_bytes as u32, checksums);
         }
         EncodedStripe {
             shards,

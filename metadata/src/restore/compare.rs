@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::backup::StoredShard;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
-use tenfour_types::{DiskId, MetaGroupId, Override, ShardIndex, StripeId, StripeRow, Wire};
+use tenfour_types::{DiskId, MetaGroupId, Override, StripeId, StripeRow, Wire};
 
 /// Number of rows read and corrected per batch.
 const BATCH_ROWS: usize = 1024;
@@ -39,7 +39,7 @@ pub struct ComparisonTotals {
 
 /// A stripe on which the table and the disks disagree.
 pub enum Mismatch {
-    /// The stripe is in the table, but fewer than ten of its shards were found.
+    /// The stripe is in the table, but too few of its shards were found.
     Unreadable(StripeId),
     /// The stripe is on the disks, but not in the table.
     NewerThanBackup(StripeId),
@@ -134,7 +134,7 @@ pub(super) fn compare(
             };
             let (overrides, readable_shards) = locate_shards(map, &row, &shards, counts);
             counts.stripe_count += 1;
-            if readable_shards < DATA_SHARDS && !is_counted {
+            if readable_shards < row.shape().data_shards() && !is_counted {
                 counts.unreadable_stripes += 1;
                 on_mismatch(Mismatch::Unreadable(stripe));
             }
@@ -155,7 +155,7 @@ fn locate_shards(
     totals: &mut ComparisonTotals,
 ) -> (Vec<Override>, usize) {
     let (mut overrides, mut readable_shards) = (Vec::new(), 0);
-    for index in ShardIndex::all() {
+    for index in row.shards() {
         let holds_shard = |disk: DiskId| {
             let digest = row.digests.get(index.get());
             shards.iter().any(|shard| {
@@ -253,7 +253,7 @@ mod tests {
     use tenfour_placement::{PlacementGroup, Slot};
     use tenfour_types::Digest;
     use tenfour_types::limits::TOTAL_SHARDS;
-    use tenfour_types::{Epoch, LeaseId, PlacementGroupId};
+    use tenfour_types::{Epoch, LeaseId, PlacementGroupId, ShardIndex};
 
     #[test]
     fn row_overrides_are_updated_to_actual_shard_locations() {

@@ -39,7 +39,10 @@ impl<T> Default for Steps<T> {
 impl History {
     /// Records a map change. Does nothing if the epoch is unchanged.
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
-        if old.epoch != new.epoch {
+        if old.node_losses != new.node_losses {
+            // No delta expresses this change, so clients fetch the whole map.
+            self.map = Steps::default();
+        } else if old.epoch != new.epoch {
             let change = MapDelta::between(old, new);
             self.map
                 .add((old.epoch.0, new.epoch.0), change, new.to_bytes().len());

@@ -166,6 +166,7 @@ impl TestGroup {
                 | IndexCommand::Watermark { .. }
                 | IndexCommand::IndexStripes { .. }
                 | IndexCommand::CountUsage { .. }
+                | IndexCommand::CountShapes { .. }
                 | IndexCommand::CountLeavingUsage { .. }
                 | IndexCommand::Trim { .. }
         );

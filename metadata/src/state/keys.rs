@@ -60,6 +60,8 @@ pub(super) mod tag {
     pub(in crate::state) const TRIM: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
+    /// Groups 1..n: the `Census` of stripe shapes.
+    pub(in crate::state) const SHAPES: u8 = 24;
 
     /// Group 0: the `ClusterIdentity`.
     pub(in crate::state) const IDENTITY: u8 = 32;

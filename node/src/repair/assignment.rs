@@ -140,7 +140,7 @@ impl<'a> Assignment<'a> {
                 override_disk,
             })
         };
-        ShardIndex::all().filter_map(needed_shard).collect()
+        row.shards().filter_map(needed_shard).collect()
     }
 
     /// Returns a stripe's urgency: the lower the rank, the fewer further losses it survives.

@@ -11,7 +11,7 @@
 
 use super::resources::RepairResources;
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes,
+    FetchedShard, ShardSources, VerifyMode, input_bytes, matches_digest, reconstruct,
 };
 use crate::OpenDisks;
 use crate::peer::FetchError;
@@ -25,7 +25,7 @@ use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::REMOTE_RECONSTRUCTION;
-use tenfour_types::limits::DATA_SHARDS;
+
 use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
@@ -62,14 +62,13 @@ impl Helper {
             ShardError::Overloaded
         })?;
         let _reservation = pool
-            .try_reserve(ten_shards_bytes(&row))
+            .try_reserve(input_bytes(&row))
             .ok_or(ShardError::Overloaded)?;
         let time_limit = RECONSTRUCT_TIMEOUT.scaled();
-        if !self
-            .resources
-            .limiter
-            .can_finish_within(DATA_SHARDS * row.shard_bytes(), time_limit / 2)
-        {
+        if !self.resources.limiter.can_finish_within(
+            row.shape().data_shards() * row.shard_bytes(),
+            time_limit / 2,
+        ) {
             return Err(ShardError::Overloaded);
         }
         let sources = ShardSources {
@@ -83,9 +82,7 @@ impl Helper {
             let candidates = sources.candidates(&row, &[index], None).await?;
             let mut memory = memory;
             for verify_mode in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
-                let inputs = sources
-                    .fetch_ten_shards(&row, &candidates, verify_mode)
-                    .await?;
+                let inputs = sources.fetch_inputs(&row, &candidates, verify_mode).await?;
                 let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
                 let job =
                     move || self::reconstruct_and_verify(&*codec, &row, index, &inputs, memory);
@@ -224,7 +221,7 @@ pub(super) fn helper_candidates(
     if feature_level < REMOTE_RECONSTRUCTION {
         return Vec::new();
     }
-    let other_indices = ShardIndex::all().filter(|index| *index != lost_index);
+    let other_indices = row.shards().filter(|index| *index != lost_index);
     let holders = other_indices.filter_map(|index| map.holders(row, index).next());
     let remote_holders = holders.filter(|holder| map.is_usable(*holder) && !is_local(holder));
     let mut nodes: Vec<NodeId> = remote_holders

@@ -9,7 +9,7 @@ use super::assignment::NeededShard;
 use super::concurrency::RepairMethod;
 use super::help::{HelperLoads, helper_candidates};
 use super::sources::{
-    FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes,
+    FetchedShard, ShardSources, VerifyMode, input_bytes, matches_digest, reconstruct,
 };
 use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::block_sums;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
-use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
+use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{DiskId, Scaled, ShardIndex, StripeRow};
@@ -139,7 +139,7 @@ impl Job {
             let _reservation = context
                 .sources
                 .pool
-                .reserve(ten_shards_bytes(&row) + lost_shards.len() * record_memory_bytes)
+                .reserve(input_bytes(&row) + lost_shards.len() * record_memory_bytes)
                 .await;
             let started = Instant::now();
             match context
@@ -341,17 +341,20 @@ impl RepairContext {
                         .await?
                 }
             };
-            let sources: BTreeSet<ShardIndex> =
-                candidates.iter().take(DATA_SHARDS).copied().collect();
+            let sources: BTreeSet<ShardIndex> = candidates
+                .iter()
+                .take(row.shape().data_shards())
+                .copied()
+                .collect();
             if verify_mode == VerifyMode::EachShard && !tried_sources.insert(sources) {
                 continue;
             }
             let inputs = self
                 .sources
-                .fetch_ten_shards(row, &candidates, verify_mode)
+                .fetch_inputs(row, &candidates, verify_mode)
                 .await?;
             unverified_candidates = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
-            let is_all_data = inputs.iter().all(|input| input.index.get() < DATA_SHARDS);
+            let is_all_data = inputs.iter().all(|input| input.index.is_data());
             let records = self.reconstruct(row, lost_shards, inputs).await?;
             for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
                 match record {

@@ -14,7 +14,7 @@ use crate::store::{
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_erasure::{Codec, verify_blocks};
+use tenfour_erasure::{Codec, reconstruct_shortened, verify_blocks};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
 use tenfour_types::level::VERIFY_AT_READER;
@@ -55,9 +55,9 @@ pub(super) enum VerifyMode {
     EachShard,
 }
 
-/// Returns the memory needed for ten shards of the stripe, in bytes.
-pub(super) fn ten_shards_bytes(row: &StripeRow) -> usize {
-    DATA_SHARDS * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
+/// Returns the memory needed for the inputs of a reconstruction, in bytes.
+pub(super) fn input_bytes(row: &StripeRow) -> usize {
+    row.shape().data_shards() * fetch_buffer_bytes(row.shard_bytes()).next_multiple_of(4096)
 }
 
 pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardTable) -> bool {
@@ -66,7 +66,7 @@ pub(super) fn matches_digest(row: &StripeRow, index: ShardIndex, table: &ShardTa
             == row.digests[index.get()]
 }
 
-/// Reconstructs `outputs` from ten input shards.
+/// Reconstructs `outputs` from as many input shards as the stripe has data shards.
 pub(super) fn reconstruct(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -77,29 +77,27 @@ pub(super) fn reconstruct(
     for input in inputs {
         present_shards[input.index.get()] = input.memory.get(input.range.clone());
     }
-    codec
-        .reconstruct(&present_shards, outputs)
-        .map_err(|error| {
-            tracing::error!(stripe = %row.id, %error, "failed to reconstruct a stripe");
-            FetchError::WrongShard
-        })
+    reconstruct_shortened(codec, row.shape(), &present_shards, outputs).map_err(|error| {
+        tracing::error!(stripe = %row.id, %error, "failed to reconstruct a stripe");
+        FetchError::WrongShard
+    })
 }
 
 impl ShardSources {
     /// Returns the other reachable shards in order of preference: local and fast ones first, disks
     /// that may hang last. Ties are rotated per stripe, to spread the reads. With `first_parity`,
     /// the order is the data shards, then parity starting there. Fails without reading anything if
-    /// fewer than ten are reachable.
+    /// too few are reachable.
     pub(super) async fn candidates(
         &self,
         row: &StripeRow,
         lost_indices: &[ShardIndex],
         first_parity: Option<usize>,
     ) -> Result<Vec<ShardIndex>, FetchError> {
-        let start_index = row.id.counter as usize;
+        let (start_index, shape) = (row.id.counter as usize, row.shape());
         let candidates = (0..TOTAL_SHARDS)
             .filter_map(|step| ShardIndex::new((start_index.wrapping_add(step)) % TOTAL_SHARDS))
-            .filter(|index| !lost_indices.contains(index));
+            .filter(|index| shape.stores(*index) && !lost_indices.contains(index));
         let reachability_checks = join_all(
             candidates.map(async |index| self.is_reachable(row, index).await.then_some(index)),
         );
@@ -129,26 +127,26 @@ impl ShardSources {
                 .any(|holder| self.map.is_lost(holder));
             (may_hang, parity_rank(*index), slowness(*index))
         });
-        if ordered_candidates.len() < DATA_SHARDS {
+        if ordered_candidates.len() < shape.data_shards() {
             return Err(FetchError::ConnectionLost);
         }
         Ok(ordered_candidates)
     }
 
-    /// Fetches the first ten candidates that can be read.
-    pub(super) async fn fetch_ten_shards(
+    /// Fetches the first candidates that can be read, as many as a reconstruction needs.
+    pub(super) async fn fetch_inputs(
         &self,
         row: &StripeRow,
         candidates: &[ShardIndex],
         verify_mode: VerifyMode,
     ) -> Result<Vec<FetchedShard>, FetchError> {
-        let mut remaining = candidates.iter().copied();
+        let (mut remaining, input_count) = (candidates.iter().copied(), row.shape().data_shards());
         let (mut inputs, mut last_error) =
-            (Vec::with_capacity(DATA_SHARDS), FetchError::ConnectionLost);
-        while inputs.len() < DATA_SHARDS {
+            (Vec::with_capacity(input_count), FetchError::ConnectionLost);
+        while inputs.len() < input_count {
             let batch: Vec<ShardIndex> = remaining
                 .by_ref()
-                .take(DATA_SHARDS - inputs.len())
+                .take(input_count - inputs.len())
                 .collect();
             if batch.is_empty() {
                 return Err(last_error);

@@ -93,9 +93,12 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
     let status = metadata.status().await.ok();
     let min_voters =
         status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
-    sizing::warnings(map.planned_tolerance().unwrap_or_default(), min_voters)
-        .iter()
-        .for_each(|warning| session.notice(warning.as_str()));
+    sizing::warnings(
+        map.planned_tolerance(map.shape()).unwrap_or_default(),
+        min_voters,
+    )
+    .iter()
+    .for_each(|warning| session.notice(warning.as_str()));
     Ok(())
 }
 

@@ -21,6 +21,7 @@ mod replicas;
 pub mod restore;
 pub mod scrub;
 mod split_group;
+mod stripes;
 mod token;
 mod user_names;
 mod users;
@@ -130,6 +131,14 @@ pub enum AdminCommand {
     /// Show which replicas host each metadata group, or move a group to another replica, while the
     /// cluster stays online.
     MoveGroup(MoveGroupArguments),
+    /// Show the shape of stripes, or set how many node losses a small cluster survives.
+    ///
+    /// A small cluster shortens its stripes: three nodes write 8+4 instead of 10+4. Gateways copy
+    /// objects in wider stripes into new ones in the background, while all nodes are up and a fifth
+    /// of the space is free. The old stripes are counted until the next metadata backup releases
+    /// them. Nothing is copied if the metadata is backed up only by hand. Objects encrypted with a
+    /// client's key (SSE-C) have to be copied by their owners.
+    Stripes(stripes::StripesArguments),
     /// Show what a cluster upgrade is waiting for, or finish it.
     Level(LevelArguments),
     /// Back up the metadata now, in addition to the gateways' automatic backups.
@@ -185,6 +194,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
         AdminCommand::LayGroups { count } => lay_groups::run(session, count).await,
         AdminCommand::SplitGroup(arguments) => split_group::run(session, arguments).await,
         AdminCommand::MoveGroup(arguments) => move_group::run(session, arguments).await,
+        AdminCommand::Stripes(arguments) => stripes::run(session, arguments).await,
         AdminCommand::Level(arguments) => level::run(session, arguments).await,
         AdminCommand::BackupMetadata { fabric } => back_up_metadata(session, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(session, arguments).await,
@@ -223,16 +233,16 @@ async fn verify(session: &Session, fabric: Fabric) -> Result<()> {
     let WidthSummary {
         stripes,
         full_width_stripes: full,
-        min_intact,
+        max_missing,
     } = session
         .with_gateway(fabric, KeysConfig::default(), verify_all)
         .await?;
     outln!(
         session,
-        "{stripes} stripes; {full} with 14 intact shards; the worst has {min_intact}"
+        "{stripes} stripes; {full} with all shards intact; the worst lacks {max_missing}"
     );
     session.set_result(
-        json!({ "stripes": stripes, "full_width_stripes": full, "min_intact_shards": min_intact }),
+        json!({ "stripes": stripes, "full_width_stripes": full, "max_missing_shards": max_missing }),
     );
     if full < stripes {
         bail!("{} stripes are below full width", stripes - full);

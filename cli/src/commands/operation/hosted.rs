@@ -30,14 +30,16 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
         ["usage" | "explain" | "check-policies"] | [_, "list" | "show" | "usage" | "status"] => {
             GET_CLUSTER
         }
-        ["defaults" | "level" | "rebalance" | "split-group" | "move-group"] if !has_arguments => {
+        ["defaults" | "level" | "rebalance" | "split-group" | "move-group" | "stripes"]
+            if !has_arguments =>
+        {
             GET_CLUSTER
         }
         ["bucket", _] | ["defaults" | "encrypt"] => "tenfour:ManageBuckets",
         ["quota", _] => "tenfour:ManageQuotas",
         ["kms", _] => "tenfour:ManageKeys",
         ["node" | "gateway" | "replica" | "collect", _]
-        | ["level" | "rebalance" | "split-group" | "move-group"]
+        | ["level" | "rebalance" | "split-group" | "move-group" | "stripes"]
         | ["lay-groups" | "backup-metadata" | "scrub" | "verify"] => UPDATE_CLUSTER,
         _ => return None,
     })

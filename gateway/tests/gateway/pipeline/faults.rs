@@ -37,6 +37,7 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     for (key, body) in &bodies {
         put(&gateway, key, body.clone()).await.unwrap();
     }
+    let old_rows = cluster.stripes().await;
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
@@ -70,15 +71,13 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     let new_rows: Vec<_> = rows
         .iter()
         .zip(&intact_shards)
-        .filter(|(row, _)| !row.overrides.is_empty())
+        .filter(|(row, _)| !old_rows.iter().any(|old| old.id == row.id))
         .collect();
     assert_eq!(new_rows.len(), 1 + 1 + 2);
-    assert!(
-        new_rows
-            .iter()
-            .all(|(row, intact)| row.overrides.len() == 4 && **intact == 14),
-        "{intact_shards:?}"
-    );
+    for (row, intact) in new_rows {
+        assert_eq!(*intact, row.shards().count(), "{row:?}");
+        assert!(*intact < 14 || row.overrides.len() == 4, "{row:?}");
+    }
     // With a fifth node down, the object is unreadable, and the read fails cleanly.
     cluster.stop_node(5).await;
     let result = read(&gateway, "object-1048576", ReadRange::All).await;
@@ -101,7 +100,9 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
         .expect("failed to reconnect");
     assert_eq!(
         gateway.count_intact_shards(&rows).await,
-        vec![14; rows.len()]
+        rows.iter()
+            .map(|row| row.shards().count())
+            .collect::<Vec<_>>()
     );
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_reads_back(&gateway, &bodies[3].0, &bodies[3].1).await;
@@ -217,7 +218,9 @@ async fn slow_node_costs_one_hedge_delay() {
     assert!(large_rows.clone().count() == 3 && large_rows.all(|row| !row.overrides.is_empty()));
     assert_eq!(
         gateway.count_intact_shards(&rows).await,
-        vec![14; rows.len()]
+        rows.iter()
+            .map(|row| row.shards().count())
+            .collect::<Vec<_>>()
     );
     // Once the node responds again, its staging slots are returned and it receives shards as
     // before.
@@ -297,7 +300,9 @@ async fn hung_disk_does_not_affect_sibling_disks() {
     // Whether the shard assigned to `disk` is stored there; `None` if the stripe has no shard on
     // that disk.
     let is_at_home = |row: &StripeRow, disk| {
-        let index = ShardIndex::all().find(|index| map.home(row, *index) == Some(DiskId(disk)))?;
+        let index = row
+            .shards()
+            .find(|index| map.home(row, *index) == Some(DiskId(disk)))?;
         Some(row.override_for(index).is_none())
     };
     let mut seed = 2;
@@ -395,7 +400,9 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     let rows = cluster.stripes().await;
     assert_eq!(
         gateway.count_intact_shards(&rows).await,
-        vec![14; rows.len()]
+        rows.iter()
+            .map(|row| row.shards().count())
+            .collect::<Vec<_>>()
     );
     for disk in cluster.disks.values() {
         disk.set_faults(full_faults);
@@ -436,7 +443,9 @@ async fn failed_flush_does_not_count_as_durable() {
     );
     let intact_shards = gateway.count_intact_shards(&rows).await;
     assert!(
-        intact_shards.iter().all(|intact| *intact >= 13),
+        rows.iter()
+            .zip(&intact_shards)
+            .all(|(row, intact)| intact + 1 >= row.shards().count()),
         "{intact_shards:?}"
     );
 }

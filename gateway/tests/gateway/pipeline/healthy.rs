@@ -13,14 +13,14 @@ use tenfour_ops::transfer::{
     AuthorizedBucket, BodyStream as _, Destination, ReadError, ReadRange, SourceError, WriteError,
 };
 use tenfour_rdma::Provider;
-use tenfour_types::{CommandId, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId};
+use tenfour_types::{CommandId, ETag, Headers, Manifest, ObjectKey, PartRef, StripeRow, UploadId};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 const MIB: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_of_every_size_read_back_and_are_on_fourteen_disks() {
+async fn objects_of_every_size_read_back_and_have_all_their_shards() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let sizes = [
@@ -43,9 +43,12 @@ async fn objects_of_every_size_read_back_and_are_on_fourteen_disks() {
     assert!(rows.iter().all(|row| row.overrides.is_empty()));
     assert_eq!(
         gateway.count_intact_shards(&rows).await,
-        vec![14; rows.len()]
+        rows.iter()
+            .map(|row| row.shards().count())
+            .collect::<Vec<_>>()
     );
-    assert_eq!(cluster.shard_count(), 14 * rows.len() as u64);
+    let shards = rows.iter().flat_map(StripeRow::shards).count();
+    assert_eq!(cluster.shard_count(), shards as u64);
     gateway.shutdown().await;
 }
 

@@ -11,5 +11,6 @@ mod full_disks;
 mod healthy;
 mod rails;
 mod repack;
+mod shortened;
 mod small;
 mod stale_map;

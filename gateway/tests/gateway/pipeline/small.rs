@@ -265,7 +265,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lone_object_is_split_over_ten_nodes() {
+async fn lone_object_takes_less_than_twice_its_size() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for bytes in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {

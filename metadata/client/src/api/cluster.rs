@@ -268,6 +268,8 @@ pub enum ClusterCommand {
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
     /// From then on, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
+    /// Sets the number of node losses that stripes are shortened to survive.
+    SetNodeLosses { node_losses: u8 },
 }
 
 /// The reply to a [`ClusterCommand`].

@@ -8,6 +8,7 @@ mod lifecycle;
 mod rejection;
 mod repack;
 mod responses;
+mod restripe;
 mod usage;
 mod versions;
 
@@ -19,6 +20,7 @@ pub use responses::{
     SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage, StripeState,
     UploadPartsPage, UploadView, VersionedIndexResponse,
 };
+pub use restripe::{RestripedCopy, ShapeCounts};
 pub use usage::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 pub use versions::{
     AttributeChange, Backlog, DeleteConditions, Event, EventKind, EventNotification, EventPage,
@@ -222,6 +224,16 @@ pub enum IndexCommand {
         key: ObjectKey,
         version: VersionRef,
         copy: EncryptedCopy,
+    },
+    /// Adds the next stripe rows to the [`ShapeCounts`], which are kept up to date from then on.
+    /// Sent by the gateways of a small cluster without a lease, and its reply is not recorded.
+    CountShapes { limit: u32 },
+    /// Points a version, or one of its parts, at a new copy of its data, changing nothing else.
+    Restripe {
+        bucket: BucketId,
+        key: ObjectKey,
+        version: VersionRef,
+        copy: RestripedCopy,
     },
 }
 
@@ -531,6 +543,8 @@ pub enum IndexQuery {
         /// Maximum object size.
         bytes_max: u32,
     },
+    /// The number of stripes of each shape.
+    Shapes,
 }
 
 /// Selects stripe rows through the secondary index, without a full scan.

@@ -1,7 +1,7 @@
 //! Metadata backups: their stripe ids, catalogue and encryption.
 //!
-//! A backup is one snapshot of every Raft group, split into chunks that are stored as regular 10+4
-//! stripes. It must be discoverable without any metadata, so no table references its stripes.
+//! A backup is one snapshot of every Raft group, split into chunks that are stored as regular
+//! stripes of one shape. It must be discoverable without any metadata, so no table references its stripes.
 //! Instead, their ids use a reserved metadata group ([`MetaGroupId::BACKUPS`]), the backup number
 //! as the lease, and the chunk number as the counter. Chunk 0 is the catalogue; it is written last,
 //! and a backup without one is incomplete. A [`Backup`] is either full, or an increment that is
@@ -15,18 +15,38 @@ mod seal;
 
 pub use chain::{Chain, Chains};
 pub use inventory::{StoredShard, UsedIds};
-pub use seal::{CHUNK_BYTES_MAX, SealError, Sealer, open};
+pub use seal::{SealError, Sealer, chunk_bytes_max, open};
 
 use serde::{Deserialize, Serialize};
-use tenfour_types::{ClusterId, LeaseId, MetaGroupId, StripeId, Wire};
+use tenfour_types::limits::DATA_SHARDS;
+use tenfour_types::{ClusterId, LeaseId, MetaGroupId, Shape, StripeId, Wire};
 
-/// Returns the stripe id of a backup's chunk. Chunk 0 is the catalogue.
+/// The bits of a chunk's counter from this one on hold the number of omitted shards (*stored*),
+/// since no row records the shape.
+const OMITTED_SHIFT: u32 = 56;
+
+/// Returns the stripe id of a backup's chunk in a full stripe, which is the lowest that the chunk
+/// can have. Chunk 0 is the catalogue.
 pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId::BACKUPS,
         lease: LeaseId(backup),
         counter: number,
     }
+}
+
+/// Returns the id under which a chunk is sealed and stored in a stripe of this shape.
+pub fn with_shape(chunk: StripeId, shape: Shape) -> StripeId {
+    let omitted_shards = (DATA_SHARDS - shape.data_shards()) as u64;
+    StripeId {
+        counter: chunk.counter | omitted_shards << OMITTED_SHIFT,
+        ..chunk
+    }
+}
+
+/// Returns the shape of a stored chunk, or `None` if its id is invalid.
+pub fn chunk_shape(stripe: StripeId) -> Option<Shape> {
+    Shape::new(DATA_SHARDS.checked_sub((stripe.counter >> OMITTED_SHIFT) as usize)?)
 }
 
 /// The content of chunk 0: the backup's catalogue, and the base that an increment builds on.

@@ -15,8 +15,8 @@
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use tenfour_rdma::ClusterKey;
-use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
-use tenfour_types::{ClusterId, StripeId};
+
+use tenfour_types::{ClusterId, Shape, StripeId};
 use thiserror::Error;
 
 const MAGIC: &[u8; 8] = b"10-4back";
@@ -26,8 +26,12 @@ const HEADER_BYTES: usize = 48;
 const TAG_BYTES: usize = 16;
 const KEY_CONTEXT: &str = "tenfour 2026 metadata backup v1";
 
-/// Maximum plaintext size of a chunk; once sealed, it fills a stripe.
-pub const CHUNK_BYTES_MAX: usize = STRIPE_DATA_BYTES_MAX - HEADER_BYTES - TAG_BYTES;
+const CHUNK_BYTES_MAX: usize = chunk_bytes_max(Shape::FULL);
+
+/// Returns the maximum plaintext size of a chunk; once sealed, it fills a stripe of this shape.
+pub const fn chunk_bytes_max(shape: Shape) -> usize {
+    shape.data_bytes_max() - HEADER_BYTES - TAG_BYTES
+}
 
 /// Error sealing or opening a backup chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -209,7 +213,7 @@ mod tests {
                 .seal(stripe(1), &vec![0; CHUNK_BYTES_MAX])
                 .unwrap()
                 .len(),
-            STRIPE_DATA_BYTES_MAX
+            Shape::FULL.data_bytes_max()
         );
         assert_eq!(
             sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX + 1]),

@@ -71,6 +71,7 @@ fn command_key(command: &IndexCommand) -> Option<(BucketId, &ObjectKey)> {
         | IndexCommand::DeleteVersion { bucket, key, .. }
         | IndexCommand::ChangeAttributes { bucket, key, .. }
         | IndexCommand::Encrypt { bucket, key, .. }
+        | IndexCommand::Restripe { bucket, key, .. }
         | IndexCommand::Repack { bucket, key, .. } => Some((*bucket, key)),
         _ => None,
     }

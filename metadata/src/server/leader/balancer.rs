@@ -158,6 +158,7 @@ mod tests {
                 };
                 8192
             ],
+            node_losses: 0,
         };
         let command = plan_step(
             &map,

@@ -15,8 +15,10 @@ use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::{Fence, MOVES_MAX, SlotMove};
 use tenfour_placement::{
-    ClusterMap, PlacementGroup, default_group_count, diff, group_count_max, plan, rebalance, refill,
+    ClusterMap, NODE_LOSSES_DEFAULT, NODE_LOSSES_MAX, PlacementGroup, default_group_count, diff,
+    group_count_max, plan, rebalance, refill,
 };
+use tenfour_types::level::SHORTENED_STRIPES;
 use tenfour_types::{DiskId, Epoch, Level, PlacementGroupId, ShardIndex};
 
 pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
@@ -87,10 +89,45 @@ pub(super) fn build_groups(
         || default_group_count(map.disks.len()),
         |count| count as usize,
     );
+    map.node_losses = node_losses_at(cluster.level, &map);
     map.groups = plan(&map, count);
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoDisks));
     }
+    publish(cluster, &old_map, map)
+}
+
+/// Returns the map's `node_losses` for a feature level: the default, once stripes may be shortened.
+fn node_losses_at(level: Level, map: &ClusterMap) -> u8 {
+    match map.node_losses {
+        0 if level >= SHORTENED_STRIPES => NODE_LOSSES_DEFAULT,
+        node_losses => node_losses,
+    }
+}
+
+/// Lets an existing cluster shorten its stripes, if its new feature level allows that.
+pub(super) fn apply_level(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+    let old_map = load(cluster.table)?;
+    let mut map = old_map.clone();
+    if !map.groups.is_empty() {
+        map.node_losses = node_losses_at(cluster.level, &map);
+    }
+    publish(cluster, &old_map, map)
+}
+
+/// Changes the shape of new stripes. The balancer then rearranges the placement groups for it.
+pub(super) fn set_node_losses(
+    cluster: &mut ClusterTxn<'_>,
+    node_losses: u8,
+) -> Result<ClusterReply, TableError> {
+    if cluster.level < SHORTENED_STRIPES || !(1..=NODE_LOSSES_MAX).contains(&node_losses) {
+        return Ok(Err(ClusterRejection::InvalidNodeLosses));
+    }
+    let old_map = load(cluster.table)?;
+    let map = ClusterMap {
+        node_losses,
+        ..old_map.clone()
+    };
     publish(cluster, &old_map, map)
 }
 

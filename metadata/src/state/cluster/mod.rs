@@ -308,6 +308,9 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SpreadGroups { is_enabled } => {
                 locations::set_auto_balance(self, *is_enabled)
             }
+            ClusterCommand::SetNodeLosses { node_losses } => {
+                map::set_node_losses(self, *node_losses)
+            }
         }
     }
 
@@ -356,6 +359,7 @@ impl<'a> ClusterTxn<'a> {
             }
             if ClusterIdentity::load(self.table)?.is_some() {
                 self.bump_config_version()?;
+                let _epoch = map::apply_level(self)?;
             }
         }
         Ok(Ok(ClusterSuccess::Done))

@@ -34,7 +34,9 @@ mod query;
 mod release;
 mod repack;
 mod restored;
+mod restripe;
 mod secondary_index;
+mod shapes;
 mod slots;
 mod split;
 mod stripes;
@@ -154,6 +156,7 @@ pub fn apply_index(
             },
             *limit,
         ),
+        IndexCommand::CountShapes { limit } => shapes::count_next(table, *limit),
         IndexCommand::RecordLifecycle(round) => lifecycle::record_progress(table, round),
         IndexCommand::RemoveEvents {
             target,
@@ -404,12 +407,19 @@ fn apply_client_command(
             version,
             copy,
         } => encrypt::encrypt(group, id, lease, (*bucket, key), *version, copy),
+        IndexCommand::Restripe {
+            bucket,
+            key,
+            version,
+            copy,
+        } => restripe::restripe(group, id, lease, (*bucket, key), *version, copy),
         IndexCommand::Fence { .. }
         | IndexCommand::Watermark { .. }
         | IndexCommand::ClearOverrides { .. }
         | IndexCommand::SpreadShards { .. }
         | IndexCommand::IndexStripes { .. }
         | IndexCommand::CountUsage { .. }
+        | IndexCommand::CountShapes { .. }
         | IndexCommand::CountLeavingUsage { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::RecordLifecycle(_)

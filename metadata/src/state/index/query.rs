@@ -2,7 +2,7 @@
 
 use super::{
     events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index,
-    slots, usage, versions,
+    shapes, slots, usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
@@ -199,6 +199,7 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             *limit,
             *bytes_max,
         )?),
+        IndexQuery::Shapes => IndexResponse::Shapes(shapes::counts(table)?),
     })
 }
 

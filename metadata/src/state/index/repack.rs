@@ -10,11 +10,9 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
     IndexDone, IndexRejection, IndexReply, RepackPage, Repackable,
 };
-use tenfour_types::limits::TOTAL_SHARDS;
-use tenfour_types::record::record_bytes;
+
 use tenfour_types::{
-    Body, BucketId, CommandId, EncryptionKind, Extent, ObjectKey, StripeRow, VersionRef,
-    shard_bytes,
+    Body, BucketId, CommandId, EncryptionKind, Extent, ObjectKey, Shape, StripeRow, VersionRef,
 };
 
 /// Maximum number of rows scanned per query.
@@ -79,7 +77,7 @@ pub(super) fn find_candidates(
     for object in small_objects {
         let row: Option<StripeRow> =
             rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
-        if row.is_some_and(|row| is_poorly_packed(&object.extent, &row)) {
+        if row.is_some_and(|row| is_poorly_packed(&object.extent, &row, bytes_max)) {
             page.candidates.push(object);
         }
     }
@@ -87,12 +85,22 @@ pub(super) fn find_candidates(
 }
 
 /// Whether the object spans too many shards, or its share of the stripe's disk space (by live
-/// bytes) is too large.
-fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
-    let shard_bytes = shard_bytes(row.data_bytes as usize);
+/// bytes) is too large. Both are measured as if the stripe were full: shortening only lessens the
+/// waste of an object that arrived alone, and repacking cannot lessen a small cluster's parity.
+fn is_poorly_packed(
+    Extent { offset, bytes, .. }: &Extent,
+    row: &StripeRow,
+    bytes_max: u32,
+) -> bool {
+    let data_bytes = row.data_bytes as usize;
+    // No repacking improves on shards that can hold any small object.
+    let shard_bytes = match row.shard_bytes() {
+        shard_bytes if shard_bytes >= bytes_max as usize => shard_bytes,
+        _ => Shape::FULL.shard_bytes(data_bytes),
+    };
     let shard_of = |stripe_offset: u32| stripe_offset / shard_bytes as u32;
     let shard_count = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
-    let stripe_disk_bytes = (TOTAL_SHARDS * record_bytes(shard_bytes)) as u64;
+    let stripe_disk_bytes = Shape::FULL.disk_bytes(data_bytes) as u64;
     let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
     shard_count > SHARDS_MAX || disk_bytes > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }

@@ -13,14 +13,14 @@
 //! commits are rejected. A commit is also rejected if it has a shard on a disk that has since been
 //! emptied and closed, because that disk may leave the cluster at any moment.
 
-use super::{IndexTxn, malformed, reject, secondary_index, slots};
+use super::{IndexTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;
 use crate::state::rows::{self, GroupHead, LeaseRow};
 use crate::table::{ScanControl, Space, Table, TableError, TableMut};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::IndexRejection;
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+
 use tenfour_types::{
     CommandId, DiskId, Epoch, Extent, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow,
 };
@@ -37,6 +37,9 @@ impl ValidatedStripes {
     pub(super) fn write(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
         for ValidatedRow { row, exists } in &self.0 {
             secondary_index::update(table, exists.then_some(row), Some(row))?;
+            if !exists {
+                shapes::record(table, row, 1)?;
+            }
             rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), row)?;
         }
         Ok(())
@@ -54,10 +57,9 @@ pub(super) fn check(
 ) -> Result<Result<ValidatedStripes, IndexRejection>, TableError> {
     let mut referenced_stripes: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
     for row in stripes {
-        let valid_data_bytes = 1..=STRIPE_DATA_BYTES_MAX as u32;
         if !slots::may_hold_stripes_of(group.table, group.head.group, row.id.meta_group)?
             || row.id.lease != id.lease
-            || !valid_data_bytes.contains(&row.data_bytes)
+            || !row.is_well_formed()
         {
             return Ok(Err(malformed(
                 "a stripe belongs to another group or lease, or is empty",
@@ -152,6 +154,7 @@ fn validate_stripe(
         row.overrides.extend(
             moved_slots
                 .into_iter()
+                .filter(|(index, _)| submitted_row.shape().stores(*index))
                 .filter(|(index, _)| submitted_row.override_for(*index).is_none())
                 .map(|(index, disk)| Override { index, disk }),
         );
@@ -228,6 +231,7 @@ pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Resul
     }
     if row.live_bytes == 0 {
         secondary_index::update(table, Some(&row), None)?;
+        shapes::record(table, &row, -1)?;
         table.remove(Space::Stripes, &key);
         return Ok(());
     }

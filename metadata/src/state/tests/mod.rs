@@ -17,6 +17,7 @@ mod repack;
 mod repair;
 mod secondary_index;
 mod settings;
+mod shapes;
 mod splits;
 mod stores;
 mod usage;

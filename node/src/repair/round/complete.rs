@@ -147,7 +147,8 @@ impl Round<'_> {
         let mut weakened_stripes = WeakenedStripes::new();
         while let Some(page) = rows.next_page().await? {
             for row in page {
-                let affected_slots = ShardIndex::all()
+                let affected_slots = row
+                    .shards()
                     .map(|index| (row.group, index))
                     .filter(|slot| moved_slots.contains(slot));
                 let weakened_slots = affected_slots.filter(|(_, index)| {

@@ -125,7 +125,7 @@ fn expected_shards(map: &ClusterMap, row: &StripeRow, disk_id: DiskId) -> Vec<Sh
         index,
         digest: row.digests[index.get()],
     };
-    ShardIndex::all().filter(is_local).map(key).collect()
+    row.shards().filter(is_local).map(key).collect()
 }
 
 #[cfg(test)]

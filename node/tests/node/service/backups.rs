@@ -5,15 +5,23 @@ use super::*;
 use std::io::Read;
 use std::sync::Arc;
 use tenfour_erasure::{block_sums, crc64};
-use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot, Sealer, chunk_stripe_id};
-use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
+use tenfour_metadata_client::backup::{
+    Catalogue, GroupSnapshot, Sealer, chunk_shape, chunk_stripe_id, with_shape,
+};
+use tenfour_node::offline_recovery::{IncompleteBackup, NodeAddress, RecoveryDisks};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};
-use tenfour_types::{LeaseId, MetaGroupId, ShardIndex, StripeId};
+use tenfour_types::{LeaseId, MetaGroupId, Shape, ShardIndex, StripeId};
 
-/// Stores all 14 shards of a stripe on the node's only disk.
-async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>) {
-    let shard_bytes = tenfour_types::shard_bytes(bytes.len());
+/// Stores a stripe on the node's only disk, except for its first `lost_shards` shards.
+async fn store_stripe(
+    client: &mut Client,
+    stripe: StripeId,
+    mut bytes: Vec<u8>,
+    lost_shards: usize,
+) {
+    let shape = chunk_shape(stripe).unwrap();
+    let shard_bytes = shape.shard_bytes(bytes.len());
     bytes.resize(shard_bytes * DATA_SHARDS, 0);
     let mut parity = vec![0; shard_bytes * PARITY_SHARDS];
     let data: Vec<&[u8]> = bytes.chunks(shard_bytes).collect();
@@ -23,8 +31,10 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
         outputs.as_mut_slice().try_into().expect("four"),
     );
     tenfour_erasure::best().encode(data, outputs, None).unwrap();
-    for (index, payload) in
-        ShardIndex::all().zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
+    for (index, payload) in ShardIndex::all()
+        .zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
+        .filter(|(index, _)| shape.stores(*index))
+        .skip(lost_shards)
     {
         let (sums, payload_bytes) = (block_sums(payload), shard_bytes as u32);
         let digest = shard_digest(stripe, index, payload_bytes, &sums);
@@ -68,7 +78,13 @@ fn backups_only_node_serves_restore_and_rejects_others() {
         let sealer = Sealer::new(&cluster_key(), CLUSTER);
         for (number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
             let stripe = chunk_stripe_id(7, number);
-            store_stripe(&mut client, stripe, sealer.seal(stripe, &content).unwrap()).await;
+            store_stripe(
+                &mut client,
+                stripe,
+                sealer.seal(stripe, &content).unwrap(),
+                0,
+            )
+            .await;
         }
         assert_eq!(client.store(1, 4096).await, Ok(()));
         drop(client);
@@ -122,5 +138,71 @@ fn backups_only_node_serves_restore_and_rejects_others() {
             });
             read_task.await.unwrap();
         }
+    });
+}
+
+#[test]
+fn shortened_backup_survives_four_lost_shards_but_not_five() {
+    run(async |provider| {
+        let cluster = Cluster::start(provider).await;
+        let mut client = cluster.client(provider).await;
+        let content: Vec<u8> = (0..50_000_u32).map(|number| (number % 251) as u8).collect();
+        let snapshot = GroupSnapshot {
+            group: MetaGroupId(0),
+            applied: 3,
+            first_chunk: 1,
+            chunk_count: 1,
+            bytes: 50_000,
+        };
+        for (backup, lost_shards) in [(7, 4), (8, 5)] {
+            let sealer = Sealer::new(&cluster_key(), CLUSTER);
+            let catalogue = Catalogue {
+                cluster: CLUSTER,
+                number: backup,
+                created_ms: 1,
+                snapshots: vec![snapshot],
+            };
+            for (number, content, lost_shards) in [
+                (1, content.clone(), lost_shards),
+                (0, catalogue.to_bytes(), 4),
+            ] {
+                let stripe = with_shape(chunk_stripe_id(backup, number), Shape::new(8).unwrap());
+                store_stripe(
+                    &mut client,
+                    stripe,
+                    sealer.seal(stripe, &content).unwrap(),
+                    lost_shards,
+                )
+                .await;
+            }
+        }
+        let address = NodeAddress {
+            name: "node".to_owned(),
+            endpoints: cluster.node().endpoints().to_vec(),
+        };
+        let (disks, _) = RecoveryDisks::from_nodes(CLUSTER, cluster_key(), &[address])
+            .await
+            .unwrap();
+        let read_task = tokio::task::spawn_blocking(move || {
+            let (disks, mut restored) = (Arc::new(disks), Vec::new());
+            let backups = disks.list_backups();
+            assert!(matches!(
+                backups[0].backup,
+                Err(IncompleteBackup::Missing { chunks: 1 })
+            ));
+            assert!(backups[1].backup.is_ok());
+            disks
+                .snapshot_reader(7, &snapshot)
+                .read_to_end(&mut restored)
+                .unwrap();
+            assert!(restored == content);
+            assert!(
+                disks
+                    .snapshot_reader(8, &snapshot)
+                    .read_to_end(&mut restored)
+                    .is_err()
+            );
+        });
+        read_task.await.unwrap();
     });
 }

@@ -34,6 +34,7 @@ fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> A
         groups: vec![PlacementGroup {
             slots: std::array::from_fn(slot),
         }],
+        node_losses: 0,
     })
 }
 

@@ -121,4 +121,9 @@ pub enum ClusterRejection {
     /// An identity document or access key exceeds its limit.
     #[error("a user, group, role or policy is limited to {} KiB, including whitespace", super::IDENTITY_BYTES_MAX >> 10)]
     IdentityTooLarge,
+    #[error(
+        "stripes can be shortened to survive the loss of 1 to {} nodes",
+        tenfour_placement::NODE_LOSSES_MAX
+    )]
+    InvalidNodeLosses,
 }

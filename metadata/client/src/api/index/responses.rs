@@ -3,6 +3,7 @@
 use super::Part;
 use super::lifecycle::LifecycleRound;
 use super::repack::RepackPage;
+use super::restripe::ShapeCounts;
 use super::usage::BucketUsage;
 use super::versions::{EventPage, VersionPage};
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,8 @@ pub enum IndexResponse {
     /// `None` until all rows have been counted.
     Usage(Option<Vec<BucketUsage>>),
     Repackable(RepackPage),
+    /// `None` while many rows have not been counted.
+    Shapes(Option<ShapeCounts>),
 }
 
 /// A page of results, in stripe order.

@@ -1,0 +1,54 @@
+//! The directory and options of the temporary clusters that some benchmarks start.
+
+use anyhow::{Context, Result};
+use std::path::Path;
+use tempfile::TempDir;
+use tenfour_daemon::config::defaults;
+use tenfour_daemon::local::addresses::free_addresses;
+use tenfour_daemon::local::console::ConsoleListen;
+use tenfour_daemon::local::fabric::FabricArguments;
+use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_report::units::{ByteSize, Period};
+
+/// Creates a directory in `parent`, or in the system's temporary directory.
+pub(super) fn directory(parent: Option<&Path>) -> Result<TempDir> {
+    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
+    let dir = tempfile::Builder::new()
+        .prefix("tenfour-bench-")
+        .tempdir_in(&parent);
+    dir.with_context(|| {
+        format!(
+            "failed to create a temporary directory in {}",
+            parent.display()
+        )
+    })
+}
+
+/// Returns the options for 14 nodes and one gateway, without a cache or metadata backups.
+pub(super) fn cluster_options(fabric: &FabricArguments, etag: &str) -> Result<ClusterOptions> {
+    Ok(ClusterOptions {
+        s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
+        console: ConsoleListen::Disabled,
+        rdma_address: None,
+        tls: None,
+        node_count: None,
+        gateway_count: 1,
+        region: None,
+        domain: None,
+        fabric: fabric.clone(),
+        etag: etag.to_owned(),
+        codec: "auto".to_owned(),
+        credentials: None,
+        segment: ByteSize::mib(64),
+        cache: ByteSize::default(),
+        metadata_backup_every: Period::default(),
+        lifecycle_day: defaults::lifecycle_day(),
+        encrypt: false,
+        sse_c_without_tls: false,
+        sigv2: defaults::sigv2(),
+        events: Vec::new(),
+        audit_log: None,
+        master_key_file: None,
+        kms: Vec::new(),
+    })
+}

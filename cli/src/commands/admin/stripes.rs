@@ -1,0 +1,45 @@
+//! `tenfour admin stripes`: shows the shape of new stripes, or sets the number of node losses that
+//! a small cluster shortens them to survive.
+
+use super::commit_cluster_command;
+use crate::commands::session::{Session, outln};
+use anyhow::Result;
+
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_placement::NODE_LOSSES_MAX;
+use tenfour_report::shapes::Shapes;
+
+/// Options of `tenfour admin stripes`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct StripesArguments {
+    /// Shorten stripes to survive the loss of this many nodes: 1 (the default) or 2. Surviving 2
+    /// takes more space in clusters of three to six nodes, and makes no difference in others.
+    #[arg(long, value_name = "NODES", value_parser = clap::value_parser!(u8).range(1..=i64::from(NODE_LOSSES_MAX)))]
+    survive: Option<u8>,
+}
+
+pub async fn run(session: &Session, arguments: StripesArguments) -> Result<()> {
+    let metadata = session.metadata().await?;
+    if let Some(node_losses) = arguments.survive {
+        commit_cluster_command(&metadata, ClusterCommand::SetNodeLosses { node_losses }).await?;
+    }
+    let map = metadata.refresh_map().await?;
+    let shapes = Shapes::fetch(&metadata, &map).await;
+    session.print(shapes.to_text(&map));
+    session.set_result(shapes.as_json(&map));
+    match usize::from(map.node_losses) {
+        0 => outln!(
+            session,
+            "stripes are shortened once the cluster is at level 4 and has placement groups"
+        ),
+        node_losses if node_losses > map.intended_node_tolerance() => {
+            outln!(
+                session,
+                "surviving the loss of {node_losses} takes at least {} nodes",
+                node_losses + 1
+            );
+        }
+        _ => {}
+    }
+    Ok(())
+}

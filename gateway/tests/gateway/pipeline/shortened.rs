@@ -1,0 +1,144 @@
+//! Tests of shortened stripes: lone objects, small clusters, and restriping.
+
+use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put, round_trip};
+use futures::future::join_all;
+use std::time::Duration;
+use tenfour_gateway::GatewayConfig;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_node::Node;
+use tenfour_ops::transfer::{BodyStream as _, ReadRange};
+use tenfour_placement::next_moves;
+use tenfour_types::{ObjectKey, PlacementGroupId, Shape, ShardIndex, StripeRow};
+use tokio::time::{sleep, timeout};
+
+const MIB: usize = 1 << 20;
+
+/// Sets the node losses of an empty cluster, and completes the slot moves, since its nodes run no
+/// repair.
+async fn set_node_losses(cluster: &Cluster, node_losses: u8) {
+    cluster
+        .run_command(ClusterCommand::SetNodeLosses { node_losses })
+        .await;
+    let settle = async {
+        loop {
+            let map = cluster.sync_nodes_to_map().await;
+            if map.slots_moving() + next_moves(&map, 0).remaining == 0 {
+                return;
+            }
+            for &disk in map.disks.keys() {
+                let groups = (0..map.groups.len() as u32).map(PlacementGroupId);
+                let slots =
+                    groups.flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
+                let (epoch, slots) = (map.epoch, slots.collect());
+                cluster
+                    .run_command(ClusterCommand::SlotsRepaired { disk, epoch, slots })
+                    .await;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(Duration::from_secs(60), settle)
+        .await
+        .expect("the slots did not settle");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lone_small_object_takes_five_shards_and_survives_the_loss_of_four() {
+    let mut cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway_that_never_hedges().await;
+    let body = pattern(1, 3904);
+    put(&gateway, "lone", body.clone()).await.unwrap();
+    let disks = cluster.nodes.values().flat_map(Node::disk_statuses);
+    let used_bytes: u64 = disks.map(|disk| disk.used_bytes).sum();
+    assert_eq!((cluster.shard_count(), used_bytes), (5, 20 << 10));
+    let (row, map) = (cluster.stripes().await.remove(0), gateway.metadata().map());
+    for index in row.shards().take(4) {
+        cluster.stop_node(map.home(&row, index).unwrap().0).await;
+        assert_reads_back(&gateway, "lone", &body).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_clusters_serve_reads_and_writes_without_the_nodes_that_they_may_lose() {
+    for (nodes, node_losses, data_shards) in [(2, 1, 4), (3, 1, 8), (3, 2, 2)] {
+        let mut cluster = Cluster::start(nodes, 1).await;
+        set_node_losses(&cluster, node_losses).await;
+        let gateway = cluster.gateway_that_never_hedges().await;
+        // Together, the small ones overflow a 2+4 stripe.
+        let sizes = [1, 4096, 9 * MIB].into_iter().chain([256 << 10; 40]);
+        let objects: Vec<_> = (0..)
+            .zip(sizes)
+            .map(|(seed, bytes)| (format!("object-{seed}"), pattern(seed, bytes)))
+            .collect();
+        let puts = objects
+            .iter()
+            .map(|(key, body)| put(&gateway, key, body.clone()));
+        assert!(join_all(puts).await.iter().all(Result::is_ok));
+        let rows = cluster.stripes().await;
+        assert_eq!(
+            rows.iter().map(StripeRow::shape).max(),
+            Shape::new(data_shards)
+        );
+        assert!(rows.iter().all(|row| row.overrides.is_empty()));
+        for node in 0..node_losses {
+            cluster.stop_node(node.into()).await;
+        }
+        for (key, body) in &objects {
+            assert_reads_back(&gateway, key, body).await;
+        }
+        for bytes in [1, 2 * MIB] {
+            round_trip(&gateway, "new", 7, bytes).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_reader_follows_an_object_that_is_restriped() {
+    let mut cluster = Cluster::start(4, 1).await;
+    // Arrange the groups for 4+4 while they are empty, but store the object as 10+4.
+    set_node_losses(&cluster, 2).await;
+    set_node_losses(&cluster, 1).await;
+    let read_renewal_interval = Duration::from_millis(50);
+    let gateway = cluster
+        .gateway_with(GatewayConfig {
+            read_renewal_interval,
+            ..cluster.gateway_config()
+        })
+        .await;
+    let (key, body) = (ObjectKey::new("large").unwrap(), pattern(1, 21 * MIB));
+    put(&gateway, key.as_str(), body.clone()).await.unwrap();
+    let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
+    let mut received = reader.next().await.unwrap().unwrap().to_vec();
+
+    set_node_losses(&cluster, 2).await;
+    gateway.metadata().refresh_map().await.unwrap();
+    for expected_count in [1, 0] {
+        let mut restriped = 0;
+        for group in gateway.metadata().index_groups() {
+            let progress = gateway.restripe(group).await.unwrap();
+            assert!(progress.is_complete && progress.failed == 0, "{progress:?}");
+            restriped += progress.restriped;
+        }
+        assert_eq!(restriped, expected_count);
+    }
+    // The old stripes are released although the read goes on, and are unreadable on two nodes.
+    let release = async {
+        while cluster
+            .stripes()
+            .await
+            .iter()
+            .any(|row| row.shape() == Shape::FULL)
+        {
+            sleep(read_renewal_interval).await;
+        }
+    };
+    timeout(Duration::from_secs(60), release)
+        .await
+        .expect("the old stripes were not released");
+    cluster.stop_node(0).await;
+    cluster.stop_node(1).await;
+    while let Some(bytes) = reader.next().await {
+        received.extend_from_slice(&bytes.unwrap());
+    }
+    assert!(received == body);
+}

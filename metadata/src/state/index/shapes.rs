@@ -1,0 +1,74 @@
+//! Counts the stripe rows of each shape, so that a small cluster knows without a scan whether any
+//! stripe is too wide to survive the loss of a node.
+//!
+//! Invariant: the counts cover exactly the rows up to the cursor, or all rows once counting is
+//! complete. Nothing is stored before the first `CountShapes`, which large clusters never send.
+
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{Space, Table, TableError, TableMut};
+use serde::{Deserialize, Serialize};
+use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, ShapeCounts};
+use tenfour_types::{StripeId, StripeRow};
+
+/// Maximum number of rows that a query counts itself.
+const QUERY_ROWS_MAX: u32 = 512;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Census {
+    counts: ShapeCounts,
+    /// The last row that was counted.
+    cursor: Option<StripeId>,
+    is_complete: bool,
+}
+
+impl Census {
+    fn load(table: &dyn Table) -> Result<Self, TableError> {
+        Ok(rows::get(table, Space::State, &keys::state(tag::SHAPES))?.unwrap_or_default())
+    }
+
+    fn save(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
+        rows::put(table, Space::State, keys::state(tag::SHAPES), self)
+    }
+
+    /// Counts up to `limit` more rows.
+    fn advance(mut self, table: &dyn Table, limit: u32) -> Result<Self, TableError> {
+        if !self.is_complete {
+            let batch = rows::stripes(table, self.cursor, limit)?;
+            for row in &batch {
+                *self.counts.get_mut(row.shape()) += 1;
+                self.cursor = Some(row.id);
+            }
+            self.is_complete = batch.len() < limit as usize;
+        }
+        Ok(self)
+    }
+}
+
+/// Counts the next batch of rows.
+pub(super) fn count_next(table: &mut dyn TableMut, limit: u32) -> Result<IndexReply, TableError> {
+    let census = Census::load(table)?.advance(table, limit.clamp(1, STRIPES_MAX as u32))?;
+    census.save(table)?;
+    Ok(Ok(IndexDone::Done))
+}
+
+/// Records that a row was inserted (`change` is 1) or removed (-1).
+pub(super) fn record(
+    table: &mut dyn TableMut,
+    row: &StripeRow,
+    change: i64,
+) -> Result<(), TableError> {
+    let mut census = Census::load(table)?;
+    if !census.is_complete && Some(row.id) > census.cursor {
+        return Ok(());
+    }
+    let count = census.counts.get_mut(row.shape());
+    *count = count.saturating_add_signed(change);
+    census.save(table)
+}
+
+/// Returns the counts, or `None` if too many rows have not been counted yet.
+pub(super) fn counts(table: &dyn Table) -> Result<Option<ShapeCounts>, TableError> {
+    let census = Census::load(table)?.advance(table, QUERY_ROWS_MAX)?;
+    Ok(census.is_complete.then_some(census.counts))
+}

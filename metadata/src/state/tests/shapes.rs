@@ -1,0 +1,203 @@
+//! Tests of shortened stripes: their validation, the counts by shape, restriping, and the level.
+
+use super::cluster::GroupZero;
+use super::*;
+use crate::state::cluster_map;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterRejection};
+use tenfour_metadata_client::api::index::{IndexRejection, RestripedCopy, SlotMove};
+use tenfour_types::{DiskId, Level, Shape, ShardIndex};
+
+fn shorten(row: &mut StripeRow, data_shards: usize) {
+    row.digests[data_shards..10].fill(StripeRow::OMITTED);
+}
+
+/// Stores an object in one stripe, whose row `change` may alter.
+fn put_with(
+    replica: &mut Replica,
+    sequence: u64,
+    size: u64,
+    change: impl Fn(&mut StripeRow),
+) -> IndexReply {
+    let name = sequence.to_string();
+    let mut command = put_command(id(1, sequence), &name, size, etag(1), Precondition::None);
+    if let IndexCommand::PutObject { stripes, .. } = &mut command {
+        stripes.iter_mut().for_each(change);
+    }
+    replica.run(id(1, sequence), command)
+}
+
+/// Returns the numbers of 8+4 and of 10+4 stripes.
+fn counts(replica: &Replica) -> Option<[u64; 2]> {
+    let IndexResponse::Shapes(counts) = replica.query(&IndexQuery::Shapes) else {
+        panic!("unexpected response type")
+    };
+    counts.map(|counts| [8, 10].map(|shards| counts.get(Shape::new(shards).unwrap())))
+}
+
+#[test]
+fn rows_that_fit_no_shape_are_rejected() {
+    let mut replica = Replica::new();
+    let replies = [
+        put_with(&mut replica, 1, MIB + 1, |row| shorten(row, 1)),
+        put_with(&mut replica, 2, 9, |row| shorten(row, 0)),
+        put_with(&mut replica, 3, 9, |row| {
+            row.digests[4] = StripeRow::OMITTED
+        }),
+        put_with(&mut replica, 4, 9, |row| {
+            row.digests[13] = StripeRow::OMITTED
+        }),
+    ];
+    assert!(
+        replies
+            .iter()
+            .all(|reply| matches!(reply, Err(IndexRejection::Malformed(_))))
+    );
+    put_with(&mut replica, 5, MIB, |row| shorten(row, 1)).unwrap();
+}
+
+#[test]
+fn late_commit_gets_no_override_for_an_omitted_shard() {
+    let (mut replica, epoch) = (Replica::new(), Epoch(2));
+    let moves = [0, 9].map(|index| SlotMove {
+        group: PlacementGroupId(0),
+        index: ShardIndex::new(index).unwrap(),
+        from: DiskId(1),
+        to: DiskId(2),
+    });
+    replica.fence(Fence::Moves {
+        epoch,
+        moves: moves.into(),
+    });
+    replica.fence(Fence::Epoch(epoch));
+    put_with(&mut replica, 1, 9, |row| shorten(row, 8)).unwrap();
+    let IndexResponse::Stripes(rows) = replica.query(&IndexQuery::Stripes {
+        after: None,
+        limit: 9,
+    }) else {
+        panic!("unexpected response type")
+    };
+    let indexes: Vec<usize> = rows[0]
+        .overrides
+        .iter()
+        .map(|entry| entry.index.get())
+        .collect();
+    assert_eq!(indexes, [0]);
+}
+
+#[test]
+fn counts_stay_exact_while_rows_change_on_both_sides_of_the_cursor() {
+    let mut replica = Replica::new();
+    for sequence in 10..610 {
+        put_with(&mut replica, sequence, 9, |_| {}).unwrap();
+    }
+    assert_eq!(counts(&replica), None);
+    for step in 0..5 {
+        replica
+            .run(id(0, 0), IndexCommand::CountShapes { limit: 200 })
+            .unwrap();
+        for (inserted, deleted) in [(1 + step, 10 + step), (700 + step, 600 + step)] {
+            put_with(&mut replica, inserted, 9, |row| shorten(row, 8)).unwrap();
+            replica
+                .run(id(2, deleted), delete_command(&deleted.to_string()))
+                .unwrap();
+        }
+        replica.release_all();
+        assert_eq!(counts(&replica), Some([2 + 2 * step, 598 - 2 * step]));
+    }
+}
+
+#[test]
+fn restriping_replaces_one_part_unless_the_object_has_changed() {
+    let (mut replica, upload) = (Replica::new(), UploadId(id(1, 1)));
+    replica
+        .run(id(1, 1), create_upload_command("parts"))
+        .unwrap();
+    let parts = [(2, id(1, 2), 6 * MIB), (5, id(1, 3), 9)];
+    for (number, id, size) in parts {
+        replica
+            .run(id, part_command(id, "parts", upload, number, size))
+            .unwrap();
+    }
+    replica
+        .run(
+            id(1, 4),
+            complete_command(id(1, 4), "parts", upload, &parts),
+        )
+        .unwrap();
+    let object = replica.object("parts");
+    let mut restripe = |sequence, source, part, size| {
+        let (mut stripes, extents) = stripes(id(1, sequence), size);
+        stripes.iter_mut().for_each(|row| shorten(row, 8));
+        let copy = RestripedCopy {
+            source,
+            part,
+            extents,
+            stripes,
+        };
+        let (key, version) = (key("parts"), VersionRef::Null);
+        replica.run(
+            id(1, sequence),
+            IndexCommand::Restripe {
+                bucket: BUCKET,
+                key,
+                version,
+                copy,
+            },
+        )
+    };
+    assert_eq!(
+        restripe(5, id(1, 3), Some(5), 9),
+        Err(IndexRejection::PreconditionFailed)
+    );
+    for (sequence, part, size) in [(6, None, 9), (7, Some(1), 9), (8, Some(5), 10)] {
+        let reply = restripe(sequence, id(1, 4), part, size);
+        assert!(
+            matches!(reply, Err(IndexRejection::Malformed(_))),
+            "{reply:?}"
+        );
+    }
+    restripe(9, id(1, 4), Some(5), 9).unwrap();
+    assert_eq!(
+        counts(&replica),
+        Some([1, 2]),
+        "readers keep the old stripe"
+    );
+    replica.release_all();
+    assert_eq!(
+        (counts(&replica), replica.object("parts")),
+        (Some([1, 1]), object)
+    );
+}
+
+#[test]
+fn map_allows_shortened_stripes_only_from_level_4() {
+    let mut group_0 = GroupZero::at_level(Level(3));
+    for node in 1..=3 {
+        group_0.register(node, &[node]).unwrap();
+    }
+    group_0
+        .run(ClusterCommand::BuildGroups { count: Some(8) })
+        .unwrap();
+    let set = |node_losses| ClusterCommand::SetNodeLosses { node_losses };
+    let widths = |group_0: &GroupZero| {
+        let shapes = cluster_map(&group_0.table).unwrap().shapes();
+        shapes.start().data_shards()..=shapes.end().data_shards()
+    };
+    assert_eq!(
+        group_0.run(set(1)),
+        Err(ClusterRejection::InvalidNodeLosses)
+    );
+    assert_eq!(widths(&group_0), 10..=10);
+    group_0
+        .run(ClusterCommand::RaiseLevel { level: Level(4) })
+        .unwrap();
+    assert_eq!(widths(&group_0), 1..=8);
+    for invalid in [0, 3] {
+        assert_eq!(
+            group_0.run(set(invalid)),
+            Err(ClusterRejection::InvalidNodeLosses)
+        );
+    }
+    group_0.run(set(2)).unwrap();
+    assert_eq!(widths(&group_0), 1..=2);
+}

@@ -1,0 +1,85 @@
+//! The shapes of a cluster's stripes: that of new ones, and how many stored ones are wider. A wider
+//! stripe survives fewer node losses, until a gateway has restriped its objects.
+
+use serde_json::{Value, json};
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_placement::ClusterMap;
+use tenfour_types::Shape;
+
+/// The shapes in use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Shapes {
+    /// The shape of new stripes.
+    pub current: Shape,
+    /// No stripe is wider than this, so it determines the cluster's tolerance.
+    pub widest: Shape,
+    /// Number of stripes that are wider than `current`; `None` if that is not known.
+    pub wider_stripes: Option<u64>,
+}
+
+impl Shapes {
+    /// Assumes that no stripe is wider than new ones.
+    pub fn settled(map: &ClusterMap) -> Self {
+        let current = map.shape();
+        Self {
+            current,
+            widest: current,
+            wider_stripes: Some(0),
+        }
+    }
+
+    /// Assumes the worst, that there are full stripes.
+    pub fn unknown(map: &ClusterMap) -> Self {
+        let current = map.shape();
+        Self {
+            current,
+            widest: Shape::FULL,
+            wider_stripes: (current == Shape::FULL).then_some(0),
+        }
+    }
+
+    /// Queries the metadata groups, unless no stripe can be wider than new ones.
+    pub async fn fetch(metadata: &Metadata, map: &ClusterMap) -> Self {
+        let mut shapes = Self::settled(map);
+        if shapes.current == Shape::FULL {
+            return shapes;
+        }
+        let Ok(responses) = metadata.query_all(&IndexQuery::Shapes).await else {
+            return Self::unknown(map);
+        };
+        for (_, response) in responses {
+            let IndexResponse::Shapes(Some(counts)) = response.response else {
+                return Self::unknown(map);
+            };
+            shapes.widest = shapes.widest.max(counts.widest().unwrap_or(shapes.widest));
+            shapes.wider_stripes = shapes
+                .wider_stripes
+                .map(|count| count + counts.wider_than(shapes.current));
+        }
+        shapes
+    }
+
+    /// Returns the line for `tenfour status`.
+    pub fn to_text(&self, map: &ClusterMap) -> String {
+        let (shape, tolerance) = (self.current, map.intended_node_tolerance());
+        let plural = if tolerance == 1 { "" } else { "s" };
+        let older_stripes = match self.wider_stripes {
+            Some(0) => String::new(),
+            Some(count) => format!("; {count} older stripes are wider, and wait to be restriped"),
+            None => "; the shapes of older stripes are not known yet".to_owned(),
+        };
+        format!(
+            "stripe shape: {shape}, to survive the loss of {tolerance} node{plural}{older_stripes}"
+        )
+    }
+
+    /// Returns the machine-readable form.
+    pub fn as_json(&self, map: &ClusterMap) -> Value {
+        json!({
+            "data_shards": self.current.data_shards(),
+            "survives_nodes": map.intended_node_tolerance(),
+            "wider_stripes": self.wider_stripes,
+        })
+    }
+}
