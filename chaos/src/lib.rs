@@ -14,6 +14,7 @@ pub mod bounds;
 pub mod checks;
 pub mod cluster;
 pub mod faults;
+pub mod hosts;
 pub mod html;
 pub mod load;
 pub mod net;

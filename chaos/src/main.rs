@@ -8,7 +8,7 @@ use clap::{Parser, Subcommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use tenfour_chaos::load::{expiry, history};
-use tenfour_chaos::{bounds, checks, net, run, split};
+use tenfour_chaos::{bounds, checks, hosts, net, run, split};
 
 #[derive(Parser)]
 #[command(
@@ -29,6 +29,8 @@ enum Command {
     Bounds(bounds::BoundsArguments),
     /// Split a metadata group with many objects under load and check the result.
     Split(split::SplitArguments),
+    /// Kill and wipe the hosts of a three-host cluster under load, and grow it to five.
+    Hosts(hosts::HostsArguments),
     /// Re-check the history of an earlier run.
     Check {
         /// The run's `history.jsonl`.
@@ -47,6 +49,7 @@ fn main() -> ExitCode {
         {
             net::enter_namespaces().err()
         }
+        Command::Hosts(_) => net::enter_namespaces().err(),
         _ => None,
     };
     let result = tokio::runtime::Runtime::new()
@@ -67,6 +70,7 @@ async fn execute(command: Command, namespace_error: Option<anyhow::Error>) -> Re
     match command {
         Command::Run(arguments) => run::run(arguments, namespace_error).await,
         Command::Bounds(arguments) => bounds::run(arguments).await,
+        Command::Hosts(arguments) => hosts::run(arguments, namespace_error).await,
         Command::Split(arguments) => split::run(arguments).await,
         Command::Check { history } => {
             let mut history = history::load(&history)?;

@@ -19,7 +19,7 @@ pub struct RunReport {
     pub faults: Vec<InjectedFault>,
     /// Time from the last fault until all processes were running and every key was readable.
     pub recovery_time: Option<Duration>,
-    /// Time from the last fault until every stripe was known to have 14 intact shards.
+    /// Time from the last fault until every stripe was known to have all its shards intact.
     pub repair_time: Option<Duration>,
     /// Number of keys read at the end, through every endpoint.
     pub keys_verified: usize,

@@ -21,7 +21,7 @@ use crate::load::sharing;
 use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
 use crate::report::RunReport;
-use crate::schedule::{FaultKind, ProcessCounts, plan_faults};
+use crate::schedule::{FaultKind, ProcessCounts, is_small, plan_faults};
 use crate::{html, resources};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
@@ -95,9 +95,15 @@ impl Default for RunArguments {
 impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
     pub fn kinds(&self) -> Result<Vec<FaultKind>> {
-        let all_kinds = || FaultKind::value_variants().to_vec();
         let Some(list) = &self.faults else {
-            return Ok(all_kinds());
+            // A small cluster is meant to reject writes while a node's only disk is full.
+            let is_tolerated =
+                |kind: &FaultKind| *kind != FaultKind::FillDisk || !is_small(self.nodes as usize);
+            return Ok(FaultKind::value_variants()
+                .iter()
+                .copied()
+                .filter(is_tolerated)
+                .collect());
         };
         let parse_kind = |name: &str| {
             FaultKind::from_str(name, false).map_err(|_| {

@@ -5,7 +5,7 @@
 //! expected to have restarted it. A node with corrupted files counts for the rest of the run, and a
 //! wiped node until its shards are expected to be rebuilt. Faults that exceed the cluster's
 //! tolerance (killing many nodes, or all processes) are injected alone, with a fault-free period
-//! before and after.
+//! before and after. A [small](is_small) cluster gets one fault of a node at a time.
 
 use clap::ValueEnum;
 use rand::rngs::StdRng;
@@ -13,6 +13,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
+use tenfour_types::limits::TOTAL_SHARDS;
 
 /// Maximum number of simultaneously faulty nodes: the erasure code tolerates four losses.
 pub const FAULTY_NODES_MAX: usize = 4;
@@ -46,6 +47,12 @@ const OUTAGE_QUIET_TIME: (Duration, Duration) = (Duration::from_secs(8), Duratio
 pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
 const FAULT_INTERVAL_MS: std::ops::Range<u64> = 400..3000;
+
+/// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may survive the
+/// loss of only one node, and of none while shards are misplaced.
+pub fn is_small(nodes: usize) -> bool {
+    nodes < TOTAL_SHARDS
+}
 
 /// Kinds of faults.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
@@ -122,6 +129,11 @@ impl FaultKind {
     /// Whether the fault exceeds the cluster's tolerance, and so interrupts service.
     pub fn causes_outage(self) -> bool {
         matches!(self, Self::KillMany | Self::KillAll)
+    }
+
+    /// Whether the fault takes a node's shards away, or makes a gateway store shards elsewhere.
+    pub fn affects_shards(self) -> bool {
+        !self.causes_outage() && (self.role() == "node" || self == Self::CutGateway)
     }
 
     fn has_duration(self) -> bool {
@@ -279,7 +291,7 @@ fn plan_tolerable(
                 start_offset + OUTAGE_QUIET_TIME.0 > *outage_time
                     && start_offset < *outage_time + OUTAGE_QUIET_TIME.1
             });
-            if !is_near_outage && is_tolerable(&faults, &fault) {
+            if !is_near_outage && is_tolerable(&faults, &fault, processes) {
                 faults.push(fault);
             }
         }
@@ -298,7 +310,11 @@ fn recovered_at(fault: &PlannedFault) -> Duration {
 }
 
 /// Whether the cluster can tolerate `fault` in addition to the faults in `earlier_faults`.
-fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
+fn is_tolerable(
+    earlier_faults: &[PlannedFault],
+    fault: &PlannedFault,
+    processes: ProcessCounts,
+) -> bool {
     let role_of = |name: &str| name.split('-').next().map(str::to_owned);
     let same_role_faults = earlier_faults
         .iter()
@@ -317,7 +333,7 @@ fn is_tolerable(earlier_faults: &[PlannedFault], fault: &PlannedFault) -> bool {
         names.dedup();
         names.len()
     };
-    let max_faulty = if fault.victim.starts_with("node") {
+    let max_faulty = if fault.victim.starts_with("node") && !is_small(processes.nodes as usize) {
         FAULTY_NODES_MAX
     } else {
         1

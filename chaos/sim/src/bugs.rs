@@ -22,7 +22,7 @@ type BugScenario = (Bug, &'static str, &'static [&'static str]);
 /// indicates a bug.
 const CORRUPTION_LOG: &str = "check memory and the network";
 
-const SCENARIOS: [BugScenario; 16] = [
+const SCENARIOS: [BugScenario; 17] = [
     (
         Bug::AckBeforeFsync,
         "--plain --load-s 1 --faults blackout",
@@ -123,6 +123,12 @@ const SCENARIOS: [BugScenario; 16] = [
         Bug::DeadCoreIgnored,
         "--plain --load-s 1 --bytes-max 10KiB --clients 1 --faults raft-panic@2:300+0",
         &["I7"],
+    ),
+    // One of three nodes is down while its shards are read.
+    (
+        Bug::LostShardIsZero,
+        "--plain --load-s 1 --bytes-max 100KiB --nodes 3 --faults kill@4:400+500",
+        &["I3"],
     ),
 ];
 

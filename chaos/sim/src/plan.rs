@@ -3,7 +3,7 @@
 //!
 //! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
 //! replicas, and all gateways but one. All faults end together with the client load; after that,
-//! all data must be served again.
+//! all data must be served again. In a [small](is_small) cluster they affect one node at a time.
 
 use crate::cluster::{Cluster, Role};
 use crate::kernel::{Machine, Random};
@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
+use tenfour_chaos::schedule::is_small;
 
 /// Up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
@@ -319,7 +320,15 @@ fn is_within_budget(
     {
         return false;
     }
+    let is_small = is_small(cluster.machines_of(Role::Node).count());
+    // Any earlier fault may have left more shards of a stripe on one node than the stripe can lose.
+    let may_displace_shards =
+        |fault: &Fault| cluster.role(fault.machine) != Role::Meta || fault.kind == Kind::Blackout;
+    if is_small && candidate.kind.loses_data() && faults.iter().any(may_displace_shards) {
+        return false;
+    }
     let max_faulty = match role {
+        Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
         // A sole replica or gateway may fail too; the cluster is then unavailable until that
         // machine recovers.

@@ -1,4 +1,4 @@
-//! Checks on a running cluster that every live stripe returns to full width (all 14 shards) without
+//! Checks on a running cluster that every live stripe returns to full width (all its shards) without
 //! intervention (I5), and that garbage is collected (I6).
 //!
 //! The metadata is checked first, because that is cheap. Once it shows full width, the nodes read
@@ -20,7 +20,7 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, In
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::all_stripes;
-use tenfour_types::limits::DATA_SHARDS;
+use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
@@ -193,7 +193,7 @@ pub async fn wait_for_convergence(
     Ok(convergence)
 }
 
-/// Waits until every stripe has 14 intact shards on their home disks. Returns the elapsed time.
+/// Waits until every stripe has all its shards intact on their home disks. Returns the elapsed time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
     let elapsed = wait_while(timeout, async || describe_pending_repair(&gateway).await).await;
@@ -201,7 +201,7 @@ pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<D
     elapsed
 }
 
-/// Waits until the stripe table can be read and the reachable nodes verify ten shards of each
+/// Waits until the stripe table can be read and the reachable nodes verify enough shards of each
 /// stripe. No cache is involved.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let section = cluster_section_of(&cluster.dir)?;
@@ -213,13 +213,13 @@ pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result
             async { verify_widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
         let stats = stats?;
-        let is_unreadable = stats.stripes > 0 && stats.min_intact < DATA_SHARDS;
-        Ok(is_unreadable.then(|| format!("a stripe has only {} intact shards", stats.min_intact)))
+        let is_unreadable = stats.max_missing > PARITY_SHARDS;
+        Ok(is_unreadable.then(|| format!("a stripe lacks {} shards", stats.max_missing)))
     })
     .await
 }
 
-/// Waits up to `timeout` until every stripe has 14 intact shards on their home disks, and
+/// Waits up to `timeout` until every stripe has all its shards intact on their home disks, and
 /// optionally until garbage is collected. Then compares the state of the `replica_count` metadata
 /// replicas. `gateway` is an internal gateway that serves no clients.
 pub async fn converge(
@@ -262,12 +262,13 @@ async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
     if widths.full_width_stripes == widths.stripes {
         return Ok(None);
     }
-    if widths.min_intact == 0 && widths.full_width_stripes == 0 {
-        bail!("no node responded");
-    }
-    let (full_stripes, total_stripes, min_shards) =
-        (widths.full_width_stripes, widths.stripes, widths.min_intact);
+
+    let (full_stripes, total_stripes, max_missing) = (
+        widths.full_width_stripes,
+        widths.stripes,
+        widths.max_missing,
+    );
     Ok(Some(format!(
-        "{full_stripes} of {total_stripes} stripes have 14 intact shards; the worst has {min_shards}"
+        "{full_stripes} of {total_stripes} stripes have all shards intact; the worst lacks {max_missing}"
     )))
 }

@@ -15,8 +15,8 @@ use tenfour_node::store::record::{Tombstone, decode_tombstones};
 use tenfour_node::store::{
     FIRST_RECORD_OFFSET, SegmentHeader, ShardKey, Superblock, read_superblock_in,
 };
+use tenfour_types::DiskId;
 use tenfour_types::record::{ShardHeader, Stamp, header_bytes};
-use tenfour_types::{DiskId, ShardIndex};
 
 /// Alignment of records and segments.
 const BLOCK_BYTES: usize = 4096;
@@ -38,7 +38,7 @@ struct ShardCopy {
 pub struct DiskReport {
     /// Number of stripes in the metadata.
     pub stripe_count: usize,
-    /// Number of stripes with 14 intact shards on the expected disks.
+    /// Number of stripes with all their shards intact on the expected disks.
     pub intact_stripes: usize,
     /// Shard copies that the metadata does not reference.
     pub orphan_count: usize,
@@ -129,7 +129,8 @@ fn evaluate(
         .sum();
     for row in &table.rows {
         let mut intact_shards = 0;
-        for (index, digest) in ShardIndex::all().zip(row.digests) {
+        for index in row.shards() {
+            let digest = row.digests[index.get()];
             let key = ShardKey {
                 stripe: row.id,
                 index,
@@ -161,7 +162,7 @@ fn evaluate(
                 ));
             }
         }
-        report.intact_stripes += usize::from(intact_shards == row.digests.len());
+        report.intact_stripes += usize::from(intact_shards == row.shape().total_shards());
     }
     // A lost disk gets no more writes, not even tombstones, so its leftover shards are not orphans.
     copies_by_disk.retain(|disk_id, _| !table.map.is_lost(*disk_id));

@@ -26,8 +26,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::verdict::{State, Verdict};
-use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
-use tenfour_types::{DiskId, NodeId, ShardIndex, StripeRow};
+use tenfour_types::limits::PARITY_SHARDS;
+use tenfour_types::{DiskId, NodeId, Shape, StripeRow};
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
@@ -96,19 +96,22 @@ impl FailureTolerance {
             replicas: tolerated_replicas,
         };
         for row in rows {
-            let copies =
-                ShardIndex::all().map(|index| map.holders(row, index).filter(is_alive).collect());
+            let copies = row
+                .shards()
+                .map(|index| map.holders(row, index).filter(is_alive).collect());
             let copies_per_shard: Vec<Vec<DiskId>> = copies
                 .filter(|copies: &Vec<DiskId>| !copies.is_empty())
                 .collect();
-            bound.nodes = bound
-                .nodes
-                .min(tolerated_losses(&copies_per_shard, |disk_id| {
-                    map.node_of(disk_id)
-                }));
-            bound.disks = bound
-                .disks
-                .min(tolerated_losses(&copies_per_shard, |disk_id| disk_id));
+            bound.nodes = bound.nodes.min(tolerated_losses(
+                &copies_per_shard,
+                row.shape(),
+                |disk_id| map.node_of(disk_id),
+            ));
+            bound.disks = bound.disks.min(tolerated_losses(
+                &copies_per_shard,
+                row.shape(),
+                |disk_id| disk_id,
+            ));
         }
         bound
     }
@@ -119,9 +122,10 @@ impl FailureTolerance {
 }
 
 /// Returns how many failure domains can be lost, starting with those that hold the most shards,
-/// while ten shards remain. A shard with several possible copies is assumed to survive.
+/// while enough shards remain. A shard with several possible copies is assumed to survive.
 fn tolerated_losses<D: Ord>(
     copies_per_shard: &[Vec<DiskId>],
+    shape: Shape,
     domain_of: impl Fn(DiskId) -> D,
 ) -> Option<usize> {
     let mut shards_per_domain: BTreeMap<D, usize> = BTreeMap::new();
@@ -136,7 +140,7 @@ fn tolerated_losses<D: Ord>(
         copies_per_shard.len() - shards_per_domain.iter().rev().take(losses).sum::<usize>()
     };
     (0..=PARITY_SHARDS)
-        .take_while(|losses| shards_remaining_after(*losses) >= DATA_SHARDS)
+        .take_while(|losses| shards_remaining_after(*losses) >= shape.data_shards())
         .last()
 }
 
@@ -333,7 +337,7 @@ fn find_outage(
 }
 
 /// Stops as many nodes and metadata replicas as the model allows, and verifies that every stripe
-/// still has ten intact shards. All shards must be intact beforehand, since the model does not
+/// still has enough intact shards. All shards must be intact beforehand, since the model does not
 /// account for undetected damage. Returns the names of the stopped processes.
 pub async fn verify_claimed_tolerance(
     cluster: &Cluster,

@@ -7,7 +7,7 @@ pub mod proxy;
 use crate::cluster::{Cluster, SMALL_DISK_BYTES};
 use crate::load::workload::Journal;
 use crate::net::Partition;
-use crate::schedule::{FaultKind, NODES_DAMAGED_MAX, PlannedFault};
+use crate::schedule::{FaultKind, NODES_DAMAGED_MAX, PlannedFault, is_small};
 use anyhow::{Context, Result, anyhow, bail};
 use corruption::flip_bits;
 use rand::rngs::StdRng;
@@ -23,8 +23,10 @@ use tenfour_daemon::connect::cluster_section_of;
 use tenfour_gateway::failpoints::NAMES;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::{ClusterMap, node_tolerance};
+use tenfour_report::model::{Health, TimeBudget};
 use tenfour_report::stripes::all_stripes;
-use tenfour_types::{ShardIndex, StripeRow};
+use tenfour_types::StripeRow;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Duty cycle of a throttled process: time paused, then time running.
@@ -35,6 +37,9 @@ const REMOVE_ATTEMPTS: usize = 50;
 /// The gateway crashes on the Nth hit of its crash point, where N is random and at most this value.
 /// Large enough to cover the 14 shards, which are sent one by one.
 const CRASH_POINT_HITS_MAX: u32 = 15;
+
+/// How long a fault waits for a small cluster to recover from the previous one.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Record of a fault injection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -75,6 +80,7 @@ pub async fn inject(
 ) -> Vec<InjectedFault> {
     let start = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
+    let (is_small, turn) = (is_small(metadata.map().nodes.len()), &Mutex::new(()));
     let injections = planned_faults
         .into_iter()
         .enumerate()
@@ -90,13 +96,17 @@ pub async fn inject(
                         .await
                         .unwrap_or(fault.victim);
                 }
-                let start_us = journal.now_us();
-                let start_result = match fault.kind {
+                let needs_turn = is_small && fault.kind.affects_shards();
+let _turn = if needs_turn { Some(turn.lock().await) } else { None };
+let is_ready = !needs_turn || await_node_tolerance(metadata).await;
+let start_us = journal.now_us();
+let start_result = match fault.kind {
+_ if !is_ready => Err(anyhow!("skipped: some stripes do not survive the loss of a node yet")),
                     FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
                         "skipped: losing this store would cost some group its majority, because \
                      another replica is not a voter yet"
                     )),
-                    FaultKind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
+                    FaultKind::WipeNode if !is_small && !can_lose_shards(metadata).await => Err(anyhow!(
                         "skipped: a stripe was written while many nodes were down, and would not \
                      survive the loss of two of its nodes"
                     )),
@@ -140,6 +150,23 @@ async fn can_lose_replica_store(metadata: &Metadata) -> bool {
         .is_ok_and(|status| status.tolerated_failures() >= Some(1))
 }
 
+/// Waits until the health model allows the loss of a node, and returns whether it does.
+async fn await_node_tolerance(metadata: &Metadata) -> bool {
+    let deadline = Instant::now() + SPREAD_TIMEOUT;
+    while Instant::now() < deadline {
+        if let Ok(health) = Health::collect(metadata, TimeBudget::for_check()).await
+            && health.stripes.is_complete
+            && health
+                .tolerance
+                .is_some_and(|tolerance| tolerance.nodes > 0)
+        {
+            return true;
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+    false
+}
+
 /// Whether every stripe can survive as many node losses as a plan may cause.
 async fn can_lose_shards(metadata: &Metadata) -> bool {
     let rows = all_stripes(metadata).await;
@@ -152,8 +179,10 @@ async fn can_lose_shards(metadata: &Metadata) -> bool {
 /// Whether a stripe remains readable after losing any two of the nodes that hold its shards.
 fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
     let disk_of = |index| row.override_for(index).or_else(|| map.home(row, index));
-    let nodes = ShardIndex::all().filter_map(|index| map.node_of(disk_of(index)?));
-    node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
+    let nodes = row
+        .shards()
+        .filter_map(|index| map.node_of(disk_of(index)?));
+    node_tolerance(nodes, row.shape()) >= Some(NODES_DAMAGED_MAX)
 }
 
 /// Returns the process name of the leader of a random group. The leader is matched by address,
@@ -413,7 +442,8 @@ mod tests {
     use super::*;
     use tenfour_placement::{Disk, DiskState, Node, NodeState, plan};
     use tenfour_types::{
-        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId, StripeId,
+        Digest, DiskId, Epoch, LeaseId, MetaGroupId, NodeId, Override, PlacementGroupId,
+        ShardIndex, StripeId,
     };
 
     #[test]

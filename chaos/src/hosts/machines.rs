@@ -1,0 +1,164 @@
+//! Hosts in network namespaces, whose processes start from configuration files and are restarted by
+//! nobody. The first three each run a metadata replica, a node and a gateway; the others a node.
+
+use crate::cluster::KEYS;
+use crate::net::Network;
+use anyhow::{Context, Result};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use tenfour_client::S3;
+use tenfour_daemon::config::{self, ClusterSection, CommonConfig, Credentials, write_private};
+use tenfour_daemon::files::write_private_text;
+use tokio::process::{Child, Command};
+
+/// Number of hosts at the start, and after growing.
+pub(super) const INITIAL_HOSTS: u32 = 3;
+pub(super) const ALL_HOSTS: u32 = 5;
+const DISKS_PER_HOST: u32 = 2;
+
+pub(super) struct Machines {
+    program: PathBuf,
+    dir: PathBuf,
+    addresses: BTreeMap<u32, Ipv4Addr>,
+    /// The running processes of each host, which are killed on drop.
+    processes: BTreeMap<u32, Vec<Child>>,
+}
+
+impl Machines {
+    /// Creates the network and the cluster's secrets.
+    pub(super) fn create(program: PathBuf, dir: &Path) -> Result<Self> {
+        let names: Vec<String> = (1..=ALL_HOSTS).map(host_name).collect();
+        let network = Network::create(&names)?;
+        let addresses = (1..)
+            .zip(names.iter().filter_map(|name| network.address(name)))
+            .collect();
+        let machines = Self {
+            program,
+            dir: dir.to_owned(),
+            addresses,
+            processes: BTreeMap::new(),
+        };
+        write_private_text(&dir.join("cluster.key"), &"5a".repeat(32))?;
+        let credentials = Credentials {
+            access_key: KEYS.0.to_owned(),
+            secret_key: KEYS.1.to_owned(),
+        };
+        write_private(&dir.join("credentials"), &credentials)?;
+        write_private_text(&dir.join("cluster.toml"), &machines.cluster_section())?;
+        Ok(machines)
+    }
+
+    pub(super) fn section(&self) -> Result<ClusterSection> {
+        Ok(config::read::<CommonConfig>(&self.dir.join("cluster.toml"))?.cluster)
+    }
+
+    /// Returns a client for the gateway of a host.
+    pub(super) fn client(&self, host: u32) -> Result<S3> {
+        let endpoint = format!("http://{}:9000", self.addresses[&host]);
+        Ok(S3::new(&endpoint, "us-east-1", "hosts", KEYS.0, KEYS.1)?)
+    }
+
+    /// Starts all processes of a host.
+    pub(super) fn boot(&mut self, host: u32) -> Result<()> {
+        let (name, is_first_boot) = (host_name(host), !self.processes.contains_key(&host));
+        let roles: &[&str] = if host <= INITIAL_HOSTS {
+            &["meta", "node", "gateway"]
+        } else {
+            &["node"]
+        };
+        fs::create_dir_all(self.dir.join(&name))?;
+        for role in roles {
+            let config_file = self.dir.join(format!("{name}-{role}.toml"));
+            write_private_text(&config_file, &self.config(host, role, is_first_boot))?;
+            let log = File::options()
+                .create(true)
+                .append(true)
+                .open(config_file.with_extension("log"))?;
+            let child = Command::new("nsenter")
+                .arg(format!("--net=/run/netns/{name}"))
+                .arg(&self.program)
+                .args([role, "--end-with-stdin", "--config"])
+                .arg(config_file)
+                .stdin(Stdio::piped())
+                .stdout(log.try_clone()?)
+                .stderr(log)
+                .kill_on_drop(true)
+                .spawn()
+                .context("failed to run nsenter (util-linux)")?;
+            self.processes.entry(host).or_default().push(child);
+        }
+        Ok(())
+    }
+
+    /// Kills all processes of a host with SIGKILL.
+    pub(super) async fn kill(&mut self, host: u32) -> Result<()> {
+        let mut children = std::mem::take(self.processes.entry(host).or_default());
+        children.iter_mut().try_for_each(Child::start_kill)?;
+        for mut child in children {
+            child.wait().await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes everything that a stopped host has stored.
+    pub(super) fn wipe(&self, host: u32) -> Result<()> {
+        Ok(fs::remove_dir_all(self.dir.join(host_name(host)))?)
+    }
+
+    fn cluster_section(&self) -> String {
+        let replicas: Vec<String> = (1..=INITIAL_HOSTS)
+            .map(|host| format!("'{}:9101'", self.addresses[&host]))
+            .collect();
+        format!(
+            "[cluster]\nid = '{}'\nkey_file = '{}/cluster.key'\nmetadata = [{}]\n",
+            "53".repeat(16),
+            self.dir.display(),
+            replicas.join(", ")
+        )
+    }
+
+    fn config(&self, host: u32, role: &str, is_first_boot: bool) -> String {
+        let (address, root) = (self.addresses[&host], self.dir.display());
+        let dir = format!("{root}/{}", host_name(host));
+        let mut lines = Vec::new();
+        match role {
+            "meta" => {
+                lines.push(format!(
+                    "id = {host}\nlisten = '{address}:9101'\nfolder = '{dir}/meta'\nbootstrap = {}\n\
+                     replace_lost = true\ncredentials_file = '{root}/credentials'\n[peers]",
+                    host == 1 && is_first_boot
+                ));
+                lines.extend(
+                    (1..=INITIAL_HOSTS)
+                        .map(|peer| format!("{peer} = '{}:9101'", self.addresses[&peer])),
+                );
+            }
+            "node" => {
+                lines.push(format!(
+                    "id = {host}\nlisten = ['{address}:9201']\nfabric = 'tcp'\nstaging = '64MiB'\n\
+                     segment = '8MiB'"
+                ));
+                lines.extend((1..=DISKS_PER_HOST).map(|disk| {
+                    format!(
+                        "[[target]]\nid = {host}{disk}\nfolder = '{dir}/disk-{disk}'\n\
+                         capacity = '2GiB'\nreplace_lost = true"
+                    )
+                }));
+            }
+            // Without a cache, every read reaches the nodes.
+            _ => lines.push(format!(
+                "name = 'gateway-{host}'\nlisten = '{address}:9000'\nfabric = 'tcp'\n\
+                 pool = '64MiB'\ncache = 0\ncodec = 'cpu'"
+            )),
+        }
+        lines.push(self.cluster_section());
+        lines.join("\n")
+    }
+}
+
+fn host_name(host: u32) -> String {
+    format!("host-{host}")
+}

@@ -1,0 +1,249 @@
+//! `tenfour-chaos hosts`: a cluster of three hosts survives the loss of any one, and grows to five.
+//!
+//! A client stores new objects throughout. Each host is killed in turn, and one is wiped as well.
+//! While it is down, every acknowledged object has to read back and new PUTs have to succeed. The
+//! next host is killed as soon as the health model allows it.
+
+mod machines;
+
+use crate::checks::availability::RECOVERY_TIMEOUT;
+use crate::checks::convergence::REPAIR_TIMEOUT;
+use crate::run::{keep_temp_dir, resolve_binary};
+use anyhow::{Context, Result, bail, ensure};
+use machines::{ALL_HOSTS, INITIAL_HOSTS, Machines};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use tenfour_client::{Pattern, S3};
+use tenfour_daemon::connect::connect_within;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_report::model::{Health, TimeBudget};
+use tenfour_report::node_actions::{self, pending_slots};
+use tenfour_report::stripes::all_stripes;
+use tenfour_report::verdict::{State, Verdict};
+use tenfour_types::{NodeId, Shape};
+use tokio::time::{Instant, sleep};
+
+/// The sizes of the objects, in turn. One in `LARGE_INTERVAL` spans two stripes instead.
+const SIZES: [u64; 6] = [1, 4096, 20_000, 100_000, 300_000, 1 << 20];
+const LARGE_INTERVAL: u64 = 100;
+const LARGE_BYTES: u64 = 9 << 20;
+/// Number of PUTs that have to succeed in each phase.
+const PUTS_PER_PHASE: usize = 12;
+const PUT_PAUSE: Duration = Duration::from_millis(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The host that loses its disks and its metadata replica.
+const WIPED_HOST: u32 = 2;
+
+/// Options of `tenfour-chaos hosts`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct HostsArguments {
+    /// Binary under test [default: `tenfour` in the same directory as this program].
+    #[arg(long, value_name = "FILE")]
+    tenfour: Option<PathBuf>,
+}
+
+/// Runs the test, and returns the number of violations. Without namespaces it is skipped, unless
+/// `CI` is set.
+pub async fn run(
+    arguments: HostsArguments,
+    namespace_error: Option<anyhow::Error>,
+) -> Result<usize> {
+    if let Some(reason) = namespace_error {
+        ensure!(std::env::var_os("CI").is_none(), "{reason:#}");
+        println!("SKIPPED: {reason:#}");
+        return Ok(0);
+    }
+    let dir = tempfile::tempdir()?;
+    let machines = Machines::create(resolve_binary(arguments.tenfour.as_deref())?, dir.path())?;
+    let Err(error) = run_on(machines).await else {
+        return Ok(0);
+    };
+    println!("FAILED: {error:#}");
+    keep_temp_dir(Some(dir));
+    Ok(1)
+}
+
+async fn run_on(mut machines: Machines) -> Result<()> {
+    (1..=INITIAL_HOSTS).try_for_each(|host| machines.boot(host))?;
+    let metadata = connect_within(&machines.section()?, RECOVERY_TIMEOUT).await?;
+    wait_for_nodes(&metadata, INITIAL_HOSTS).await?;
+    metadata
+        .cluster_command(ClusterCommand::BuildGroups { count: None })
+        .await??;
+    let load = Load {
+        clients: (1..=INITIAL_HOSTS)
+            .map(|host| Ok((host, machines.client(host)?)))
+            .collect::<Result<_>>()?,
+        dead_host: Cell::new(None),
+        acknowledged: RefCell::default(),
+    };
+    retry(RECOVERY_TIMEOUT, async || {
+        Ok(load.client(0).create_bucket().await?)
+    })
+    .await?;
+    tokio::select! {
+        result = lose_hosts_and_grow(&mut machines, &metadata, &load) => result,
+        result = load.store_forever() => result,
+    }
+}
+
+async fn lose_hosts_and_grow(
+    machines: &mut Machines,
+    metadata: &Metadata,
+    load: &Load,
+) -> Result<()> {
+    load.check("three hosts").await?;
+    // The wiped host is not the last to be killed, so its rebuilt shards are read too.
+    for host in 1..=INITIAL_HOSTS {
+        kill_and_check(machines, metadata, load, host).await?;
+        if host == WIPED_HOST {
+            machines.wipe(host)?;
+            println!("host {host} is wiped");
+        }
+        machines.boot(host)?;
+    }
+    wait_until_ok(metadata).await?;
+    let shapes = count_shapes(metadata).await?;
+    ensure!(
+        shapes.keys().max().copied() == Shape::new(8),
+        "three hosts stored {shapes:?}"
+    );
+
+    let new_hosts = INITIAL_HOSTS + 1..=ALL_HOSTS;
+    new_hosts.clone().try_for_each(|host| machines.boot(host))?;
+    wait_for_nodes(metadata, ALL_HOSTS).await?;
+    node_actions::add(metadata, new_hosts.map(NodeId).collect()).await?;
+    load.check("growing to five hosts").await?;
+    kill_and_check(machines, metadata, load, 1).await?;
+    let shapes = count_shapes(metadata).await?;
+    println!("stripes by shape: {shapes:?}");
+    ensure!(
+        shapes.contains_key(&Shape::FULL),
+        "five hosts stored no full stripe"
+    );
+    Ok(())
+}
+
+async fn kill_and_check(
+    machines: &mut Machines,
+    metadata: &Metadata,
+    load: &Load,
+    host: u32,
+) -> Result<()> {
+    println!("{}", wait_until_ok(metadata).await?);
+    load.dead_host.set(Some(host));
+    machines.kill(host).await?;
+    load.check(&format!("host {host} is dead")).await
+}
+
+/// Waits until nothing is left to repair or move, and returns the summary of the cluster's health.
+async fn wait_until_ok(metadata: &Metadata) -> Result<String> {
+    let check = async || {
+        let health = Health::collect(metadata, TimeBudget::for_check()).await?;
+        let (verdict, map) = (Verdict::new(&health), &health.status.map);
+        let is_settled = map.slots_moving() + pending_slots(map) == 0;
+        let survives_a_node = health
+            .tolerance
+            .is_some_and(|tolerance| tolerance.nodes > 0);
+        ensure!(
+            verdict.state == State::Ok && is_settled && survives_a_node,
+            "{verdict:?}"
+        );
+        Ok(verdict.summary)
+    };
+    retry(REPAIR_TIMEOUT, check)
+        .await
+        .context("the cluster did not recover")
+}
+
+async fn wait_for_nodes(metadata: &Metadata, count: u32) -> Result<()> {
+    retry(RECOVERY_TIMEOUT, async || {
+        let registered = metadata.refresh_map().await?.nodes.len();
+        ensure!(
+            registered == count as usize,
+            "{registered} of {count} nodes have registered"
+        );
+        Ok(())
+    })
+    .await
+}
+
+async fn count_shapes(metadata: &Metadata) -> Result<BTreeMap<Shape, usize>> {
+    let mut counts = BTreeMap::new();
+    for row in all_stripes(metadata).await? {
+        *counts.entry(row.shape()).or_default() += 1;
+    }
+    Ok(counts)
+}
+
+async fn retry<T>(timeout: Duration, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match attempt().await {
+            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+/// The client, and what it was promised.
+struct Load {
+    /// One for the gateway of each host.
+    clients: BTreeMap<u32, S3>,
+    /// The host that was killed last. Its gateway is not used.
+    dead_host: Cell<Option<u32>>,
+    acknowledged: RefCell<Vec<(String, Pattern)>>,
+}
+
+impl Load {
+    /// Returns the client for a live gateway, in turn.
+    fn client(&self, number: u64) -> &S3 {
+        let live_clients = self
+            .clients
+            .iter()
+            .filter(|(host, _)| Some(**host) != self.dead_host.get());
+        let live_clients: Vec<&S3> = live_clients.map(|(_, client)| client).collect();
+        live_clients[number as usize % live_clients.len()]
+    }
+
+    /// Stores objects until one cannot be stored. A PUT is retried, since its gateway may just have
+    /// been killed.
+    async fn store_forever(&self) -> Result<()> {
+        for (number, size) in (0..).zip(SIZES.into_iter().cycle()) {
+            let size = if number % LARGE_INTERVAL == 0 {
+                LARGE_BYTES
+            } else {
+                size
+            };
+            let (key, body) = (format!("object-{number}"), Pattern::new(number, size));
+            let put = async || Ok(self.client(number).put(&key, body).await?);
+            retry(RECOVERY_TIMEOUT, put)
+                .await
+                .with_context(|| format!("failed to store {key}"))?;
+            self.acknowledged.borrow_mut().push((key, body));
+            sleep(PUT_PAUSE).await;
+        }
+        bail!("the object numbers are used up")
+    }
+
+    /// Waits for further PUTs, and then reads every acknowledged object, without retries.
+    async fn check(&self, phase: &str) -> Result<()> {
+        let goal = self.acknowledged.borrow().len() + PUTS_PER_PHASE;
+        while self.acknowledged.borrow().len() < goal {
+            sleep(POLL_INTERVAL).await;
+        }
+        let objects = self.acknowledged.borrow().clone();
+        for (number, (key, body)) in (0..).zip(&objects) {
+            let result = self.client(number).get_compare(key, body).await;
+            result.with_context(|| format!("{phase}: failed to read {key}"))?;
+        }
+        println!(
+            "{phase}: PUTs succeed, and all {} objects read back",
+            objects.len()
+        );
+        Ok(())
+    }
+}
