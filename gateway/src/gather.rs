@@ -239,7 +239,7 @@ impl Gather {
             .get_or_insert_with(|| Instant::now() + self.shared.read_timeout)
     }
 
-    /// Returns the fetches to send now, or `None` if fewer than ten shards are available.
+    /// Returns the fetches to send now, or `None` if too few shards are available.
     fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
         match plan::plan_fetches(&self.needed_ranges, &self.shards) {
             FetchPlan::Fetch(fetches) => Some(fetches),
