@@ -216,7 +216,7 @@ def four_hosts(network: Network) -> None:
         assert any(report["repair"]["shards_rebuilt"] > 0 and report["stripes_below_full_width"] == 0 for report in reports)
         watcher.terminate()
     assert "node 3 is empty" in laptop.text(f"{changes[0]} --wait")
-    assert laptop.json("admin verify")["min_intact_shards"] == 14
+    assert laptop.json("admin verify")["max_missing_shards"] == 0
     objects.read_all()
 
     audit_text = (machines[0].root / "audit.log").read_text()
