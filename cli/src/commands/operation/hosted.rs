@@ -39,8 +39,10 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
         ["quota", _] => "tenfour:ManageQuotas",
         ["kms", _] => "tenfour:ManageKeys",
         ["node" | "gateway" | "replica" | "collect", _]
-        | ["level" | "rebalance" | "split-group" | "move-group" | "stripes"]
-        | ["lay-groups" | "backup-metadata" | "scrub" | "verify"] => UPDATE_CLUSTER,
+        | [
+            "level" | "rebalance" | "split-group" | "move-group" | "lay-groups" | "backup-metadata"
+            | "scrub" | "verify" | "stripes",
+        ] => UPDATE_CLUSTER,
         _ => return None,
     })
 }
