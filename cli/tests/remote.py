@@ -154,9 +154,11 @@ def four_hosts(network: Network) -> None:
 
     operator = create_user(endpoint, "operator", ["tenfour:*"])
     users = {"viewer": create_user(endpoint, "viewer", ["tenfour:GetCluster"]), "guest": create_user(endpoint, "guest", ["s3:*"])}
+    administrator = create_user(endpoint, "administrator", ["tenfour:*", "iam:*"])
+    profiles = {**users, "administrator": administrator}
     (laptop.root / ".aws").mkdir()
     (laptop.root / ".aws/credentials").write_text(
-        "".join(f"[{name}]\naws_access_key_id = {keys.access_key}\naws_secret_access_key = {keys.secret_key}\n" for name, keys in users.items())
+        "".join(f"[{name}]\naws_access_key_id = {keys.access_key}\naws_secret_access_key = {keys.secret_key}\n" for name, keys in profiles.items())
     )
     laptop.rejects("status", "--endpoint")
     laptop.rejects(f"status --endpoint {endpoint}", "no credentials")
@@ -175,7 +177,12 @@ def four_hosts(network: Network) -> None:
             laptop.rejects(f"{line} --profile {name}", "AccessDenied")
     laptop.rejects("status --check 1 --profile guest", "FAILED: AccessDenied")
     assert laptop.json("status --check 1 --profile viewer")["ok"]
-    laptop.rejects("admin user rotate-secret root", "only root")
+    # `tenfour:*` alone yields no credentials.
+    for line in ("list", "add bob", "rotate-secret viewer", "disable viewer", "enable viewer", "remove viewer"):
+        laptop.rejects(f"admin user {line}", "not authorized to perform: iam:")
+    laptop.rejects("admin token create", "only root")
+    laptop.rejects("admin token create --profile administrator", "only root")
+    laptop.rejects("admin user rotate-secret root --profile administrator", "only root")
     laptop.rejects("admin restore-metadata --profile viewer", "cluster key")
     laptop.rejects("admin kms status --master-key-file master.key", "--master-key-file")
     laptop.rejects("admin node drain 9", "no node 9")
@@ -189,10 +196,10 @@ def four_hosts(network: Network) -> None:
     laptop.text(changes[2])
     assert [(key["id"], key["versions"]) for key in laptop.json("admin kms list")] == [("orders", 2)]
     laptop.rejects("admin kms delete orders", "--confirm orders")
-    secret_key = laptop.json("admin user add alice --secret-key alices-secret-key")["secret_key"]
+    secret_key = laptop.json("admin user add alice --secret-key alices-secret-key --profile administrator")["secret_key"]
     assert laptop.json("admin quota set --user alice --buckets 3")[0]["user"] == "alice"
-    laptop.text("admin user disable alice")
-    assert [user["state"] for user in laptop.json("admin user list") if user["name"] == "alice"] == ["disabled"]
+    laptop.text("admin user disable alice --profile administrator")
+    assert [user["state"] for user in laptop.json("admin user list --profile administrator") if user["name"] == "alice"] == ["disabled"]
     for line in ("usage", "bucket list", "gateway list", "token list", "defaults", "level", "split-group", "move-group", "kms status", "kms usage"):
         assert "messages" not in laptop.json(f"admin {line}")
     assert laptop.json("admin backup-metadata")["bytes"] > 0

@@ -43,6 +43,8 @@ pub type CommandFuture = Pin<Box<dyn Future<Output = Outcome>>>;
 pub struct PreparedCommand {
     /// The IAM action that the caller must be allowed.
     pub action: &'static str,
+    /// The `iam:` actions that the caller must also be allowed, on the resource `*`.
+    pub additional_actions: &'static [&'static str],
     /// The arguments without secrets, for the audit log.
     pub audited_arguments: Map<String, Value>,
     pub start: Box<dyn FnOnce(Caller, EventSink) -> CommandFuture + Send>,

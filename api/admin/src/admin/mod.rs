@@ -18,7 +18,7 @@ pub use services::Deployment;
 use crate::call::Call;
 use crate::commands::{self, Caller, Commands, InvalidCommand};
 use crate::response::ApiError;
-use crate::{AdminConfig, Api, caller, form, signature};
+use crate::{AdminConfig, Api, caller, form, iam, signature};
 use cluster::OverviewCache;
 use command::CommandSlots;
 use hyper::body::Incoming;
@@ -185,6 +185,14 @@ async fn run_command(
     }
     let (config, identity) = authorize(api, call, Some(command.action)).await?;
     let context = caller::condition_keys(call, &directory(&config), &identity.principal);
+    if !command.additional_actions.is_empty() && !iam::may_use_iam(call) {
+        let message =
+            "User and federated sessions cannot manage users. Use an access key or a role.";
+        return Err(ApiError::new("AccessDenied", 403, message));
+    }
+    for action in command.additional_actions {
+        caller::authorize(call, &identity, action, "*", &context)?;
+    }
     let caller = Caller {
         // Temporary credentials must not be able to make themselves permanent.
         is_root: identity.principal.kind == PrincipalKind::Root && call.session.is_none(),

@@ -42,15 +42,19 @@ enum Handler {
 /// The changes to commit, and the response to send once they are committed.
 type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
+/// User and federated sessions may not use IAM: they could keep access past their expiry by creating
+/// an access key. AWS allows such calls only with MFA.
+pub fn may_use_iam(call: &Call) -> bool {
+    !matches!(
+        call.session.as_ref().map(|session| &session.of),
+        Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
+    )
+}
+
 /// Handles an IAM call.
 pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
-    // Reject user and federated sessions: they could keep access past their expiry by creating an
-    // access key. AWS allows such calls only with MFA.
-    if matches!(
-        call.session.as_ref().map(|session| &session.of),
-        Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
-    ) {
+    if !may_use_iam(call) {
         return Err(unknown_key_error());
     }
     let entry = table::OPERATIONS

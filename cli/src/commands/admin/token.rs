@@ -19,7 +19,7 @@ const ID_DIGITS: usize = 16;
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
     /// Create a token and print it. Keep it secret: any machine that joins with it receives the
-    /// cluster key.
+    /// cluster key. Through a gateway, only root may do this.
     Create {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]
@@ -44,6 +44,10 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         TokenCommand::Create {
             lifetime, roles, ..
         } => {
+            // The cluster key bypasses every policy, so no policy can grant it.
+            if !session.caller().is_root {
+                bail!("only root, with its own keys, may create a join token");
+            }
             let (token, now) = (
                 JoinToken::new(&section.cluster_key()?, rand::random()),
                 now_ms(),

@@ -47,6 +47,20 @@ fn required_action(name: &str, has_arguments: bool) -> Option<&'static str> {
     })
 }
 
+/// Returns the `iam:` actions that a command requires too, so that `tenfour:*` alone cannot take
+/// over a user.
+fn additional_actions(name: &str) -> &'static [&'static str] {
+    match name.strip_prefix("admin/user/") {
+        None => &[],
+        Some("list") => &["iam:ListUsers", "iam:ListAccessKeys"],
+        Some("add") => &["iam:CreateUser", "iam:CreateAccessKey"],
+        Some("rotate-secret") => &["iam:CreateAccessKey", "iam:DeleteAccessKey"],
+        Some("disable" | "enable") => &["iam:UpdateAccessKey"],
+        Some("remove") => &["iam:DeleteUser", "iam:DeleteAccessKey"],
+        Some(_) => &["iam:*"],
+    }
+}
+
 /// Returns the commands that have no subcommands, with their names.
 fn leaves(command: &Command) -> Vec<(String, &Command)> {
     let mut commands = Vec::new();
@@ -112,6 +126,7 @@ impl Commands for HostedCommands {
         audited_arguments.retain(|field, _| !SECRET_FIELDS.contains(&field.as_str()));
         Ok(PreparedCommand {
             action,
+            additional_actions: additional_actions(name),
             audited_arguments,
             start: Box::new(move |caller, sink| {
                 Box::pin(async move {
@@ -156,6 +171,9 @@ pub fn openapi_paths() -> Map<String, Value> {
         });
         if required_action(&name, false) != required_action(&name, true) {
             operation["x-iam-action-without-arguments"] = json!(required_action(&name, false));
+        }
+        if !additional_actions(&name).is_empty() {
+            operation["x-iam-additional-actions"] = json!(additional_actions(&name));
         }
         Some((format!("{PATH_PREFIX}{name}"), json!({ "post": operation })))
     };
