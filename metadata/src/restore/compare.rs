@@ -31,7 +31,7 @@ pub struct ComparisonTotals {
     pub moved_shards: u64,
     /// Number of stripes written during or after the backup.
     pub newer_stripes: u64,
-    /// Upper bound on the data in the newer stripes, in bytes.
+    /// Upper bound on the readable data in the newer stripes, in bytes.
     pub newer_bytes: u64,
     /// The restored buckets and users.
     pub config: Arc<Config>,
@@ -198,10 +198,10 @@ fn report_unknown_stripes(
     while let Some(first_shard) =
         inventory.next_if(|shard| end_stripe.is_none_or(|limit| shard.stripe < limit))
     {
-        while inventory
-            .next_if(|shard| shard.stripe == first_shard.stripe)
-            .is_some()
-        {}
+        let mut index_mask = 1u16 << first_shard.index.get();
+        while let Some(shard) = inventory.next_if(|shard| shard.stripe == first_shard.stripe) {
+            index_mask |= 1 << shard.index.get();
+        }
         let origin_group = first_shard.stripe.meta_group;
         // Stripes of metadata backups are in no table.
         let is_from_index_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
@@ -215,8 +215,10 @@ fn report_unknown_stripes(
         }
         if !is_decided {
             totals.newer_stripes += 1;
+            // No row gives the shape, but a readable stripe has no more data shards than were found.
+            let data_shards = u64::from(index_mask.count_ones()).min(DATA_SHARDS as u64);
             totals.newer_bytes +=
-                DATA_SHARDS as u64 * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
+                data_shards * u64::from(first_shard.bytes.min(SHARD_BYTES_MAX as u32));
             on_mismatch(Mismatch::NewerThanBackup(first_shard.stripe));
         }
     }

@@ -218,7 +218,8 @@ fn expire_leases(
 }
 
 /// Returns whether every placement group has ten shards in service, not counting down nodes or
-/// disks that are reported unhealthy.
+/// disks that are reported unhealthy. A stripe of any shape then lacks at most four shards. All 14
+/// slots count even where stripes are shortened, since older stripes may be full.
 fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
     let serving_disks = serving_disks(map, heartbeats);
     // Shards written since a slot moved are only on its new disk; older shards may be on any of its
