@@ -327,6 +327,13 @@ fn is_within_budget(
     if is_small && candidate.kind.loses_data() && faults.iter().any(may_displace_shards) {
         return false;
     }
+    // Nor may shards be displaced to a node while it loses writes.
+    let is_losing_data = faults
+        .iter()
+        .any(|fault| fault.kind.loses_data() && overlaps(&fault));
+    if is_small && is_losing_data && may_displace_shards(candidate) {
+        return false;
+    }
     let max_faulty = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,

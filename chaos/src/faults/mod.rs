@@ -97,11 +97,17 @@ pub async fn inject(
                         .unwrap_or(fault.victim);
                 }
                 let needs_turn = is_small && fault.kind.affects_shards();
-let _turn = if needs_turn { Some(turn.lock().await) } else { None };
-let is_ready = !needs_turn || await_node_tolerance(metadata).await;
-let start_us = journal.now_us();
-let start_result = match fault.kind {
-_ if !is_ready => Err(anyhow!("skipped: some stripes do not survive the loss of a node yet")),
+                let _turn = if needs_turn {
+                    Some(turn.lock().await)
+                } else {
+                    None
+                };
+                let is_ready = !needs_turn || await_node_tolerance(metadata).await;
+                let start_us = journal.now_us();
+                let start_result = match fault.kind {
+                    _ if !is_ready => Err(anyhow!(
+                        "skipped: some stripes do not survive the loss of a node yet"
+                    )),
                     FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
                         "skipped: losing this store would cost some group its majority, because \
                      another replica is not a voter yet"
