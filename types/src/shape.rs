@@ -13,8 +13,10 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 /// The weight of one shard's message, flush and index entry, in bytes of disk space. It decides how
-/// much padding [`Shape::cheapest`] accepts to save a write.
-const WRITE_COST_BYTES: usize = 20 << 10;
+/// much padding [`Shape::cheapest`] accepts to save a write. It must be below 16 KiB, or an object
+/// of 4 KiB would take 40 KiB as 1+4, where the record header forces a second block, instead of
+/// 24 KiB as 2+4.
+const WRITE_COST_BYTES: usize = 12 << 10;
 
 /// The number of data shards that a stripe stores, from 1 to 10. Wider shapes compare as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -137,7 +139,9 @@ mod tests {
         for (data_bytes, data_shards, disk_kib) in [
             (1, 1, 20),
             (3904, 1, 20),
-            (4096, 1, 40),
+            (3905, 2, 24),
+            (4096, 2, 24),
+            (7808, 2, 24),
             (8192, 3, 28),
             (100 << 10, 9, 156),
             (1 << 20, 10, 1456),

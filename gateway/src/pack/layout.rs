@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn few_objects_get_a_shard_each_in_a_shortened_stripe() {
         for widest in [Shape::new(4).unwrap(), Shape::FULL] {
-            for count in 1..=12 {
+            for count in 2..=12 {
                 let layout =
                     super::plan_layout(&vec![4096; count], &(Shape::NARROWEST..=widest)).unwrap();
                 assert_eq!(
