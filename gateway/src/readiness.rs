@@ -11,7 +11,6 @@ use tenfour_metadata_client::api::IndexQuery;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_placement::{ClusterMap, Slot};
-
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 use tokio::time::timeout;

@@ -57,14 +57,16 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readiness_reflects_ability_to_serve_with_reason() {
-    let mut cluster = Cluster::start(2, 1).await;
+    let mut cluster = Cluster::start(3, 1).await;
     let gateway = cluster.gateway().await;
     let server = bind_http(gateway.clone(), loopback_config()).await.unwrap();
     let address = server.local_addr();
     let server_task = tokio::spawn(server.run(std::future::pending()));
     wait_for_readiness(address, None).await;
     cluster.stop_node(1).await;
-    wait_for_readiness(address, Some("only 1 of 2 nodes are reachable")).await;
+    cluster.stop_node(2).await;
+    wait_for_readiness(address, Some("only 1 of 3 nodes are reachable")).await;
+    // Two of three nodes hold enough shards of an 8+4 stripe.
     cluster.start_node(1).await;
     wait_for_readiness(address, None).await;
     cluster.stop_metadata().await;

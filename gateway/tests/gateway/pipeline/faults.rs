@@ -24,6 +24,8 @@ use tenfour_types::{
 };
 
 const MIB: usize = 1 << 20;
+/// Too large for a small object, so its stripe has all 14 shards.
+const FULL_WIDTH_BYTES: usize = 300_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_and_full_width_writes_survive_four_dead_nodes() {
@@ -233,13 +235,15 @@ async fn slow_node_costs_one_hedge_delay() {
     tokio::time::timeout(Duration::from_secs(30), wait_for_slots)
         .await
         .expect("the staging slots were not returned");
-    put(&gateway, "later", pattern(3, 1000)).await.unwrap();
+    put(&gateway, "later", pattern(3, FULL_WIDTH_BYTES))
+        .await
+        .unwrap();
     assert!(
         cluster
             .stripes()
             .await
             .iter()
-            .any(|row| row.data_bytes == 1000 && row.overrides.is_empty())
+            .any(|row| row.data_bytes as usize == FULL_WIDTH_BYTES && row.overrides.is_empty())
     );
 }
 
@@ -253,9 +257,13 @@ async fn single_slot_gateway_uses_both_disks_of_a_node() {
     let _other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
-        put(&gateway, &format!("object-{seed}"), pattern(seed, 100_000))
-            .await
-            .unwrap();
+        put(
+            &gateway,
+            &format!("object-{seed}"),
+            pattern(seed, FULL_WIDTH_BYTES),
+        )
+        .await
+        .unwrap();
     }
     let rows = cluster.stripes().await;
     assert!(
@@ -344,7 +352,8 @@ async fn four_hung_nodes_do_not_block_requests() {
     // Much longer than all requests take on a busy machine, so that waiting for a hung node even
     // once fails the test.
     let hang_duration = Duration::from_secs(12);
-    for id in [1, 4, 6, 12] {
+    let hung_disks = [1, 4, 6, 12];
+    for id in hung_disks {
         cluster.set_flush_delay(id, hang_duration);
     }
     let started = Instant::now();
@@ -366,12 +375,16 @@ async fn four_hung_nodes_do_not_block_requests() {
         started.elapsed(),
         gateway.counters()
     );
-    let rows = cluster.stripes().await;
-    assert!(
-        rows.iter()
-            .filter(|row| row.data_bytes == 5000)
-            .all(|row| row.overrides.len() >= 4)
-    );
+    let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
+    for row in rows.iter().filter(|row| row.data_bytes == 5000) {
+        for index in row.shards() {
+            let is_home_hung = hung_disks.contains(&map.home(row, index).unwrap().0);
+            assert!(
+                !is_home_hung || row.override_for(index).is_some(),
+                "{row:?}"
+            );
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -430,7 +443,7 @@ async fn failed_flush_does_not_count_as_durable() {
         ..Faults::default()
     });
     for seed in 0..4 {
-        round_trip(&gateway, &format!("object-{seed}"), seed, 100_000).await;
+        round_trip(&gateway, &format!("object-{seed}"), seed, FULL_WIDTH_BYTES).await;
     }
     let rows = cluster.stripes().await;
     let substituted_rows: Vec<_> = rows

@@ -695,7 +695,8 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
             "{min_fanout_time:?}"
         );
         let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
-        put(&gateway, "object", pattern(2, 100_000)).await.unwrap();
+        // Too large for a small object, so its stripe has all 14 shards.
+        put(&gateway, "object", pattern(2, 300_000)).await.unwrap();
         let fanout_time = Duration::from_nanos(
             gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - nanos_before,
         );

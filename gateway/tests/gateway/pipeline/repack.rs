@@ -65,7 +65,8 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     for (key, image) in &images {
         put(&gateway, key, image.clone()).await.unwrap();
     }
-    assert_eq!(shards_fetched(&gateway, &images).await, 360);
+    // A lone image is stored as 9+4.
+    assert_eq!(shards_fetched(&gateway, &images).await, 36 * 9);
     let manifest_before = gateway
         .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
         .await
@@ -80,7 +81,7 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     wait_for_stripe_count(&cluster, 36 - moved_count + moved_count / 10).await;
     assert_eq!(
         shards_fetched(&gateway, &images).await as usize,
-        moved_count + 10 * (36 - moved_count)
+        moved_count + 9 * (36 - moved_count)
     );
     let manifest_after = gateway
         .get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head)
