@@ -202,6 +202,9 @@ def four_hosts(network: Network) -> None:
     assert [user["state"] for user in laptop.json("admin user list --profile administrator") if user["name"] == "alice"] == ["disabled"]
     for line in ("usage", "bucket list", "gateway list", "token list", "defaults", "level", "split-group", "move-group", "kms status", "kms usage"):
         assert "messages" not in laptop.json(f"admin {line}")
+    assert laptop.json("admin stripes --profile viewer") == {"data_shards": 10, "survives_nodes": 1, "wider_stripes": 0}
+    laptop.rejects("admin stripes --survive 1 --profile viewer", "AccessDenied")
+    assert laptop.json("admin stripes --survive 1")["survives_nodes"] == 1
     assert laptop.json("admin backup-metadata")["bytes"] > 0
     assert laptop.json("status")["garbage"]["waits_for_backup"]
 

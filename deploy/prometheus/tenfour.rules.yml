@@ -10,8 +10,13 @@ groups:
           summary: Some objects are unreadable because too many nodes are down
           description: "Run `tenfour status` to list the nodes that are down, and start them first."
       - alert: TenfourNoNodeMayBeLost
-        # Clusters of up to three nodes never tolerate a node failure: each node holds too many shards of a stripe.
-        expr: tenfour_nodes_that_may_be_lost == 0 and on(job, instance) count by(job, instance) (tenfour_node_up) > 3
+        # A healthy cluster of up to three nodes may tolerate no node failure: if it has one node, or is below feature level 4.
+        expr: |
+          tenfour_nodes_that_may_be_lost == 0
+            and on(job, instance) (
+              count by(job, instance) (tenfour_node_up) > 3
+              or on(job, instance) min by(job, instance) (tenfour_node_up) == 0
+            )
         for: 5m
         labels: {severity: page}
         annotations:

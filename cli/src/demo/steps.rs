@@ -169,7 +169,7 @@ impl<'a> Demo<'a> {
             .await?;
         self.wait_for_placement().await?;
         let initial_stripes = self
-            .check_stripe_widths("every stripe has 14 durable shards", &BTreeSet::new())
+            .check_stripe_widths("every stripe has all its shards", &BTreeSet::new())
             .await?;
 
         let victims = self.kill_nodes().await?;
@@ -186,7 +186,7 @@ impl<'a> Demo<'a> {
             degraded_objects.clone(),
         )
         .await?;
-        self.check_stripe_widths("each new stripe has 14 durable shards", &initial_stripes)
+        self.check_stripe_widths("each new stripe has all its shards", &initial_stripes)
             .await?;
         self.read_back("the new objects read back", &degraded_objects)
             .await?;
@@ -208,7 +208,7 @@ impl<'a> Demo<'a> {
             format!("{:.1} s", started.elapsed().as_secs_f64()),
         );
         self.wait_for_nodes().await;
-        self.check_stripe_widths("every stripe has 14 durable shards again", &BTreeSet::new())
+        self.check_stripe_widths("every stripe has all its shards again", &BTreeSet::new())
             .await?;
         self.read_back(
             "everything read back again",

@@ -588,7 +588,15 @@ fn exporter_reports_cluster_state() {
         line.map(|value| value.parse::<f64>().expect("a number"))
     };
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
-    assert_eq!(metric_value("tenfour_nodes_that_may_be_lost"), Some(0.0));
+    // A shard that a slow node missed lowers the tolerance until repair has moved it.
+    let started = Instant::now();
+    while metric_value("tenfour_nodes_that_may_be_lost") != Some(1.0) {
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "{}",
+            http_get(&address, "/metrics")
+        );
+    }
     assert_eq!(
         metric_value("tenfour_metadata_replicas_that_may_be_lost"),
         Some(1.0)
@@ -605,8 +613,8 @@ fn exporter_reports_cluster_state() {
         metric_value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"),
         Some(1.0)
     );
-    // This node holds four or five of the fourteen 1.1 MiB shards, and reports them with its next
-    // heartbeat.
+    // This node holds four of the first stripe's twelve 1 MiB shards, and reports them with its
+    // next heartbeat.
     let started = Instant::now();
     while metric_value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}")
         < Some(f64::from(4 << 20))

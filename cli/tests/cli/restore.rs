@@ -598,14 +598,14 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         assert_readable("newest", 5).await;
     });
 
-    // Lose all replicas. Restart the third node, whose shards are needed to read any stripe.
+    // Lose all replicas. Restart two of the three nodes, since the other one cannot supply a backup alone.
     replicas.clear();
     for host in 1..=3 {
         fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}"))).expect("removed");
     }
-    drop(nodes.pop());
-    nodes.push(hosts.start("node", 3, "0.3"));
-    hosts.wait_for("node", 3, "serves only its metadata backups");
+    nodes.truncate(1);
+    nodes.extend([2, 3].map(|host| hosts.start("node", host, "0.3")));
+    (2..=3).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
     let (succeeded, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
     assert!(
         succeeded && text.contains("whole") && !text.contains("skipped:"),
@@ -617,7 +617,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         "{text}"
     );
     replicas.push(hosts.start("meta", 1, "1.0"));
-    hosts.wait_for("node", 3, "tenfour: ready");
+    (2..=3).for_each(|host| hosts.wait_for("node", host, "tenfour: ready"));
     block_on(async {
         assert_readable("old", 3).await;
         assert!(

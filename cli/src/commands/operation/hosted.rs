@@ -185,6 +185,7 @@ pub fn openapi_paths() -> Map<String, Value> {
 
 fn schema(argument: &Arg) -> Value {
     let integer_types = [
+        TypeId::of::<u8>(),
         TypeId::of::<u16>(),
         TypeId::of::<u32>(),
         TypeId::of::<u64>(),
@@ -242,6 +243,7 @@ mod tests {
             "top --every 5s",
             "admin node add 15 16 --wait",
             "admin node replace 3 15",
+            "admin stripes --survive 2",
             "admin quota set --bucket photos --bytes 10TB --objects none",
             "admin token create --for 2h --roles node,gateway",
             "admin explain --user a --action s3:GetObject --resource * --context aws:SourceIp=10.0.0.1",
@@ -285,6 +287,14 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn small_numbers_are_described_as_integers() {
+        let paths = openapi_paths();
+        let body = &paths[&format!("{PATH_PREFIX}admin/stripes")]["post"]["requestBody"];
+        let properties = &body["content"]["application/json"]["schema"]["properties"];
+        assert_eq!(properties["survive"]["type"], "integer");
     }
 
     #[test]

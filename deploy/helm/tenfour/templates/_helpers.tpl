@@ -29,7 +29,7 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{/* How many of so many nodes may be lost at once. */}}
 {{- define "tenfour.losses" -}}
 {{- $nodes := int . -}}
-{{- if ge $nodes 14 }}4{{ else if eq $nodes 13 }}3{{ else if ge $nodes 7 }}2{{ else if ge $nodes 4 }}1{{ else }}0{{ end -}}
+{{- if ge $nodes 14 }}4{{ else if eq $nodes 13 }}3{{ else if ge $nodes 7 }}2{{ else if ge $nodes 2 }}1{{ else }}0{{ end -}}
 {{- end }}
 
 {{/* A value as TOML has it in one line. */}}

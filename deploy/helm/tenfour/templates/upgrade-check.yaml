@@ -5,6 +5,7 @@
 {{- $nodes := min .Values.node.count (dig "spec" "replicas" .Values.node.count $running) }}
 {{- $running = lookup "apps/v1" "StatefulSet" .Release.Namespace (printf "%s-meta" $name) }}
 {{- $replicas := min .Values.meta.replicas (dig "spec" "replicas" .Values.meta.replicas $running) }}
+{{- /* Below feature level 4, fewer than four nodes survive no loss, and must still be able to upgrade. */}}
 {{- /* With a single replica, every upgrade interrupts the service. */}}
 {{- if and (not .Values.skipUpgradeCheck) (gt $replicas 1) }}
 # Fails the upgrade unless a node and a metadata replica can be stopped. A StatefulSet restarts its highest pod even while a lower one is down.
@@ -30,7 +31,7 @@ spec:
       containers:
         - name: upgrade-check
           {{- include "tenfour.container" . | nindent 10 }}
-          args: [status, --check, {{ min 1 (include "tenfour.losses" $nodes) | quote }}, --config, /etc/tenfour/cluster.toml]
+          args: [status, --check, {{ ternary "1" "0" (ge $nodes 4) | quote }}, --config, /etc/tenfour/cluster.toml]
           env: {{- include "tenfour.environment" . | nindent 12 }}
           volumeMounts:
             - {name: etc, mountPath: /etc/tenfour, readOnly: true}
