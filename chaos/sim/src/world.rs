@@ -237,6 +237,10 @@ fn format_summary(
     );
     let _ = write!(options, " --bytes-max {}", arguments.bytes_max);
     let _ = write!(options, "{}", if arguments.plain { " --plain" } else { "" });
+    let _ = write!(options, " --timeout-scale {}", arguments.timeout_scale);
+    if let Some(bug) = arguments.bug {
+        let _ = write!(options, " --bug {}", bug.name());
+    }
     if let Some((faults, _)) = &arguments.faults {
         let _ = write!(options, " --faults {faults}");
     }
