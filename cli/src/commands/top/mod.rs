@@ -19,6 +19,8 @@ use tokio::time::{Instant, sleep};
 
 /// Minimum sampling interval. Nodes report their disk metrics only twice a second.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// A measurement occupies one of a gateway's command slots for this long.
+const INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Options of `tenfour top`.
 #[derive(clap::Args, Clone, Debug)]
@@ -38,6 +40,9 @@ pub async fn run(session: &Session, TopArguments { every, .. }: TopArguments) ->
             "invalid --every {every}: must be at least 1s, since nodes report their disks every \
              half second"
         );
+    }
+    if every.0 > INTERVAL_MAX {
+        bail!("invalid --every {every}: must be at most 10min");
     }
     let metadata = session.metadata().await?;
     let earlier_sample = take_sample(&metadata, session).await?;

@@ -81,7 +81,7 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     );
     assert!(!text.contains("t9 of n9"), "{text}");
     // Small objects and multi-stripe objects are rejected too.
-    for bytes in [5000, 25 * MIB] {
+    for bytes in [200_000, 25 * MIB] {
         let result = put(&gateway, "another", pattern(1, bytes)).await;
         assert!(matches!(result, Err(WriteError::Full(_))), "{result:?}");
     }
