@@ -168,7 +168,8 @@ fn dispatch(command: Command, matches: &ArgMatches) -> Result<()> {
         Command::Config(command) => config::run(command),
         Command::Join(arguments) => process::run(1, join::run(arguments)),
         Command::Meta(arguments) => process::run(cores, process::meta::run(arguments)),
-        Command::Node(arguments) => process::run(1, process::node::run(arguments)),
+        // The other half is left to the disks' threads, three or more for each.
+        Command::Node(arguments) => process::run(cores / 2, process::node::run(arguments)),
         Command::Gateway(arguments) => process::run(
             cores,
             process::gateway::run(arguments, Some(hosted_commands)),

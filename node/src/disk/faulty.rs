@@ -382,6 +382,16 @@ impl Engine for FaultyDisk {
         if is_torn { Err(eio()) } else { Ok(()) }
     }
 
+    fn allocate(&mut self, file: &FaultyFile, start: u64, end: u64) -> io::Result<()> {
+        if end - start > Disk::free_bytes(self)? {
+            return Err(io::Error::from_raw_os_error(libc::ENOSPC));
+        }
+        let mut state = self.state.lock();
+        let written = &mut state.files.get_mut(&file.0).ok_or_else(eio)?.written;
+        written.resize(written.len().max(end as usize), 0);
+        Ok(())
+    }
+
     fn read(&mut self, reads: &mut [Read<'_, FaultyFile>]) {
         let delay = self.state.lock().faults.read_delay;
         if !delay.is_zero() {

@@ -76,6 +76,9 @@ pub trait Engine: Send {
     /// Writes `parts` contiguously at `offset`. After an error, the range's contents are undefined.
     /// Lengths, offset and addresses must be multiples of [`BLOCK_BYTES`].
     fn write(&mut self, file: &Self::File, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
+    /// Extends the file, which must end at `start`, with space that reads as zeroes, without
+    /// writing them. Fails with `Unsupported` if the file system cannot do that.
+    fn allocate(&mut self, file: &Self::File, start: u64, end: u64) -> io::Result<()>;
     /// Reads each range completely, or sets its error; a short file gives `UnexpectedEof`.
     fn read(&mut self, reads: &mut [Read<'_, Self::File>]);
     /// Makes what was written to the file durable (`fdatasync`).

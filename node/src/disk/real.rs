@@ -7,7 +7,7 @@
 
 use super::ring::Ring;
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FallocateFlags, Mode, OFlags};
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -155,6 +155,15 @@ impl Engine for RealEngine {
             ));
         }
         write_all_at(&file.0, offset, parts)
+    }
+
+    fn allocate(&mut self, file: &RealFile, start: u64, end: u64) -> io::Result<()> {
+        let fallocate =
+            || rustix::fs::fallocate(&file.0, FallocateFlags::empty(), start, end - start);
+        match rustix::io::retry_on_intr(fallocate) {
+            Err(rustix::io::Errno::OPNOTSUPP) => Err(ErrorKind::Unsupported.into()),
+            result => Ok(result?),
+        }
     }
 
     fn read(&mut self, reads: &mut [Read<'_, RealFile>]) {

@@ -1,9 +1,10 @@
 //! Results that storage threads and the reconstruction helper send back to a connection.
 
 use crate::store::{FetchedBlocks, StoreOutcome};
-use tenfour_rdma::{Buffer, Remote};
-use tenfour_types::Epoch;
-use tenfour_types::shard_service::{Copies, ShardError, ShardRef};
+use bytes::Bytes;
+use tenfour_rdma::{Buffer, Completion, Connection, Frozen, OperationError, Remote};
+use tenfour_types::shard_service::{Copies, FromNode, ShardError, ShardRef};
+use tenfour_types::{Epoch, Wire};
 use tokio::sync::mpsc;
 
 pub(super) enum StorageResponse {
@@ -13,7 +14,7 @@ pub(super) enum StorageResponse {
     },
     Fetched {
         fetch: FetchRequest,
-        result: Result<FetchedBlocks<Buffer>, ShardError>,
+        result: Result<ShardWrite, ShardError>,
     },
     Reconstructed {
         request_id: u32,
@@ -33,12 +34,55 @@ pub(super) enum StorageResponse {
     JobDropped,
 }
 
+/// Fetched bytes for a peer, and the `Fetched` message that follows them.
+#[derive(Clone)]
+pub(super) struct ShardWrite {
+    source: Frozen,
+    destination: Remote,
+    message: Bytes,
+}
+
+impl ShardWrite {
+    pub(super) fn new(
+        request: u32,
+        destination: Remote,
+        fetched: FetchedBlocks<Buffer>,
+    ) -> Result<Self, ShardError> {
+        let source = fetched.memory.freeze().slice(fetched.range);
+        let result = Ok(fetched.table);
+        Ok(Self {
+            source: source.ok_or(ShardError::Disk)?,
+            destination,
+            message: FromNode::Fetched { request, result }.to_bytes().into(),
+        })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.source.len()
+    }
+
+    /// Waits for space in the send queue, and posts the WRITE and the message in one step.
+    pub(super) async fn post(
+        self,
+        connection: &Connection,
+    ) -> Result<Completion<()>, OperationError> {
+        connection
+            .post_write_then_send(self.source, self.destination, self.message)
+            .await
+    }
+}
+
 /// A response that a storage thread must send. Dropping it unsent reports `JobDropped`.
 pub(super) struct PendingResponse(Option<mpsc::UnboundedSender<StorageResponse>>);
 
 impl PendingResponse {
     pub(super) fn new(responses: &mpsc::UnboundedSender<StorageResponse>) -> Self {
         Self(Some(responses.clone()))
+    }
+
+    /// Ends a job that needs no response, because the storage thread has answered the peer itself.
+    pub(super) fn dismiss(mut self) {
+        self.0 = None;
     }
 
     pub(super) fn send(mut self, response: StorageResponse) {

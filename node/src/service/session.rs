@@ -1,7 +1,7 @@
 //! One peer connection, from granting its slots until it closes.
 //!
 //! A single task owns all state. It handles peer messages and storage responses in sequence, and
-//! never waits for a disk. Each slot cycles: granted → written by the peer → sealed (the peer can
+//! never waits for a disk. Reader threads post fetched shards themselves if they can. Each slot cycles: granted → written by the peer → sealed (the peer can
 //! no longer change it) → verified → passed in place to the disk's thread → acknowledged together
 //! with its next grant. No data is copied.
 //!
@@ -11,19 +11,21 @@ mod compute;
 
 use super::NodeState;
 use super::copies::{PENDING_PAGES_MAX, list_page};
-use super::responses::{FetchRequest, PendingResponse, StorageResponse};
+use super::responses::{FetchRequest, PendingResponse, ShardWrite, StorageResponse};
 use super::staging::SlotReservation;
 use crate::store::{
     Durable, FetchRange, FetchedBlocks, ReadOptions, ShardKey, StoreOutcome, VerifiedRecord,
     fetch_buffer_bytes,
 };
 use bytes::Bytes;
+use futures::FutureExt as _;
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use tenfour_rdma::{
-    Buffer, Completion, Connection, Grant, LeaseError, Open, Pool, Received, Remote,
+    Buffer, Completion, Connection, Grant, LeaseError, Open, Pool, Provider, Received, Remote,
     WHILE_CONNECTED,
 };
 use tenfour_types::Wire;
@@ -45,6 +47,9 @@ const DEFERRED_COMPLETIONS_MAX: usize = 16;
 /// Largest fetch whose completion may be deferred, since that also holds its buffer.
 const DEFERRED_BYTES_MAX: usize = 64 << 10;
 
+/// Largest fetch that a reader thread posts over `tcp`, where posting copies and encrypts the data.
+const DIRECT_TCP_BYTES_MAX: u32 = 64 << 10;
+
 struct PendingVerify {
     results: Vec<Result<(), ShardError>>,
     remaining: usize,
@@ -63,7 +68,8 @@ pub(super) struct Session {
     /// Fetches waiting for memory, in order. `pending_lease` is for the first one.
     waiting_fetches: VecDeque<FetchRequest>,
     pending_lease: Option<LeaseFuture>,
-    fetches_in_flight: usize,
+    /// Shared with the reader threads, which complete most fetches themselves.
+    fetches_in_flight: Arc<AtomicUsize>,
     listings_in_flight: usize,
     pending_verifies: HashMap<u32, PendingVerify>,
     deferred_completions: VecDeque<Completion<()>>,
@@ -107,7 +113,7 @@ impl Session {
             response_rx,
             waiting_fetches: VecDeque::new(),
             pending_lease: None,
-            fetches_in_flight: 0,
+            fetches_in_flight: Arc::default(),
             listings_in_flight: 0,
             pending_verifies: HashMap::new(),
             deferred_completions: VecDeque::new(),
@@ -414,7 +420,9 @@ impl Session {
                 || self.node_state.backups_only && !fetch.shard.stripe.is_backup()
             {
                 Some(ShardError::DiskOut)
-            } else if self.fetches_in_flight + self.waiting_fetches.len() >= FETCHES_MAX {
+            } else if self.fetches_in_flight.load(Ordering::Relaxed) + self.waiting_fetches.len()
+                >= FETCHES_MAX
+            {
                 Some(ShardError::Overloaded)
             } else {
                 None
@@ -471,9 +479,23 @@ impl Session {
             offset: fetch.offset,
             bytes: fetch.bytes,
         };
-        self.fetches_in_flight += 1;
+        self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
+        let (connection, in_flight) = (self.connection.clone(), self.fetches_in_flight.clone());
+        let may_post =
+            connection.provider() != Provider::Tcp || fetch.bytes <= DIRECT_TCP_BYTES_MAX;
         let on_done = move |result: Result<FetchedBlocks<Buffer>, (Buffer, ShardError)>| {
-            let result = result.map_err(|(_, error)| error);
+            let result = result
+                .map_err(|(_, error)| error)
+                .and_then(|fetched| ShardWrite::new(fetch.request_id, fetch.destination, fetched));
+            // Posting from the reader thread saves waking this task. The task takes over if the
+            // send queue is full or the connection has failed.
+            if may_post
+                && let Ok(write) = &result
+                && let Some(Ok(_)) = write.clone().post(&connection).now_or_never()
+            {
+                in_flight.fetch_sub(1, Ordering::Relaxed);
+                return pending_response.dismiss();
+            }
             pending_response.send(StorageResponse::Fetched { fetch, result });
         };
         let options = ReadOptions {
@@ -486,14 +508,11 @@ impl Session {
     async fn on_fetched(
         &mut self,
         fetch: FetchRequest,
-        result: Result<FetchedBlocks<Buffer>, ShardError>,
+        result: Result<ShardWrite, ShardError>,
     ) -> Result<(), SessionError> {
-        self.fetches_in_flight = self.fetches_in_flight.saturating_sub(1);
+        self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
-            Ok(fetched) => {
-                self.send_shard(fetch.request_id, fetch.destination, fetched)
-                    .await
-            }
+            Ok(write) => self.post_shard(write).await,
             Err(error) => self.reject(&fetch, error).await,
         }
     }
@@ -505,31 +524,18 @@ impl Session {
         destination: Remote,
         fetched: FetchedBlocks<Buffer>,
     ) -> Result<(), SessionError> {
-        let FetchedBlocks {
-            memory,
-            range,
-            table,
-        } = fetched;
-        let bytes = range.len();
-        let Some(source) = memory.freeze().slice(range) else {
-            return self
-                .send(&FromNode::Fetched {
-                    request,
-                    result: Err(ShardError::Disk),
-                })
-                .await;
-        };
-        let message = Bytes::from(
-            FromNode::Fetched {
-                request,
-                result: Ok(table),
+        match ShardWrite::new(request, destination, fetched) {
+            Ok(write) => self.post_shard(write).await,
+            Err(error) => {
+                let result = Err(error);
+                self.send(&FromNode::Fetched { request, result }).await
             }
-            .to_bytes(),
-        );
-        let completion = self
-            .connection
-            .post_write_then_send(source, destination, message)
-            .await?;
+        }
+    }
+
+    async fn post_shard(&mut self, write: ShardWrite) -> Result<(), SessionError> {
+        let bytes = write.bytes();
+        let completion = write.post(&self.connection).await?;
         if bytes <= DEFERRED_BYTES_MAX {
             self.defer_completion(completion);
         }

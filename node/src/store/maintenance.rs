@@ -1,7 +1,7 @@
 //! A disk's maintenance thread: zeroes space ahead of the appender, creates and recycles segments,
 //! writes index checkpoints, and checks the directory when idle.
 //!
-//! Invariants: space is written and flushed, both file and directory, before the appender gets it;
+//! Invariants: space is allocated, and the file's directory flushed, before the appender gets it;
 //! and no segment generation starts that a checkpoint could miss (`generation_journal`).
 
 use super::errors::{is_no_space, is_out_of_descriptors};
@@ -125,6 +125,7 @@ impl<D: Disk> Maintenance<D> {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
+            state.withdraw_unwritten_space();
             let zero_ahead_bytes = state.zero_ahead_bytes();
             let urgent_task = zero_step(&state.active_head, zero_ahead_bytes / 2);
             let is_broken = self.shared.index.is_broken();
@@ -266,20 +267,30 @@ impl<D: Disk> Maintenance<D> {
         else {
             return Ok(());
         };
-        let write_result = write_zeroes(
-            &mut self.engine,
-            file,
-            &self.zeroes,
-            start_offset.into(),
-            end_offset.into(),
-        )
-        .and_then(|()| self.engine.flush(file));
+        let (start, end) = (start_offset.into(), end_offset.into());
+        // Space that the file already has may hold the remains of a crash, which must be erased.
+        let has_large_records = self.shared.space.lock().has_large_records;
+        let allocate_result = if has_large_records && self.shared.disk.length(file)? == start {
+            // No flush is needed: a record's own flush persists the file's length.
+            self.engine.allocate(file, start, end)
+        } else {
+            Err(ErrorKind::Unsupported.into())
+        };
+        let is_unwritten = allocate_result.is_ok();
+        let write_result = match allocate_result {
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                write_zeroes(&mut self.engine, file, &self.zeroes, start, end)
+                    .and_then(|()| self.engine.flush(file))
+            }
+            result => result,
+        };
         let zeroed_up_to = match write_result {
             Ok(()) => Ok(end_offset),
             Err(error) if is_no_space(&error) => Err(()),
             Err(error) => return Err(error),
         };
         let mut state = self.shared.space.lock();
+        state.has_unwritten_space |= is_unwritten;
         let State {
             active_head: active,
             next_head: next,

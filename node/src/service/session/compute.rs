@@ -5,6 +5,7 @@
 
 use super::{FETCHES_MAX, Session, SessionError, StorageResponse};
 use crate::store::{FetchedBlocks, fetch_buffer_bytes};
+use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Remote};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, ShardError};
@@ -27,7 +28,7 @@ impl Session {
             self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
         let is_overloaded = is_low_on_memory
             || !self.waiting_fetches.is_empty()
-            || self.fetches_in_flight >= FETCHES_MAX;
+            || self.fetches_in_flight.load(Ordering::Relaxed) >= FETCHES_MAX;
         let rejection = |error| FromNode::Fetched {
             request,
             result: Err(error),
@@ -44,7 +45,7 @@ impl Session {
             return self.send(&rejection(ShardError::Overloaded)).await;
         };
         let pending_response = self.new_pending_response();
-        self.fetches_in_flight += 1;
+        self.fetches_in_flight.fetch_add(1, Ordering::Relaxed);
         // The task always terminates, since each of its shard fetches has a timeout.
         tokio::spawn(async move {
             let result = helper.reconstruct_shard(row, index, memory).await;
@@ -63,7 +64,7 @@ impl Session {
         destination: Remote,
         result: Result<FetchedBlocks<Buffer>, ShardError>,
     ) -> Result<(), SessionError> {
-        self.fetches_in_flight = self.fetches_in_flight.saturating_sub(1);
+        self.fetches_in_flight.fetch_sub(1, Ordering::Relaxed);
         match result {
             Ok(fetched) => self.send_shard(request, destination, fetched).await,
             Err(error) => {

@@ -132,7 +132,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         match timing.count_errors(write_result) {
             Ok(()) => Ok(WrittenBatch(self)),
             // ENOSPC is fatal like any other error here, since the segment's space was already
-            // written once.
+            // allocated.
             Err(error) => {
                 shared.health.poison("writing records", &error);
                 Err(self.fail(ShardError::DiskOut))

@@ -2,8 +2,9 @@
 //! space zeroed ahead.
 //!
 //! This is only bookkeeping: `maintenance` writes zeroes and headers, and `appender` writes
-//! records. Invariant: records are placed only in space that was already written and flushed, so
-//! their `fdatasync` has no allocation to persist and cannot run out of space.
+//! records. Invariant: records are placed only in space that the file already has, so they cannot
+//! run out of space. While records are small, that space was also written and flushed, so that
+//! their `fdatasync` has no metadata to persist.
 
 mod gap;
 mod spare;
@@ -104,6 +105,7 @@ impl<F> Space<F> {
                 return Allocation::Pending;
             }
         }
+        state.record_allocation(bytes);
         let needs_maintenance = state.needs_maintenance(bytes);
         let State {
             active_head: active,

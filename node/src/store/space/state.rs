@@ -21,6 +21,13 @@ const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
 );
+/// From this mean record size on, writing every byte twice costs more than the journal commit with
+/// which each flush persists the first write to an allocated extent.
+const LARGE_RECORD_BYTES: u32 = 256 << 10;
+/// Below this mean record size, space is zeroed again. The gap keeps a mixed load from alternating.
+const SMALL_RECORD_BYTES: u32 = 16 << 10;
+/// Bytes allocated ahead of large records.
+const ALLOCATE_AHEAD_BYTES: u32 = 8 << 20;
 /// Maximum number of cached segment files. The least recently opened is evicted first.
 const OPEN_FILES_MAX: usize = 64;
 
@@ -74,6 +81,12 @@ pub(in crate::store) struct State<F> {
     pub(in crate::store) dirty_segments: BTreeSet<u32>,
     /// Whether checkpoints include the segment headers.
     pub(in crate::store) includes_headers_in_checkpoints: bool,
+    /// Moving average of the sizes of recent allocations.
+    mean_record_bytes: u32,
+    /// Whether new space is allocated without writing zeroes to it.
+    pub(in crate::store) has_large_records: bool,
+    /// Whether some of the space ahead of the heads was allocated but not zeroed.
+    pub(in crate::store) has_unwritten_space: bool,
     pub(super) open_files: HashMap<u32, Arc<F>>,
     pub(super) open_order: VecDeque<u32>,
 }
@@ -107,7 +120,7 @@ pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) file: Arc<F>,
     /// Offset of the next record.
     pub(in crate::store) end_offset: u32,
-    /// Offset up to which the file has been zeroed and flushed.
+    /// Offset up to which the file has been zeroed and flushed, or allocated.
     pub(in crate::store) zeroed_end: u32,
     /// End of the usable space. Less than the segment length if the disk ran out of space.
     pub(in crate::store) limit_offset: u32,
@@ -185,6 +198,9 @@ impl<F> State<F> {
             checkpointed_gap: None,
             next_sequence,
             next_order,
+            mean_record_bytes: 0,
+            has_large_records: false,
+            has_unwritten_space: false,
             open_files: HashMap::new(),
             open_order: VecDeque::new(),
         }
@@ -235,12 +251,38 @@ impl<F> State<F> {
         }
     }
 
+    pub(super) fn record_allocation(&mut self, bytes: u32) {
+        self.mean_record_bytes = self.mean_record_bytes / 4 * 3 + bytes / 4;
+        self.has_large_records = self.mean_record_bytes
+            >= if self.has_large_records {
+                SMALL_RECORD_BYTES
+            } else {
+                LARGE_RECORD_BYTES
+            };
+    }
+
+    /// Once records have become small, takes back the space that was only allocated, so that it is
+    /// zeroed. Must not be called while space is being zeroed.
+    pub(in crate::store) fn withdraw_unwritten_space(&mut self) {
+        if !self.has_large_records && std::mem::take(&mut self.has_unwritten_space) {
+            for head in [&mut self.active_head, &mut self.next_head]
+                .into_iter()
+                .flatten()
+            {
+                head.zeroed_end = head.end_offset;
+            }
+        }
+    }
+
     /// Returns how many bytes to zero ahead. If a new disk zeroed as much as a busy one, it would
     /// delay its first writer, and the writers of other disks on the same device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
         };
+        if self.has_large_records {
+            return ALLOCATE_AHEAD_BYTES;
+        }
         let filled_segments = self.segments.len().saturating_sub(
             1 + usize::from(self.next_head.is_some()) + self.released_segments.len(),
         );
@@ -255,6 +297,9 @@ impl<F> State<F> {
 
     /// Whether placing `bytes` more requires maintenance: zeroing, or preparing the next segment.
     pub(super) fn needs_maintenance(&self, bytes: u32) -> bool {
+        if self.has_unwritten_space && !self.has_large_records {
+            return true;
+        }
         let (has_no_next, is_full) = (self.next_head.is_none(), self.is_full);
         self.active_head.as_ref().is_none_or(|head| {
             let end = head.end_offset.saturating_add(bytes);

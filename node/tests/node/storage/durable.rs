@@ -11,6 +11,7 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 use tenfour_node::disk::{DiskOp, Faults};
 use tenfour_node::store::DiskStore;
+use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::shard_service::ShardError;
 
 #[test]
@@ -47,6 +48,45 @@ fn group_flush_precedes_every_acknowledgement() {
         (1..=10).contains(&flushes),
         "100 stores at once took {flushes} flushes"
     );
+}
+
+#[test]
+fn large_records_are_written_once_and_survive_power_cuts() {
+    for seed in 0..3 {
+        let mut fixture = Fixture::new();
+        let disk_store = create(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
+        let size_of = |number| {
+            if number % 10 == 9 {
+                SMALL_BYTES
+            } else {
+                SHARD_BYTES_MAX
+            }
+        };
+        assert_eq!(store(&disk_store, 0, size_of(0)), Ok(()));
+        fixture.wait_until_idle();
+        let (writes_before, _) = fixture.disk.write_and_flush_counts();
+        for number in 1..20 {
+            assert_eq!(store(&disk_store, number, size_of(number)), Ok(()));
+        }
+        let (writes, _) = fixture.disk.write_and_flush_counts();
+        assert_eq!(writes - writes_before, 19, "no zeroes were written");
+        for number in 100..130 {
+            assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
+        }
+        fixture.wait_until_idle();
+        let (later_writes, _) = fixture.disk.write_and_flush_counts();
+        assert!(later_writes - writes > 30, "small records get zeroed space");
+        fixture.cut_power(seed, None);
+        drop(disk_store);
+        let disk_store = open(fixture.disk.clone(), settings(64 << 20, 2)).unwrap();
+        assert_eq!(store(&disk_store, 20, size_of(20)), Ok(()));
+        for number in 100..130 {
+            assert_eq!(fetch(&disk_store, number, SMALL_BYTES), Ok(()));
+        }
+        for number in 0..=20 {
+            assert_eq!(fetch(&disk_store, number, size_of(number)), Ok(()));
+        }
+    }
 }
 
 #[test]
