@@ -44,7 +44,7 @@ use openraft::raft::VoteResponse;
 use openraft::{Membership, ServerState};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::{Frame, GROUP_HEARTBEATS, Kind, Link};
@@ -100,6 +100,8 @@ pub(crate) struct GroupLiveness {
     last_heartbeat_at: Mutex<Option<Instant>>,
     /// Set while this replica is the leader.
     leadership: Mutex<Option<Leadership>>,
+    /// The replicas that confirmed the last round of reads.
+    last_read_majority: Mutex<BTreeSet<u64>>,
 }
 
 /// A leader's record of its followers' acknowledgements.
@@ -135,6 +137,7 @@ impl GroupLiveness {
             election_delay,
             last_heartbeat_at,
             leadership,
+            last_read_majority: Mutex::default(),
         });
         liveness
             .network

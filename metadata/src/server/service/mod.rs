@@ -13,6 +13,7 @@ mod quota;
 mod request;
 
 use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReplyTo, ReplyTo, RequestError};
+use crate::raft_types::Vote;
 use crate::server::cluster::LastHeartbeat;
 use crate::server::levels::OldClientGuard;
 use crate::server::{Core, greeting, locations};
@@ -233,8 +234,20 @@ impl Connection {
                 Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
                 None => self.reject(id, group, "failed to decode the query"),
             },
+            // Answered without a task, since every round of reads waits for it.
+            Kind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
+                _ if raft_group.is_paused() => {
+                    self.reject(id, group, "this replica is leaving the group");
+                }
+                Some(leader_vote) => {
+                    let follows = raft_group.follows(leader_vote);
+                    self.outbox
+                        .enqueue(|out| Frame::write(out, id, Kind::Done, group, &follows));
+                    self.outbox.try_flush();
+                }
+                None => self.reject(id, group, "failed to decode the vote"),
+            },
             Kind::Append
-            | Kind::ConfirmLeader
             | Kind::Vote
             | Kind::SnapshotBegin
             | Kind::SnapshotChunk

@@ -2,7 +2,7 @@
 //! group initialization.
 
 use crate::raft::{RESUME_TIMEOUT, SnapshotBegin};
-use crate::raft_types::{Replica, SnapshotStream, Vote};
+use crate::raft_types::{Replica, SnapshotStream};
 use crate::server::service::request::Request;
 use openraft::Snapshot;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
@@ -136,10 +136,6 @@ pub(in crate::server) async fn serve(peer_request: &Request) {
                 Err(error) => peer_request.reject(error.to_string()),
             },
             None => peer_request.reject("failed to decode the log entries"),
-        },
-        Kind::ConfirmLeader => match peer_request.frame.decode::<Vote>() {
-            Some(leader_vote) => peer_request.respond(&group.follows(leader_vote)),
-            None => peer_request.reject("failed to decode the vote"),
         },
         Kind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
             Some(request) => match group.vote(request).await {
@@ -279,6 +275,7 @@ pub(in crate::server) async fn initialise(request: &Request) {
 mod tests {
     use super::*;
     use crate::raft::Group;
+    use crate::raft_types::Vote;
     use crate::raft_types::{LogId, SnapshotMeta};
     use crate::server::MetadataServer;
     use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};

@@ -15,15 +15,20 @@
 //! A confirmation renews no lease, so a leader with a hung disk is still replaced. All unusual
 //! cases fall back to openraft.
 
-use super::{GroupLiveness, has_majority, has_stable_membership, is_leader};
+use super::{GroupLiveness, PeerLinkList, has_majority, has_stable_membership, is_leader};
 use crate::raft::network::encode;
-use crate::raft_types::Vote;
+use crate::raft_types::{Replica, Vote};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use openraft::Membership;
 use std::collections::BTreeSet;
+use std::time::Duration;
 use tenfour_metadata_client::net::{GROUP_HEARTBEATS, Kind, Link};
-use tenfour_types::Level;
+use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
+
+/// How long a read waits for the usual followers before the others are probed too.
+const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 impl GroupLiveness {
     /// Returns `true` if this replica was the leader after the call started, and has applied
@@ -45,20 +50,7 @@ impl GroupLiveness {
             .peers(&metrics)
             .filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
         let Some(peers) = peers else { return false };
-        let mut confirmed_followers = BTreeSet::from([metrics.id]);
-        let majority_confirms = async {
-            let probes = peers
-                .iter()
-                .map(|(id, link)| self.probe_follower(vote, *id, link));
-            let mut probes: FuturesUnordered<_> = probes.collect();
-            while !has_majority(membership, |id| confirmed_followers.contains(id)) {
-                match probes.next().await {
-                    Some(follower) => confirmed_followers.extend(follower),
-                    None => return false,
-                }
-            }
-            true
-        };
+        let majority_confirms = self.probe_majority(vote, (metrics.id, membership), &peers);
         let is_confirmed = timeout(self.heartbeat_interval, majority_confirms)
             .await
             .unwrap_or(false);
@@ -72,6 +64,45 @@ impl GroupLiveness {
             .wait_for(|applied| *applied >= committed_log_id.index)
             .await
             .is_ok()
+    }
+
+    /// Returns whether a majority follows `vote`. Probes only the followers that made up the last
+    /// majority, and the others if one of those fails or is late.
+    async fn probe_majority(
+        &self,
+        vote: Vote,
+        (own_id, membership): (u64, &Membership<u64, Replica>),
+        peers: &PeerLinkList,
+    ) -> bool {
+        let last_majority = self.last_read_majority.lock().clone();
+        let (first_peers, mut other_peers): (Vec<_>, Vec<_>) =
+            peers.iter().partition(|(id, _)| last_majority.contains(id));
+        let mut probes = FuturesUnordered::new();
+        for (id, link) in first_peers {
+            probes.push(self.probe_follower(vote, *id, link));
+        }
+        let mut majority = BTreeSet::from([own_id]);
+        while !has_majority(membership, |id| majority.contains(id)) {
+            let response = if other_peers.is_empty() {
+                probes.next().await
+            } else {
+                let response = timeout(PROBE_HEDGE_DELAY.scaled(), probes.next()).await;
+                response.unwrap_or(None)
+            };
+            match response {
+                Some(Some(follower)) => {
+                    majority.insert(follower);
+                }
+                None if other_peers.is_empty() => return false,
+                _ => {
+                    for (id, link) in other_peers.drain(..) {
+                        probes.push(self.probe_follower(vote, *id, link));
+                    }
+                }
+            }
+        }
+        *self.last_read_majority.lock() = majority;
+        true
     }
 
     /// Returns the peer's id if it confirms that it follows `vote`.
