@@ -5,6 +5,9 @@
 //! content. Every GET first reads its manifest linearizably, which determines the object's current
 //! stripes, so entries are never stale and need no invalidation.
 //!
+//! Large extents are cached in [`Pages`]. A page is verified just before it is sent, so the data is
+//! fetched from main memory once for both passes.
+//!
 //! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
 //! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). The cache uses
 //! ordinary rather than RDMA-registered memory, so that it never takes buffers from requests. A hit
@@ -23,24 +26,28 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use tenfour_erasure::{block_sums, crc64, crc64_combine, crc64_of_blocks, verify_blocks};
+use tenfour_encryption::stored_bytes;
+use tenfour_erasure::{crc64, crc64_combine, crc64_of_blocks, verify_blocks};
 use tenfour_ops::counters::{Counters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
-/// Maximum size of a cached range. For longer ranges, the nodes' per-request overhead is small
-/// relative to the transfer.
-pub(crate) const CACHED_BYTES_MAX: usize = 1 << 20;
+/// Object bytes per page.
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
+/// Maximum size of a cached range: a page of an encrypted object.
+const CACHED_BYTES_MAX: usize = stored_bytes(PAGE_BYTES);
 /// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// Capacity per hash table shard, large enough for several entries. There are at most
 /// [`SHARDS_MAX`] shards.
-const BYTES_PER_SHARD: usize = 16 * CACHED_BYTES_MAX;
+const BYTES_PER_SHARD: usize = 64 * PAGE_BYTES;
 const SHARDS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
 const EVICTED_IN_USE_DIVISOR: usize = 16;
-/// Number of slots in the doorkeeper, each of which remembers one recently read range.
-const DOORKEEPER_ENTRIES: usize = 1 << 16;
+/// The doorkeeper remembers one recently read range per this much capacity, and at least
+/// [`DOORKEEPER_ENTRIES_MIN`].
+const BYTES_PER_DOORKEEPER_ENTRY: usize = 64 << 10;
+const DOORKEEPER_ENTRIES_MIN: usize = 1 << 16;
 
 /// A fixed-key hasher is safe here, because clients cannot choose stripe ids.
 type RangeHasher = BuildHasherDefault<DefaultHasher>;
@@ -54,6 +61,33 @@ pub(crate) struct StripeRange {
     pub(crate) digest: Digest,
     pub(crate) start: u32,
     pub(crate) end: u32,
+}
+
+/// The division of an extent into the units in which it is cached.
+#[derive(Clone, Copy)]
+pub(crate) struct Pages {
+    pub(crate) extent: StripeRange,
+    /// Stored size of each page but the last.
+    pub(crate) page_bytes: usize,
+}
+
+impl Pages {
+    /// Splits a range of the stripe at the page boundaries. Yields each page, and the part of the
+    /// range within it.
+    fn split(self, range: Range<usize>) -> impl Iterator<Item = (StripeRange, StripeRange)> {
+        let to_key = move |start: usize, end: usize| StripeRange {
+            start: start as u32,
+            end: end as u32,
+            ..self.extent
+        };
+        let offset_in_page = (range.start - self.extent.start as usize) % self.page_bytes;
+        let page_starts = (range.start - offset_in_page..range.end).step_by(self.page_bytes);
+        page_starts.map(move |start| {
+            let end = (start + self.page_bytes).min(self.extent.end as usize);
+            let part = to_key(start.max(range.start), end.min(range.end));
+            (to_key(start, end), part)
+        })
+    }
 }
 
 pub(crate) struct Cache {
@@ -101,7 +135,7 @@ impl Cache {
             )
         });
         let doorkeeper = Doorkeeper::new(if table.is_some() {
-            DOORKEEPER_ENTRIES
+            (capacity_bytes / BYTES_PER_DOORKEEPER_ENTRY).max(DOORKEEPER_ENTRIES_MIN)
         } else {
             0
         });
@@ -114,8 +148,48 @@ impl Cache {
         }
     }
 
+    /// Returns the bytes of `range`, which must lie within one page.
+    pub(crate) fn get_page(&self, pages: Pages, range: Range<usize>) -> Option<Bytes> {
+        let (page, part) = pages.split(range).next()?;
+        self.get(page, part)
+    }
+
+    /// Returns the number of pages at the start of `range` that are not cached, or `None` if no page
+    /// of it is cached.
+    pub(crate) fn first_cached_page(&self, pages: Pages, range: Range<usize>) -> Option<usize> {
+        let table = self.table.as_ref()?;
+        pages
+            .split(range)
+            .position(|(page, part)| table.contains_key(&page) || table.contains_key(&part))
+    }
+
+    /// Offers each page of `range`, whose data is the concatenation of `chunks`.
+    pub(crate) fn offer_pages(&self, pages: Pages, range: Range<usize>, chunks: &[Bytes]) {
+        if self.table.is_none() {
+            return;
+        }
+        let (mut chunks, mut chunk) = (chunks.iter(), &[][..]);
+        let mut parts = Vec::new();
+        for (_, key) in pages.split(range) {
+            let mut missing_bytes = (key.end - key.start) as usize;
+            parts.clear();
+            while missing_bytes > 0 {
+                if chunk.is_empty() {
+                    let Some(next_chunk) = chunks.next() else {
+                        return;
+                    };
+                    chunk = next_chunk;
+                }
+                let (head, tail) = chunk.split_at(chunk.len().min(missing_bytes));
+                parts.push(head);
+                (chunk, missing_bytes) = (tail, missing_bytes - head.len());
+            }
+            self.offer(key, &parts);
+        }
+    }
+
     /// Returns the bytes of `requested_range`, a subrange of `extent`, if either range is cached.
-    pub(crate) fn get(&self, extent: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
+    fn get(&self, extent: StripeRange, requested_range: StripeRange) -> Option<Bytes> {
         let table = self.table.as_ref()?;
         let candidates = [extent, requested_range]
             .into_iter()
@@ -144,7 +218,7 @@ impl Cache {
     }
 
     /// Caches data that has just been read and verified, if the range was read before.
-    pub(crate) fn offer(&self, range: StripeRange, parts: &[Bytes]) {
+    fn offer(&self, range: StripeRange, parts: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
@@ -166,7 +240,7 @@ impl Cache {
 
     /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space
     /// or the copy does not match.
-    fn copy_to_entry(&self, len: usize, parts: &[Bytes]) -> Option<Entry> {
+    fn copy_to_entry(&self, len: usize, parts: &[impl AsRef<[u8]>]) -> Option<Entry> {
         let weight = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
@@ -177,9 +251,12 @@ impl Cache {
             return None;
         }
         let mut buffer = Vec::with_capacity(len);
-        parts.iter().for_each(|part| buffer.extend_from_slice(part));
-        let checksums = block_sums(&buffer);
-        let source_crc = parts.iter().fold(0, |crc, part| {
+        let parts = parts.iter().map(AsRef::as_ref);
+        parts
+            .clone()
+            .for_each(|part| buffer.extend_from_slice(part));
+        let checksums: Arc<[u64]> = buffer.chunks(CRC_BLOCK_BYTES).map(crc64).collect();
+        let source_crc = parts.fold(0, |crc, part| {
             crc64_combine(crc, crc64(part), part.len() as u64)
         });
         let is_verified =
@@ -188,10 +265,7 @@ impl Cache {
             bytes: buffer,
             _charge: charge,
         });
-        is_verified.then(|| Entry {
-            bytes,
-            checksums: checksums.as_ref().into(),
-        })
+        is_verified.then(|| Entry { bytes, checksums })
     }
 }
 
@@ -362,6 +436,38 @@ mod tests {
             cache.offer(oversized_range, &[test_data(1, CACHED_BYTES_MAX + 1)]);
             assert_eq!(cache.get(oversized_range, oversized_range), None);
         }
+    }
+
+    #[test]
+    fn unaligned_range_is_cached_page_by_page() {
+        let cache = cache(16 << 20);
+        let (extent, range) = (700..700 + 4 * PAGE_BYTES + 9, 5000..3 * PAGE_BYTES);
+        let pages = Pages {
+            extent: stripe_range(1, extent.clone()),
+            page_bytes: PAGE_BYTES,
+        };
+        let stripe: Bytes = (0..extent.end).map(|index| (index % 251) as u8).collect();
+        let chunks = [
+            stripe.slice(5000..900_000),
+            stripe.slice(900_000..range.end),
+        ];
+        for _ in 0..2 {
+            assert_eq!(cache.first_cached_page(pages, range.clone()), None);
+            cache.offer_pages(pages, range.clone(), &chunks);
+        }
+        let (second_page, third_page) = (700 + PAGE_BYTES, 700 + 2 * PAGE_BYTES);
+        for part in [
+            5000..second_page,
+            second_page + 3..third_page,
+            third_page..range.end,
+        ] {
+            assert_eq!(
+                cache.get_page(pages, part.clone()),
+                Some(stripe.slice(part))
+            );
+        }
+        assert_eq!(cache.get_page(pages, 700..second_page), None);
+        assert_eq!(cache.first_cached_page(pages, extent), Some(1));
     }
 
     #[test]

@@ -11,7 +11,7 @@ mod holders;
 mod plan;
 mod rebuild;
 
-use crate::memory::MemoryExhausted;
+use crate::memory::{Flow, MemoryExhausted};
 use crate::nodes::{FetchResponse, HealthView, Inbox, Link, NodeError};
 use crate::shared::Shared;
 use bytes::Bytes;
@@ -53,6 +53,7 @@ impl From<MemoryExhausted> for GatherError {
 /// polled.
 pub(crate) struct Gather {
     shared: Arc<Shared>,
+    flow: Flow,
     map: Arc<ClusterMap>,
     health_view: HealthView,
     row: Arc<StripeRow>,
@@ -112,6 +113,7 @@ impl Gather {
     /// `None` if either is unavailable.
     pub(crate) async fn start(
         shared: &Arc<Shared>,
+        flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         wait: bool,
@@ -122,6 +124,7 @@ impl Gather {
             .ok_or_else(invalid_row)?;
         let mut gather = Self {
             shared: shared.clone(),
+            flow,
             map: shared.metadata.map(),
             health_view: shared.nodes.view_for_reading(),
             row: row.clone(),
@@ -282,7 +285,7 @@ impl Gather {
         self.shards.iter_mut().for_each(ShardState::clear_blocks);
         let fetches = self.plan_fetches_with_retry().await?;
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
-        let buffers = self.shared.memory.take(&lengths).await?;
+        let buffers = self.shared.memory.take_for(self.flow, &lengths).await?;
         self.send_fetches(fetches, buffers);
         Ok(())
     }

@@ -10,12 +10,12 @@ mod pin;
 mod range;
 mod version;
 
-use crate::cache::{self, CACHED_BYTES_MAX};
+use crate::cache::{PAGE_BYTES, Pages, StripeRange};
 use crate::commit::QueryError;
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
-use crate::memory::DECRYPT_BATCH_PACKAGES;
 use crate::memory::readahead_pool::ReadaheadHandle;
+use crate::memory::{DECRYPT_BATCH_PACKAGES, Flow};
 use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
 use encrypted::{EncryptedPackages, KeyState, limit_to_packages};
@@ -33,7 +33,7 @@ use tenfour_ops::transfer::{
     Authorize, AuthorizedBucket, BodyStream, OpenObject, ReadError, ReadRange,
 };
 use tenfour_ops::transport::Transports;
-use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tenfour_types::limits::{STRIPE_DATA_BYTES_MAX, TOTAL_SHARDS};
 use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
@@ -42,6 +42,8 @@ use version::ObjectVersion;
 /// this much data is left. Also the initial step size of a reader whose buffered data was evicted;
 /// the step size then doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
+/// Maximum number of stripes that are read ahead of the one being sent.
+const PREFETCHES_MAX: usize = 3;
 
 impl Gateway {
     /// Opens the current version of an object for reading.
@@ -130,7 +132,7 @@ impl Gateway {
         // 2. Resolve the range, now that the size is known.
         let range @ (start, end) = resolve_range(requested_range, &view)?;
 
-        // 3. Fetch data on demand, stripe by stripe, prefetching the next stripe while the current
+        // 3. Fetch data on demand, stripe by stripe, prefetching the next stripes while the current
         //    one is sent.
         let ObjectView {
             mut manifest,
@@ -157,7 +159,7 @@ impl Gateway {
             } else {
                 KeyState::Unencrypted
             },
-            is_cacheable: end - start <= CACHED_BYTES_MAX as u64,
+            flow: Flow::of(authorizer.account()),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copied_until: start,
             buffer: ReadBuffer::default(),
@@ -193,7 +195,7 @@ fn unexpected_response() -> ReadError {
     ReadError::Metadata("unexpected response type from the metadata service".to_owned())
 }
 
-/// Streams an object's data to a client. Holds at most two stripes in memory, and more than one
+/// Streams an object's data to a client. Holds at most four stripes in memory, and more than one
 /// only if memory is plentiful. While the client pauses, other requests can reclaim that memory.
 pub struct ObjectReader {
     gateway: Gateway,
@@ -206,8 +208,7 @@ pub struct ObjectReader {
     position: u64,
     end: u64,
     key_state: KeyState,
-    /// Whether the read is small enough to be cached.
-    is_cacheable: bool,
+    flow: Flow,
     /// Maximum number of bytes gathered in one step.
     max_step_bytes: usize,
     /// Data up to this offset is copied rather than lent to the client.
@@ -275,7 +276,7 @@ impl ObjectReader {
     /// time.
     fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
-        let is_last_step = self.position == self.end && self.buffer.prefetch.is_none();
+        let is_last_step = self.position == self.end && self.buffer.prefetches.is_empty();
         if is_last_step
             && self.end - self.delivered_offset <= COPY_CHUNK_BYTES as u64
             && !ready_chunks.is_empty()
@@ -367,74 +368,68 @@ impl ObjectReader {
             Some(segment) => Gather::expected_transports(
                 &self.gateway.shared,
                 &segment.row,
-                self.next_step(&segment).stored_range,
+                self.next_step(&segment, self.max_step_bytes).stored_range,
             ),
         }
     }
 
-    /// Buffers the segment's data at `position` from the cache. Returns false on a miss.
+    /// Buffers the rest of the page at `position` from the cache. Returns false on a miss.
     fn take_cached(&mut self, segment: &Segment) -> bool {
-        let step = self.next_step(segment);
-        let Some((extent, requested_range)) = self.cache_ranges(segment, &step) else {
+        let step = self.next_step(segment, self.bytes_in_pages(segment, 1));
+        let cache = &self.gateway.shared.cache;
+        let Some(bytes) = cache.get_page(self.pages(segment), step.stored_range.clone()) else {
             return false;
         };
-        let Some(bytes) = self.gateway.shared.cache.get(extent, requested_range) else {
-            return false;
-        };
-        self.position += step.plaintext_bytes as u64;
+        self.pass(&step);
         self.buffer.add(&step, vec![bytes]);
         true
     }
 
-    /// Returns the cache keys of the whole segment and of the requested part, as ranges of the
-    /// stripe. Returns `None` if the read is not cacheable.
-    fn cache_ranges(
-        &self,
-        segment: &Segment,
-        step: &ReadStep,
-    ) -> Option<(cache::StripeRange, cache::StripeRange)> {
+    /// Moves `position` past a step, and lets the next one grow.
+    fn pass(&mut self, step: &ReadStep) {
+        self.position += step.plaintext_bytes as u64;
+        self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
+    }
+
+    /// Returns the number of object bytes from `position` to the end of the next `page_count` pages.
+    fn bytes_in_pages(&self, segment: &Segment, page_count: usize) -> usize {
+        page_count * PAGE_BYTES - (self.position - segment.object_offset) as usize % PAGE_BYTES
+    }
+
+    fn pages(&self, segment: &Segment) -> Pages {
         let Extent {
             stripe,
             offset,
             bytes,
         } = segment.extent;
-        let bytes = if step.packages.is_some() {
-            stored_bytes(bytes as usize) as u32
-        } else {
-            bytes
+        let stored_size = |bytes: usize| match self.key_state {
+            KeyState::Unencrypted => bytes,
+            KeyState::Locked | KeyState::Unlocked(_) => stored_bytes(bytes),
         };
-        let requested_range = &step.stored_range;
-        let digest = *segment.row.digests.last()?;
-        let to_stripe_range = |start, end| cache::StripeRange {
-            stripe,
-            digest,
-            start,
-            end,
-        };
-        self.is_cacheable.then(|| {
-            (
-                to_stripe_range(offset, offset + bytes),
-                to_stripe_range(requested_range.start as u32, requested_range.end as u32),
-            )
-        })
+        Pages {
+            extent: StripeRange {
+                stripe,
+                digest: segment.row.digests[TOTAL_SHARDS - 1],
+                start: offset,
+                end: offset + stored_size(bytes as usize) as u32,
+            },
+            page_bytes: stored_size(PAGE_BYTES),
+        }
     }
 
-    /// Plans the next read within `segment`, which must contain `position`.
-    fn next_step(&self, segment: &Segment) -> ReadStep {
+    /// Plans a read of about `max_bytes` within `segment`, which must contain `position`.
+    fn next_step(&self, segment: &Segment, max_bytes: usize) -> ReadStep {
         let (extent, offset_in_segment) = (segment.extent, self.position - segment.object_offset);
         let end = (u64::from(extent.bytes)).min(offset_in_segment + self.end - self.position);
         let requested_range = offset_in_segment as usize..end as usize;
         let (requested_range, packages) = if let KeyState::Unencrypted = self.key_state {
             (
-                requested_range.start
-                    ..requested_range
-                        .end
-                        .min(requested_range.start + self.max_step_bytes),
+                requested_range.start..requested_range.end.min(requested_range.start + max_bytes),
                 None,
             )
         } else {
             let (requested_range, package_range) =
-                limit_to_packages(requested_range, self.max_step_bytes, &extent);
+                limit_to_packages(requested_range, max_bytes, &extent);
             (requested_range, Some(package_range))
         };
         let stored_range = packages.as_ref().map_or(&requested_range, |package_range| {
@@ -449,40 +444,34 @@ impl ObjectReader {
         }
     }
 
-    /// Buffers the next stripe's data, and starts prefetching the one after it. Returns false at
-    /// the end of the range. Cancel safe.
+    /// Buffers the next stripe's data or the next cached page, and starts prefetching the stripes
+    /// after it. Returns false at the end of the range. Cancel safe.
     async fn advance(&mut self) -> Result<bool, ReadError> {
-        if self.buffer.prefetch.is_none() && !self.start_fetch(true).await? {
-            return Ok(false);
+        if self.buffer.prefetches.is_empty() {
+            if self.position >= self.end {
+                return Ok(false);
+            }
+            let segment = self.current_segment().await?;
+            if !self.take_cached(&segment) {
+                self.start_fetch(&segment, true).await?;
+            }
         }
         // There is no prefetch if the data came from the cache.
-        if let Some(prefetch) = self.buffer.prefetch.as_mut() {
-            let gather_future = self
-                .gateway
-                .shared
-                .counters
-                .gather
-                .measure(prefetch.gather.finish());
+        if let Some(prefetch) = self.buffer.prefetches.front_mut() {
+            let shared = &self.gateway.shared;
+            let gather_future = shared.counters.gather.measure(prefetch.gather.finish());
             let gather_result = trace::with_span("read stripe", gather_future).await;
-            let prefetch = self.buffer.prefetch.take();
+            let prefetch = self.buffer.prefetches.pop_front();
             let chunks = gather_result?;
-            if let Some(Prefetch {
-                step, cache_range, ..
-            }) = prefetch
-            {
-                if let Some(cache_range) = cache_range {
-                    self.gateway.shared.cache.offer(cache_range, &chunks);
-                }
+            if let Some(Prefetch { step, pages, .. }) = prefetch {
+                shared
+                    .cache
+                    .offer_pages(pages, step.stored_range.clone(), &chunks);
                 self.buffer.add(&step, chunks);
             }
         }
         self.ready_at = Instant::now();
-        let is_full_step = self.max_step_bytes == STRIPE_DATA_BYTES_MAX;
-        if is_full_step
-            && self.position < self.end
-            && self.gateway.shared.memory.reclaim_headroom()
-            && let Err(error) = self.start_fetch(false).await
-        {
+        if let Err(error) = self.read_ahead().await {
             // The buffered data can still be delivered. The failed fetch is retried when its data
             // is needed.
             tracing::debug!(%error, "read-ahead of a stripe failed");
@@ -490,41 +479,62 @@ impl ObjectReader {
         Ok(true)
     }
 
-    /// Takes the data at `position` from the cache, or starts gathering it. Returns false at the
-    /// end of the range, or if `wait` is false and the gather cannot start now.
-    async fn start_fetch(&mut self, wait: bool) -> Result<bool, ReadError> {
-        if self.position >= self.end {
-            return Ok(false);
+    /// Starts as many prefetches as memory allows, up to the next cached page.
+    async fn read_ahead(&mut self) -> Result<(), ReadError> {
+        while self.max_step_bytes == STRIPE_DATA_BYTES_MAX && self.position < self.end {
+            let memory = &self.gateway.shared.memory;
+            let has_memory = match self.buffer.prefetches.len() {
+                0 => memory.reclaim_headroom(),
+                PREFETCHES_MAX.. => false,
+                _ => memory.has_headroom_for(STRIPE_DATA_BYTES_MAX),
+            };
+            if !has_memory {
+                break;
+            }
+            let segment = self.current_segment().await?;
+            if !self.start_fetch(&segment, false).await? {
+                break;
+            }
         }
-        let segment = self.current_segment().await?;
-        if self.take_cached(&segment) {
-            return Ok(true);
-        }
-        let step = self.next_step(&segment);
-        let cache_range = self
-            .cache_ranges(&segment, &step)
-            .map(|(_, requested_range)| requested_range);
+        Ok(())
+    }
+
+    /// Starts gathering the data from `position` to the next cached page. Unless `wait` is set,
+    /// returns false if the data is cached or the gather cannot start now.
+    async fn start_fetch(&mut self, segment: &Segment, wait: bool) -> Result<bool, ReadError> {
         let Gateway {
             shared,
             single_flight,
             ..
         } = &self.gateway;
-        match single_flight
-            .read(shared, &segment.row, step.stored_range.clone(), wait)
-            .await?
+        let (mut step, pages) = (
+            self.next_step(segment, self.max_step_bytes),
+            self.pages(segment),
+        );
+        match shared
+            .cache
+            .first_cached_page(pages, step.stored_range.clone())
         {
-            Some(gather) => {
-                self.position += step.plaintext_bytes as u64;
-                self.buffer.prefetch = Some(Prefetch {
-                    gather,
-                    step,
-                    cache_range,
-                });
-                self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
-                Ok(true)
+            Some(0) if !wait => return Ok(false),
+            None | Some(0) => {}
+            Some(page_count) => {
+                step = self.next_step(segment, self.bytes_in_pages(segment, page_count));
             }
-            None => Ok(false),
         }
+        let range = step.stored_range.clone();
+        let Some(gather) = single_flight
+            .read(shared, self.flow, &segment.row, range, wait)
+            .await?
+        else {
+            return Ok(false);
+        };
+        self.pass(&step);
+        self.buffer.prefetches.push_back(Prefetch {
+            gather,
+            step,
+            pages,
+        });
+        Ok(true)
     }
 
     /// Returns the segment that contains `position`, querying the metadata service for more

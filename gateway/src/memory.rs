@@ -1,8 +1,8 @@
-//! Allocates registered memory to requests, in FIFO order and without deadlock.
+//! Allocates registered memory to requests, fairly and without deadlock.
 //!
 //! **No request waits for memory while holding some**, except the request at the head of the queue,
 //! which holds the allocation lock. Every holder therefore finishes and releases its memory, and
-//! waiters are served in arrival order. A request that would merely be faster with more memory
+//! users are served in turns ([`turns`]). A request that would merely be faster with more memory
 //! takes only memory that is free ([`Memory::try_take`]).
 //!
 //! A reader's buffered data is evicted if its client pauses and other requests need the memory
@@ -14,6 +14,9 @@
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
+mod turns;
+
+pub(crate) use turns::Flow;
 
 use buffer_pool::BufferPool;
 use bytes::Bytes;
@@ -27,6 +30,7 @@ use tenfour_encryption::PACKAGE_PLAINTEXT_BYTES;
 use tenfour_rdma::{Buffer, Frozen, Pool};
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tokio::time::{sleep, timeout};
+use turns::Turns;
 
 /// Maximum number of spares. `SPARES_POOL_DIVISOR` also limits them to a fraction of the pool.
 const SPARES_MAX: usize = 12;
@@ -45,7 +49,7 @@ const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Memory {
     pool: Pool,
-    allocation_lock: tokio::sync::Mutex<()>,
+    allocation_lock: Turns,
     acquire_timeout: Duration,
     readahead: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
@@ -81,7 +85,7 @@ impl Memory {
         let (readahead, lent_bytes) = Default::default();
         let [encrypt_buffers, decrypt_buffers] = [1, DECRYPT_BATCH_PACKAGES]
             .map(|package_count| BufferPool::new(package_count * PACKAGE_PLAINTEXT_BYTES));
-        let allocation_lock = tokio::sync::Mutex::new(());
+        let allocation_lock = Turns::new();
         Self {
             pool,
             allocation_lock,
@@ -94,14 +98,25 @@ impl Memory {
         }
     }
 
-    /// Waits for one buffer of each length. The caller must hold no other pool memory.
+    /// Like `take_for`, for work that belongs to no single user.
     pub(crate) async fn take(&self, lengths: &[usize]) -> Result<Vec<Buffer>, MemoryExhausted> {
+        self.take_for(Flow::default(), lengths).await
+    }
+
+    /// Waits for one buffer of each length. The caller must hold no other pool memory, except
+    /// prefetches that [`Memory::has_headroom_for`] allowed.
+    pub(crate) async fn take_for(
+        &self,
+        flow: Flow,
+        lengths: &[usize],
+    ) -> Result<Vec<Buffer>, MemoryExhausted> {
         if let Some(buffers) = self.try_take(lengths) {
             return Ok(buffers);
         }
         let allocation = async {
-            let _guard = self.allocation_lock.lock().await;
-            self.reclaim(lengths.iter().sum());
+            let bytes = lengths.iter().sum();
+            let _turn = self.allocation_lock.take(flow, bytes).await;
+            self.reclaim(bytes);
             let mut buffers = Vec::with_capacity(lengths.len());
             for length in lengths {
                 buffers.push(self.allocate_buffer(*length).await?);
@@ -177,6 +192,13 @@ impl Memory {
         let half_capacity = self.pool.capacity_bytes() / 2;
         self.reclaim(half_capacity + 1);
         self.pool.free_bytes() > half_capacity
+    }
+
+    /// Returns whether half of the pool stays free if `bytes` are taken. A reader may keep such
+    /// memory while it waits for more, since all of it together cannot block the request at the
+    /// head of the queue.
+    pub(crate) fn has_headroom_for(&self, bytes: usize) -> bool {
+        self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
     }
 
     /// How long a request may hold memory for a slow sender while other requests wait. Shorter than

@@ -21,6 +21,7 @@ use crate::etag::{EtagOptions, HashError, StripeSubmitter};
 use crate::failpoints;
 use crate::fanout::{DurableStripe, FanoutError, write_stripe_shards};
 use crate::gateway::Gateway;
+use crate::memory::Flow;
 use crate::pack::Batch;
 use crate::shared::Shared;
 use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
@@ -77,7 +78,9 @@ impl Gateway {
             .metadata()
             .group_of(authorization.bucket.id, destination.key());
 
-        let (summary, durable_data) = self.write_stripes(group, source).await?;
+        let (summary, durable_data) = self
+            .write_stripes(group, Flow::of(authorizer.account()), source)
+            .await?;
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
         //    PUT takes effect here. A crash before the commit is sent leaves what step 6 left;
@@ -98,6 +101,7 @@ impl Gateway {
     pub(crate) async fn write_stripes(
         &self,
         group: MetaGroupId,
+        flow: Flow,
         source: &mut dyn Source,
     ) -> Result<(BodySummary, DurableData), WriteError> {
         let shared = &*self.shared;
@@ -139,7 +143,7 @@ impl Gateway {
             let ticket = lease.allocate_stripe(group);
             let id = ticket.id();
             let buffers =
-                acquire_stripe_memory(shared, geometry, &mut in_flight, &mut written_stripes)
+                acquire_stripe_memory(shared, flow, geometry, &mut in_flight, &mut written_stripes)
                     .await?;
             failpoints::trigger(failpoints::LEASED);
 
@@ -297,6 +301,7 @@ fn validate_request(destination: &Destination, size: u64) -> Result<(), WriteErr
 /// stripes; it waits for those to be written first.
 async fn acquire_stripe_memory<F>(
     shared: &Shared,
+    flow: Flow,
     geometry: StripeGeometry,
     in_flight: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
@@ -307,10 +312,12 @@ where
     let lengths = buffer_sizes(geometry);
     loop {
         return match shared.memory.try_take(&lengths) {
-            None if in_flight.is_empty() => shared.memory.take(&lengths).await.map_err(|_| {
-                increment(&shared.counters.memory_timeouts);
-                WriteError::Overloaded
-            }),
+            None if in_flight.is_empty() => {
+                shared.memory.take_for(flow, &lengths).await.map_err(|_| {
+                    increment(&shared.counters.memory_timeouts);
+                    WriteError::Overloaded
+                })
+            }
             None => {
                 written_stripes.push(in_flight.next().await)?;
                 continue;

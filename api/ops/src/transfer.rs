@@ -27,6 +27,10 @@ pub trait Authorize: Send + Sync {
     fn bucket_name(&self) -> Option<&BucketName> {
         None
     }
+    /// Identifies the requester in queues that serve users in turns. Empty for the cluster itself.
+    fn account(&self) -> &str {
+        ""
+    }
     /// Identifies the requester in events. Called only for buckets with a notification
     /// configuration.
     fn event_origin(&self) -> EventOrigin {

@@ -16,7 +16,8 @@ pub(super) struct ReadBuffer {
     pub(super) ready_chunks: VecDeque<Bytes>,
     /// Used instead of `ready_chunks` for encrypted objects.
     pub(super) packages: VecDeque<EncryptedPackages>,
-    pub(super) prefetch: Option<Prefetch>,
+    /// The reads of the data that follows, in order.
+    pub(super) prefetches: VecDeque<Prefetch>,
 }
 
 impl ReadBuffer {
@@ -38,7 +39,7 @@ impl ReadBuffer {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.ready_chunks.is_empty() && self.packages.is_empty() && self.prefetch.is_none()
+        self.ready_chunks.is_empty() && self.packages.is_empty() && self.prefetches.is_empty()
     }
 }
 
@@ -51,7 +52,7 @@ impl Readahead for ReadBuffer {
             .chain(self.packages.iter().map(EncryptedPackages::buffered_bytes));
         chunk_sizes
             .chain(
-                self.prefetch
+                self.prefetches
                     .iter()
                     .map(|prefetch| prefetch.step.stored_range.len()),
             )
@@ -74,6 +75,5 @@ pub(super) struct ReadStep {
 pub(super) struct Prefetch {
     pub(super) gather: SharedRead,
     pub(super) step: ReadStep,
-    /// The cache key for the data, if it is cacheable.
-    pub(super) cache_range: Option<cache::StripeRange>,
+    pub(super) pages: cache::Pages,
 }

@@ -7,6 +7,7 @@
 //! encrypted.
 
 use crate::gateway::Gateway;
+use crate::memory::Flow;
 use crate::put::DurableData;
 use std::time::Duration;
 use tenfour_kms::EncryptionRequest;
@@ -234,7 +235,11 @@ impl Gateway {
                 checksums.iter().map(|checksum| checksum.kind).collect(),
             );
             let outcome = self
-                .write_stripes(group, &mut write_encryption.attach_key(&mut relay))
+                .write_stripes(
+                    group,
+                    Flow::default(),
+                    &mut write_encryption.attach_key(&mut relay),
+                )
                 .await;
             let (summary, part_data) = outcome.map_err(|error| relay.root_cause(error))?;
             // Verify the checksums, because the plaintext is the only other copy and is about to be

@@ -10,6 +10,7 @@ mod reads;
 pub(crate) use reads::SharedRead;
 
 use crate::gather::GatherError;
+use crate::memory::Flow;
 use crate::shared::Shared;
 use coalescer::Coalescer;
 use reads::InFlightReads;
@@ -112,11 +113,12 @@ impl SingleFlight {
     pub(crate) async fn read(
         &self,
         shared: &Arc<Shared>,
+        flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<SharedRead>, GatherError> {
-        let read = SharedRead::start(&self.reads, shared, row, range, wait).await?;
+        let read = SharedRead::start(&self.reads, shared, flow, row, range, wait).await?;
         if read.as_ref().is_some_and(SharedRead::is_joined) {
             increment(&self.counters.shared_reads);
         }

@@ -5,6 +5,7 @@
 
 use crate::cache::StripeRange;
 use crate::gather::{Gather, GatherError};
+use crate::memory::Flow;
 use crate::shared::Shared;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -43,6 +44,7 @@ pub(crate) struct SharedRead {
 struct ReadSpec {
     reads: Arc<InFlightReads>,
     shared: Arc<Shared>,
+    flow: Flow,
     row: Arc<StripeRow>,
     range: Range<usize>,
 }
@@ -53,6 +55,7 @@ impl SharedRead {
     pub(super) async fn start(
         reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
+        flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         wait: bool,
@@ -60,6 +63,7 @@ impl SharedRead {
         let spec = ReadSpec {
             reads: reads.clone(),
             shared: shared.clone(),
+            flow,
             row: row.clone(),
             range,
         };
@@ -78,7 +82,7 @@ impl SharedRead {
             false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => {
                 return Ok(None);
             }
-            false => match Gather::start(shared, row, spec.range.clone(), false).await? {
+            false => match Gather::start(shared, flow, row, spec.range.clone(), false).await? {
                 None => return Ok(None),
                 started_gather => started_gather,
             },
@@ -151,7 +155,7 @@ impl ReadSpec {
                 range_key,
             },
         );
-        let (row, range) = (self.row, self.range);
+        let (flow, row, range) = (self.flow, self.row, self.range);
         let read_future = async move {
             let _registration: Registration = registration;
             let gather: Option<Gather> = match started_gather {
@@ -160,7 +164,7 @@ impl ReadSpec {
                         .nodes
                         .wake_holders(&shared.metadata.map(), &row)
                         .await;
-                    Gather::start(&shared, &row, range, true).await?
+                    Gather::start(&shared, flow, &row, range, true).await?
                 }
                 started_gather => started_gather,
             };

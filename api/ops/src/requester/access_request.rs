@@ -10,6 +10,7 @@ use crate::{Backend, OpError};
 use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::sync::Arc;
+use tenfour_access::session::SessionSubject;
 use tenfour_access::{
     ACCOUNT, ApplicablePolicies, Context, Decision, Identity, PrincipalKind, condition_keys,
 };
@@ -498,6 +499,18 @@ fn identity_policies_use_tags(config: &Config) -> bool {
 }
 
 impl Authorize for AccessRequest {
+    /// Temporary credentials count as their user or role, so that more sessions get no more turns.
+    fn account(&self) -> &str {
+        match self.requester.session.as_ref().map(|session| &session.of) {
+            None => &self.requester.access_key,
+            Some(
+                SessionSubject::User { access_key, .. }
+                | SessionSubject::Federated { access_key, .. },
+            ) => access_key,
+            Some(SessionSubject::Role { id, .. }) => id,
+        }
+    }
+
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let (identity, bucket) = self.resolve(config)?;
         if let Some(prerequisite) = &self.details.prerequisite {

@@ -123,6 +123,35 @@ async fn cache_hit_needs_no_node_and_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_object_is_served_from_cached_pages_and_nodes() {
+    let mut cluster = Cluster::start(14, 1).await;
+    let config = GatewayConfig {
+        cache_bytes: 64 << 20,
+        ..cluster.gateway_config()
+    };
+    let gateway = cluster.gateway_with(config).await;
+    let body = pattern(3, (33 << 20) + 77);
+    put(&gateway, "weights", body.clone()).await.unwrap();
+    let read_range = async |start: usize, end: usize| {
+        let range = ReadRange::From(start as u64, Some(end as u64));
+        assert!(read(&gateway, "weights", range).await.unwrap() == body[start..end]);
+    };
+    // Cache an unaligned range across two stripes, which the first full read then finds.
+    for _ in 0..2 {
+        read_range((7 << 20) + 5, (13 << 20) - 9).await;
+    }
+    assert_eq!(cache_hits(&gateway), 0);
+    read_range(0, body.len()).await;
+    assert_eq!(cache_hits(&gateway), 4, "the whole pages of the range");
+    read_range(0, body.len()).await;
+    for id in 0..14 {
+        cluster.stop_node(id).await;
+    }
+    read_range(0, body.len()).await;
+    read_range(999_999, 22_222_222).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_readers_share_work_and_never_see_old_version() {
     const READERS: usize = 200;
     let cluster = Cluster::start(14, 1).await;

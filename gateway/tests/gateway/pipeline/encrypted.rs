@@ -578,7 +578,7 @@ async fn cache_holds_ciphertext() {
         })
         .await;
     let data_key = DataKey::random();
-    let sizes = [1, 4096, 100_000, 900_000];
+    let sizes = [1, 4096, 100_000, 900_000, 3_300_000];
     for bytes in sizes {
         store(
             &gateway,
