@@ -119,9 +119,8 @@ impl Cluster {
         if options.encrypt {
             command.arg("--encrypt");
         }
-        if !options.cache {
-            command.args(["--cache", "0"]);
-        }
+        // The default depends on the machine, whereas the memory limit of `resources` is fixed.
+        command.args(["--cache", if options.cache { "256MiB" } else { "0" }]);
         let bind_address = if network.is_some() {
             "0.0.0.0"
         } else {

@@ -129,6 +129,7 @@ pub(crate) fn cluster_section(
         wire_encryption: WireEncryption::of_process(),
         rdma_traffic_class: None,
         rdma_service_level: None,
+        busy_poll_us: 0,
     }
 }
 

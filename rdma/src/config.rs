@@ -1,7 +1,7 @@
 //! Domain configuration and the fabric's limits.
 
 use crate::{ClusterKey, Provider};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
 use std::time::Duration;
 use tenfour_types::{Scaled, WireEncryption};
 
@@ -93,7 +93,7 @@ pub struct Tunables {
     pub receiver_not_ready_retries: u32,
     /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency,
     /// which pays off between two busy processes with a core each. On a shared core, it delays
-    /// every step by this long. Default zero.
+    /// every step by this long. Defaults to the process-wide setting, initially zero.
     pub busy_poll: Duration,
     /// `verbs`: the packets' traffic class, six bits of DSCP and two of ECN. Defaults to the
     /// process-wide setting, initially [`TRAFFIC_CLASS`].
@@ -112,11 +112,17 @@ pub const SERVICE_LEVELS: u8 = 16;
 
 static PROCESS_TRAFFIC_CLASS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS);
 static PROCESS_SERVICE_LEVEL: AtomicU8 = AtomicU8::new(0);
+static PROCESS_BUSY_POLL_US: AtomicU16 = AtomicU16::new(0);
 
 /// Sets the traffic class and service level that [`Tunables::default`] returns in this process.
 pub fn set_process_qos(traffic_class: u8, service_level: u8) {
     PROCESS_TRAFFIC_CLASS.store(traffic_class, Ordering::Relaxed);
     PROCESS_SERVICE_LEVEL.store(service_level, Ordering::Relaxed);
+}
+
+/// Sets the `busy_poll` time that [`Tunables::default`] returns in this process.
+pub fn set_process_busy_poll(microseconds: u16) {
+    PROCESS_BUSY_POLL_US.store(microseconds, Ordering::Relaxed);
 }
 
 impl Tunables {
@@ -135,7 +141,7 @@ impl Default for Tunables {
             operation_timeout: Duration::from_secs(10),
             receiver_not_ready_timer: Duration::from_millis(100),
             receiver_not_ready_retries: 20,
-            busy_poll: Duration::ZERO,
+            busy_poll: Duration::from_micros(PROCESS_BUSY_POLL_US.load(Ordering::Relaxed).into()),
             traffic_class: PROCESS_TRAFFIC_CLASS.load(Ordering::Relaxed),
             service_level: PROCESS_SERVICE_LEVEL.load(Ordering::Relaxed),
         }

@@ -27,6 +27,7 @@ use crate::wire::{EncryptionOffer, Protection};
 use aws_lc_rs::error::Unspecified;
 use key::ClusterKey;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tenfour_types::Scaled;
 use thiserror::Error;
@@ -45,6 +46,14 @@ const OPENING_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
 const SUPPORTS_TLS: u8 = 0x80;
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
+
+static USES_LEGACY_RECORDS: AtomicBool = AtomicBool::new(false);
+
+/// Makes this process's later handshakes select the legacy records, so that `tenfour bench fabric`
+/// can compare them with TLS. Both ends must have the same setting.
+pub fn use_legacy_records(is_legacy: bool) {
+    USES_LEGACY_RECORDS.store(is_legacy, Ordering::Relaxed);
+}
 
 /// Why the handshake failed.
 #[derive(Debug, Error)]
@@ -281,7 +290,9 @@ fn build_opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeE
         |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
     let ephemeral_key = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral_key.public_key);
-    bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS;
+    if !USES_LEGACY_RECORDS.load(Ordering::Relaxed) {
+        bytes[MAGIC.len() + NONCE_BYTES - 1] |= SUPPORTS_TLS;
+    }
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
     bytes.extend_from_slice(hello);
     Ok((bytes, ephemeral_key))

@@ -53,7 +53,7 @@ mod wire;
 pub use completion::Completion;
 pub use config::{
     ConnectOptions, DomainConfig, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX, SERVICE_LEVELS,
-    TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_process_qos,
+    TRAFFIC_CLASS, Tunables, WHILE_CONNECTED, set_process_busy_poll, set_process_qos,
 };
 pub use connection::Connection;
 pub use domain::Domain;

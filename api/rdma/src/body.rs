@@ -5,7 +5,7 @@
 //! (the client's write access to a buffer) is sealed before its data is used, and a READ makes a
 //! copy. The data is then copied once into the pipeline's buffer, and hashed there.
 //!
-//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their BLAKE3
+//! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, their digest
 //! matches the authenticated message, and every digest and checksum from the client is correct.
 
 use crate::context::{RequestState, SessionContext};
@@ -21,7 +21,8 @@ use tenfour_ops::transfer::{BodySummary, ComputedDigests, Source, SourceError, W
 use tenfour_rdma::{Buffer, Completion, Grant, Open, Remote};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
-    CHUNK_BYTES, CHUNKS_OPEN_MAX, Content, PULL_RANGES_MAX, ToClient, TransferMode,
+    CHUNK_BYTES, CHUNKS_OPEN_MAX, Content, PULL_RANGES_MAX, ToClient, TransferMode, crc64_digest,
+    is_crc64_digest,
 };
 use tenfour_types::{Checksum, ChecksumKind, Scaled};
 use tokio::sync::mpsc;
@@ -37,7 +38,7 @@ const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
 pub(super) struct ExpectedDigests {
-    blake3_digest: [u8; 32],
+    digest: [u8; 32],
     md5: Option<[u8; 16]>,
     checksum: Option<Checksum>,
     checksum_kind: ChecksumKind,
@@ -61,7 +62,7 @@ impl ExpectedDigests {
             .as_ref()
             .map_or(kind, |declared_checksum| declared_checksum.kind);
         Ok(Self {
-            blake3_digest: content.digest,
+            digest: content.digest,
             md5: content.md5,
             checksum,
             checksum_kind: kind,
@@ -77,7 +78,8 @@ pub(super) struct Body<'a> {
     transfer: Transfer<'a>,
     slow_client_guard: SlowClientGuard,
     hashers: Option<Hashers>,
-    blake3_hasher: blake3::Hasher,
+    /// `None` if the digest is a CRC, which the pipeline derives from its block checksums.
+    blake3_hasher: Option<blake3::Hasher>,
     expected: ExpectedDigests,
 }
 
@@ -157,6 +159,7 @@ impl<'a> Body<'a> {
                 })
             }
         };
+        let uses_crc64 = context.accepts_crc64 && is_crc64_digest(&expected.digest);
         Ok(Self {
             context,
             size,
@@ -167,7 +170,7 @@ impl<'a> Body<'a> {
                 RATE_CHECK_WINDOW.scaled(),
             ),
             hashers: Some(Hashers::new([expected.checksum_kind])),
-            blake3_hasher: blake3::Hasher::new(),
+            blake3_hasher: (!uses_crc64).then(blake3::Hasher::new),
             expected,
         })
     }
@@ -420,7 +423,9 @@ impl Source for Body<'_> {
         let data = output.get(..bytes).unwrap_or_default();
         self.slow_client_guard.record_received(data.len());
         self.bytes_read += data.len() as u64;
-        self.blake3_hasher.update(data);
+        if let Some(hasher) = &mut self.blake3_hasher {
+            hasher.update(data);
+        }
         if let Some(hashers) = &mut self.hashers {
             hashers.update(data);
         }
@@ -432,7 +437,7 @@ impl Source for Body<'_> {
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
+        self.blake3_hasher.is_none() || self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError> {
@@ -443,7 +448,15 @@ impl Source for Body<'_> {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        if self.blake3_hasher.finalize() != blake3::Hash::from_bytes(self.expected.blake3_digest) {
+        let digest = match &self.blake3_hasher {
+            Some(hasher) => Some(hasher.finalize()),
+            None => digests
+                .crc64
+                .map(crc64_digest)
+                .map(blake3::Hash::from_bytes),
+        };
+        // `Hash` compares in constant time.
+        if digest != Some(blake3::Hash::from_bytes(self.expected.digest)) {
             return Err(SourceError::SignatureMismatch);
         }
         let checksums = hashers.finish(&digests);

@@ -43,6 +43,8 @@ pub(super) struct SessionContext {
     pub(super) requester: Requester,
     pub(super) outgoing: Outgoing,
     pub(super) allocator: ClientAllocator,
+    /// Whether the greeting offered CRC digests in place of BLAKE3.
+    pub(super) accepts_crc64: bool,
     /// Limits the number of partly received part lists.
     pub(super) part_list_permits: Semaphore,
     pub(super) slots: Slots,
@@ -247,7 +249,7 @@ impl SessionContext {
 
 fn method_name(operation: &Operation) -> &'static str {
     match operation {
-        Operation::Get { .. } => "GET",
+        Operation::Get { .. } | Operation::GetCrc64 { .. } => "GET",
         Operation::Head(_) => "HEAD",
         Operation::Put { .. } => "PUT",
         Operation::Delete { .. } => "DELETE",

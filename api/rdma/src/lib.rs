@@ -15,6 +15,7 @@ mod body;
 mod buckets;
 mod channel;
 mod context;
+mod digest;
 mod encryption;
 mod follow_up;
 mod listing;
@@ -67,6 +68,9 @@ pub struct RdmaConfig {
     /// is on another host and supports encryption; other connections only if the client requests
     /// it.
     pub encryption: WireEncryption,
+    /// Whether `verbs` and `tcp` clients may protect data with a CRC in place of BLAKE3, as `shm`
+    /// clients do. That detects corruption but not tampering. Off by default.
+    pub trusts_network: bool,
     /// Timeouts and other settings of the fabric.
     pub tunables: Tunables,
     /// The audit log; disabled by default.
@@ -88,6 +92,7 @@ impl RdmaConfig {
             idle_timeout: Duration::from_secs(15),
             shutdown_timeout: Duration::from_secs(20),
             encryption: WireEncryption::default(),
+            trusts_network: false,
             tunables: Tunables::default(),
             audit: AuditLog::default(),
             request_counters: Arc::default(),

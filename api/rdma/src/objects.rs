@@ -2,6 +2,7 @@
 
 use crate::body::{Body, ExpectedDigests};
 use crate::context::{FinalWrite, RequestState, SessionContext};
+use crate::digest::{Digester, stored_crc64};
 use crate::encryption;
 use crate::memory::Permit;
 use std::collections::VecDeque;
@@ -265,11 +266,11 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
-        (read, destination): (Read, Option<Remote>),
+        request: (Read, Option<Remote>, bool),
         state: &mut RequestState,
     ) -> (Result<Response, Rejection>, FinalWrite) {
         match self
-            .read_into(access, (key, version_selector), (read, destination), state)
+            .read_into(access, (key, version_selector), request, state)
             .await
         {
             Ok((response, final_write)) => (Ok(response), final_write),
@@ -281,7 +282,7 @@ impl SessionContext {
         &self,
         access: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
-        (read, destination): (Read, Option<Remote>),
+        (read, destination, uses_crc64): (Read, Option<Remote>, bool),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
         let access = access_for_operation(
@@ -327,7 +328,15 @@ impl SessionContext {
             );
             return Err(Rejection::new("InvalidRequest", message));
         }
-        let mut writer = ClientMemoryWriter::new(self, destination, range_bytes);
+        let digester = if uses_crc64 {
+            let is_whole_plaintext = range == (0, manifest.size) && attributes.encryption.is_none();
+            stored_crc64(&manifest.checksums)
+                .filter(|_| is_whole_plaintext)
+                .map_or(Digester::Crc64(0), Digester::StoredCrc64)
+        } else {
+            Digester::Blake3(Box::default())
+        };
+        let mut writer = ClientMemoryWriter::new(self, destination, range_bytes, digester);
         while writer.remaining() > 0 {
             match body.next().await {
                 Some(data) => writer.push(&data?).await?,
@@ -507,7 +516,7 @@ struct ClientMemoryWriter<'a> {
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
     pending_writes: VecDeque<(Completion<()>, Permit)>,
-    hasher: blake3::Hasher,
+    digester: Digester,
 }
 
 struct Chunk {
@@ -518,8 +527,12 @@ struct Chunk {
 }
 
 impl<'a> ClientMemoryWriter<'a> {
-    fn new(context: &'a SessionContext, destination: Option<Remote>, bytes: u64) -> Self {
-        let hasher = blake3::Hasher::new();
+    fn new(
+        context: &'a SessionContext,
+        destination: Option<Remote>,
+        bytes: u64,
+        digester: Digester,
+    ) -> Self {
         Self {
             context,
             destination,
@@ -527,7 +540,7 @@ impl<'a> ClientMemoryWriter<'a> {
             copied_bytes: 0,
             chunk: None,
             pending_writes: VecDeque::new(),
-            hasher,
+            digester,
         }
     }
 
@@ -560,7 +573,7 @@ impl<'a> ClientMemoryWriter<'a> {
             if let Some(space) = free_space.get_mut(..head.len()) {
                 space.copy_from_slice(head);
             }
-            self.hasher.update(head);
+            self.digester.update(head);
             chunk.filled_bytes += head.len();
             self.copied_bytes += head.len() as u64;
             self.chunk = Some(chunk);
@@ -637,7 +650,7 @@ impl<'a> ClientMemoryWriter<'a> {
         let final_write = last_chunk
             .zip(destination)
             .map(|(chunk, destination)| (chunk.buffer.freeze(), destination, chunk.permit));
-        (*self.hasher.finalize().as_bytes(), final_write)
+        (self.digester.finish(), final_write)
     }
 }
 

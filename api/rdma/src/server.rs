@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_ops::Backend;
 use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_rdma::{
-    Connection, Endpoint, IncomingConnection, ListenError, Listener, OpenError,
+    Connection, Endpoint, IncomingConnection, ListenError, Listener, OpenError, Provider,
     UnauthenticatedPeer, UnauthenticatedPeers,
 };
 use tenfour_types::WireEncryption;
@@ -183,10 +183,12 @@ impl RdmaServer {
                 unauthenticated_peers.admit(),
             );
             let encryption = config.encryption;
+            let accepts_crc64 = config.trusts_network || incoming.provider() == Provider::Shm;
             let pending_client = PendingClient {
                 shared,
                 authenticator,
                 encryption,
+                accepts_crc64,
                 client_memory,
                 permit,
                 peer,
@@ -217,6 +219,7 @@ struct PendingClient {
     shared: Arc<ServerState>,
     authenticator: Arc<Authenticator>,
     encryption: WireEncryption,
+    accepts_crc64: bool,
     client_memory: ClientMemory,
     permit: OwnedSemaphorePermit,
     /// Held until the client has logged in.
@@ -234,8 +237,9 @@ impl PendingClient {
             tracing::debug!("rejected a client with an unsupported protocol or version");
             return incoming.reject().await;
         };
-        let server_greeting =
-            Greeting::new(rand::random()).with_encryption(self.encryption != WireEncryption::Never);
+        let server_greeting = Greeting::new(rand::random())
+            .with_encryption(self.encryption != WireEncryption::Never)
+            .with_crc64(self.accepts_crc64);
         let accept_future = incoming.accept_into(
             &self.client_memory.domain,
             server_greeting.encode().to_vec(),
@@ -310,6 +314,7 @@ impl PendingClient {
             client,
             keys,
             &self.client_memory,
+            self.accepts_crc64,
         )
         .await
     }

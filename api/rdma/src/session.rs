@@ -98,6 +98,7 @@ impl Session {
         client: Client,
         keys: SessionKeys,
         memory: &ClientMemory,
+        accepts_crc64: bool,
     ) -> Option<Self> {
         let outgoing = Outgoing::new(connection.clone(), keys.to_client);
         let Some(user_connection) = shared.users.register_connection(&client.account()) else {
@@ -122,6 +123,7 @@ impl Session {
                 .with_condition_keys(condition_keys(&connection)),
             outgoing,
             allocator,
+            accepts_crc64,
             part_list_permits: Semaphore::new(super::uploads::PART_LISTS_MAX),
             slots,
             in_flight: Mutex::default(),
@@ -390,15 +392,13 @@ impl SessionContext {
             Ok(access) => access.with_request_context(state.audit.request_context.as_ref()),
             Err(error) => return (Err(error), None),
         };
+        let uses_crc64 = self.accepts_crc64 && matches!(operation, Operation::GetCrc64 { .. });
         // Box each operation's future, so that a small request's task is not as large as the
         // largest operation's.
         let result = match operation {
-            Operation::Get {
-                read,
-                destination: into,
-            } => {
-                return Box::pin(self.get(&access, (&key, version_selector), (read, into), state))
-                    .await;
+            Operation::Get { read, destination } | Operation::GetCrc64 { read, destination } => {
+                let request = (read, destination, uses_crc64);
+                return Box::pin(self.get(&access, (&key, version_selector), request, state)).await;
             }
             Operation::Head(read) => {
                 Box::pin(self.head(&access, (&key, version_selector), read, state)).await

@@ -182,6 +182,7 @@ disks = [{disks}]
 {capacity_line}
 
 [gateway]
+cache = "auto"
 master_key_file = "/etc/tenfour/master.key"
 console = "{any_address}:9001"
 counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter

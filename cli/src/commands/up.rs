@@ -63,8 +63,9 @@ pub struct UpArguments {
     /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
-    /// Size of each gateway's cache for frequently read object data; 0 disables it.
-    #[arg(long, value_name = "SIZE", default_value_t = defaults::cache())]
+    /// Size of each gateway's cache for frequently read object data; 0 disables it, and `auto` is an
+    /// eighth of the memory of the machine or cgroup. Memory is taken as the cache fills.
+    #[arg(long, value_name = "SIZE", default_value = "auto", value_parser = tenfour_daemon::config::parse_cache_size)]
     pub cache: ByteSize,
     /// Access key of a new cluster's root user; generated if omitted.
     #[arg(

@@ -2,20 +2,43 @@
 
 use aws_lc_rs::digest::{Context, SHA256};
 use crc_fast::CrcAlgorithm;
+use tenfour_types::native::crc64_digest;
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// Bytes hashed between yields; a few milliseconds on a slow CPU.
 const CHUNK_BYTES: usize = 4 << 20;
 
 async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
-    for chunk in bytes.chunks(CHUNK_BYTES) {
+    for (index, chunk) in bytes.chunks(CHUNK_BYTES).enumerate() {
+        if index > 0 {
+            tokio::task::yield_now().await;
+        }
         consume(chunk);
-        tokio::task::yield_now().await;
     }
 }
 
-/// Computes the BLAKE3 digest that the native protocol verifies.
-pub(super) async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
+/// The algorithm with which the native protocol verifies the data on a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum DigestKind {
+    Blake3,
+    /// Used if the gateway offers it.
+    Crc64,
+}
+
+impl DigestKind {
+    pub(super) async fn digest(self, bytes: &[u8]) -> [u8; 32] {
+        match self {
+            Self::Blake3 => blake3_digest(bytes).await,
+            Self::Crc64 => {
+                let mut crc = crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme);
+                for_each_chunk(bytes, |chunk| crc.update(chunk)).await;
+                crc64_digest(crc.finalize())
+            }
+        }
+    }
+}
+
+async fn blake3_digest(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
     for_each_chunk(bytes, |chunk| {
         hasher.update(chunk);

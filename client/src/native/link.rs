@@ -12,6 +12,7 @@ mod receive;
 pub(super) use call::Call;
 
 use super::config::ClientConfig;
+use super::digest::DigestKind;
 use super::error::{Error, Failure};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use rand::RngExt as _;
@@ -127,6 +128,7 @@ impl LinkCore {
 /// An authenticated connection.
 pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
+    pub(super) digest_kind: DigestKind,
     sealer: tokio::sync::Mutex<Sealer>,
     permits: Arc<Semaphore>,
     /// Sent with object requests; set only if the connection is encrypted.
@@ -235,11 +237,17 @@ impl Link {
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
         let customer_key = encryption::customer_key(&connection, config)?;
+        let digest_kind = if peer_greeting.accepts_crc64() {
+            DigestKind::Crc64
+        } else {
+            DigestKind::Blake3
+        };
         Ok(Self::start(
             connection,
             (Sealer::new(keys.to_gateway), opener),
             welcome,
             customer_key,
+            digest_kind,
         ))
     }
 
@@ -248,6 +256,7 @@ impl Link {
         (sealer, opener): (Sealer, Opener),
         welcome: Welcome,
         customer_key: Option<CustomerKey>,
+        digest_kind: DigestKind,
     ) -> Arc<Self> {
         let state = LinkState {
             slots: welcome.slots,
@@ -262,6 +271,7 @@ impl Link {
         let permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
         Arc::new(Self {
             core,
+            digest_kind,
             sealer: tokio::sync::Mutex::new(sealer),
             permits,
             customer_key,

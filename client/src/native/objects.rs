@@ -1,7 +1,7 @@
 //! GET, HEAD and DELETE of objects. PUT is in `put`.
 
 use super::config::GetOptions;
-use super::digest::blake3_digest;
+use super::digest::DigestKind;
 use super::error::{Error, Failure, unexpected_response};
 use super::link::{GRANT_TTL, Link, RANGE_BYTES_MAX, Reply, RequestGrants, UnsentRequest};
 use super::results::{Deleted, Got, Head, Served};
@@ -117,9 +117,10 @@ impl Client {
             }
             Err(rejection) => return (Some(rejection.buffer), Err(rejection.error.into())),
         };
-        let operation = Operation::Get {
-            read: options.into(),
-            destination: (bytes > 0).then(|| grant.remote()),
+        let (read, destination) = (options.into(), (bytes > 0).then(|| grant.remote()));
+        let operation = match link.digest_kind {
+            DigestKind::Blake3 => Operation::Get { read, destination },
+            DigestKind::Crc64 => Operation::GetCrc64 { read, destination },
         };
         let grants = RequestGrants {
             write_grant: Some(grant),
@@ -158,6 +159,7 @@ impl Client {
                             response,
                             buffer.get(range).unwrap_or_default(),
                             transport_info,
+                            link.digest_kind,
                         )
                         .await
                     }
@@ -334,10 +336,11 @@ async fn verify_read(
     response: Response,
     buffer: &[u8],
     transport_info: Served,
+    digest_kind: DigestKind,
 ) -> Result<Got, Failure> {
     let (result, digest) = parse_read_response(response, buffer.len(), transport_info)?;
     let data = buffer.get(..result.bytes).ok_or_else(unexpected_response)?;
-    if blake3_digest(data).await == digest {
+    if digest_kind.digest(data).await == digest {
         Ok(result)
     } else {
         Err(Failure::not_applied(Error::Corrupt))

@@ -2,7 +2,6 @@
 //! push (the client WRITEs the body to the gateway), or pull (the gateway READs it).
 
 use super::config::{PutMode, PutOptions, PutTarget};
-use super::digest::blake3_digest;
 use super::error::{Error, Failure, unexpected_response};
 use super::link::{Call, Event, GRANT_TTL, Link, RANGE_BYTES_MAX, Reply, RequestGrants};
 use super::objects::object_request;
@@ -93,9 +92,10 @@ impl Client {
                 Ok(Route::Http(http)) => http.put(target, bucket, key, body, options).await,
                 Ok(Route::Rdma(link)) => {
                     let digest = match cached_digest {
-                        Some(digest) => digest,
-                        None => *cached_digest.insert(blake3_digest(body).await),
+                        Some((kind, digest)) if kind == link.digest_kind => digest,
+                        _ => link.digest_kind.digest(body).await,
                     };
+                    cached_digest = Some((link.digest_kind, digest));
                     PutAttempt {
                         client: self,
                         link,

@@ -11,6 +11,7 @@ mod identity_providers;
 mod kms;
 mod known_replicas;
 mod master_key;
+mod memory;
 mod plan;
 mod process;
 mod proxies;
@@ -27,6 +28,7 @@ pub use known_replicas::{known_replicas, save_replicas};
 pub use master_key::{
     GatewayKeys, load_master_keys, master_keys_in_environment, read_gateway_keys,
 };
+pub use memory::parse_cache_size;
 pub use plan::Plan;
 pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile, parse_capacity};
 pub use proxies::ProxiesSection;
@@ -42,7 +44,9 @@ use anyhow::{Context, Result};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::path::{Path, PathBuf};
-use tenfour_rdma::{ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_process_qos};
+use tenfour_rdma::{
+    ClusterKey, SERVICE_LEVELS, TRAFFIC_CLASS, set_process_busy_poll, set_process_qos,
+};
 use tenfour_types::{ClusterId, HostPort, Level, TimeScale, WireEncryption};
 
 /// The `[cluster]` section: the cluster's identity, and how to reach it.
@@ -76,6 +80,10 @@ pub struct ClusterSection {
         deserialize_with = "deserialize_service_level"
     )]
     pub rdma_service_level: Option<u8>,
+    /// Microseconds for which `shm` and `verbs` connections poll before they sleep. For processes
+    /// with dedicated cores; 0 by default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub busy_poll_us: u16,
 }
 
 /// Used to omit options with default values when serializing, since older versions may not know
@@ -100,13 +108,14 @@ fn deserialize_service_level<'de, D: Deserializer<'de>>(
 }
 
 impl ClusterSection {
-    /// Applies `timeout_scale`, `level`, `wire_encryption` and the RDMA traffic settings to this
+    /// Applies `timeout_scale`, `level`, `wire_encryption` and the RDMA settings to this
     /// process.
     pub fn apply_to_process(&self) {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
         let traffic_class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS);
         set_process_qos(traffic_class, self.rdma_service_level.unwrap_or(0));
+        set_process_busy_poll(self.busy_poll_us);
         if let Some(level) = self.level {
             level.set_process_max();
         }

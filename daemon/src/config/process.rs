@@ -237,6 +237,10 @@ pub struct GatewayFile {
     /// `auto`, `always` or `never`: whether to encrypt RDMA client connections that use `tcp`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_encryption: WireEncryption,
+    /// Let RDMA clients on other hosts protect data with a CRC in place of BLAKE3. That costs less
+    /// CPU time, and detects corruption but not tampering.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rdma_trusted_network: bool,
     /// Maximum number of concurrent HTTP connections.
     #[serde(default = "defaults::connections")]
     pub connections_max: usize,
@@ -251,8 +255,12 @@ pub struct GatewayFile {
     /// Registered memory for stripes in flight.
     #[serde(default = "defaults::pool")]
     pub pool: ByteSize,
-    /// Size of the cache for frequently read object data; 0 disables it.
-    #[serde(default = "defaults::cache")]
+    /// Size of the cache for frequently read object data; 0 disables it, and `auto` is an eighth of
+    /// the memory of the machine or cgroup.
+    #[serde(
+        default = "defaults::cache",
+        deserialize_with = "super::memory::deserialize_cache_size"
+    )]
     pub cache: ByteSize,
     /// The erasure encoder: `auto`, `cpu`, `gpu`, or the name of a CPU encoder
     /// (`tenfour bench encode` lists them).

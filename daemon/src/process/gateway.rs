@@ -410,6 +410,7 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
             .as_usize()
             .saturating_sub(token_memory_bytes(file)?),
         encryption: file.rdma_encryption,
+        trusts_network: file.rdma_trusted_network,
         ..RdmaConfig::new(
             Fabric::Auto
                 .listen_endpoints(&file.rdma_listen)

@@ -13,8 +13,9 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
-    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUESTS_MAX, Read, Request,
-    Response, SLOT_BYTES, ToClient, ToGateway, TransferMode, slot_body_offset,
+    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUESTS_MAX, Range, Read,
+    Request, Response, SLOT_BYTES, ToClient, ToGateway, TransferMode, crc64_digest,
+    slot_body_offset,
 };
 use tenfour_types::{BucketName, Headers, Wire as _};
 use tokio::io::AsyncReadExt as _;
@@ -337,6 +338,53 @@ async fn out_of_sequence_frame_ends_session() {
     }
     listener.wait_until_idle().await;
     listener.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
+    let data = b"some object data";
+    for trusts_network in [false, true] {
+        let model = model_with_bucket().await;
+        let listener =
+            RdmaTestServer::start(model, |config| config.trusts_network = trusts_network).await;
+        for provider in PROVIDERS {
+            let is_offered = trusts_network || provider == Provider::Shm;
+            for (digested_data, is_stored) in [(&data[..], is_offered), (b"other data", false)] {
+                let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
+                    .await
+                    .unwrap();
+                let mut operation = put_operation(data, data.len() as u64, TransferMode::Inline);
+                if let Operation::Put { content, .. } = &mut operation {
+                    content.digest = crc64_digest(tenfour_erasure::crc64(digested_data));
+                }
+                let contents = slot_contents(&mut raw_client, 1, request("key", operation), data);
+                let (slot, source) = (
+                    raw_client.welcome.slots[0],
+                    raw_client.frozen_buffer(&contents).await,
+                );
+                raw_client
+                    .connection
+                    .write(source, slot.remote, Some(slot.index.into()))
+                    .await
+                    .unwrap();
+                let Some(ToClient::Reply { result, .. }) = raw_client.receive().await else {
+                    panic!("no reply")
+                };
+                assert_eq!(result.is_ok(), is_stored, "{provider}: {result:?}");
+            }
+            let client = listener.client(provider, ALICE).await;
+            store(&client, "key", data).await.unwrap();
+            for range in [Range::All, Range::Last(4)] {
+                let options = GetOptions {
+                    range,
+                    ..GetOptions::default()
+                };
+                let buffer = client.buffer(data.len()).await.unwrap();
+                let (buffer, result) = client.get_object("photos", "key", buffer, &options).await;
+                assert!(data.ends_with(&buffer.unwrap()[..result.unwrap().bytes]));
+            }
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,24 +2,29 @@
 //! reference.
 
 use crate::memory::SEALS;
+use parking_lot::Mutex;
 use rustix::fs::{fcntl_get_seals, fstat, fstatfs};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
+use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::ptr::{NonNull, null_mut};
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// `f_type` of a memfd backed by normal pages. A hugetlb memfd is rejected, because accessing it
 /// can fault if huge pages run out.
 const TMPFS_MAGIC: i128 = 0x0102_1994;
-/// After this many bytes are copied, the mapping's pages are released, since they would otherwise
-/// count toward our resident set. Faulting them in again costs a few per cent of the copy.
-const RESIDENT_BYTES_MAX: usize = 8 << 20;
+/// Once this much of the mapping has been read, its pages are released, since they count toward our
+/// resident set. Peers reuse their buffers, so a steady load usually stays below the limit and
+/// causes no page faults.
+const RESIDENT_BYTES_MAX: usize = 16 << 20;
+/// The amount that the kernel maps per fault (`fault_around_bytes`).
+const GRANULE_BYTES: usize = 64 << 10;
 
 pub(super) struct PeerMapping {
     base: NonNull<u8>,
     bytes: usize,
-    copied_bytes: AtomicUsize,
+    /// The granules that were read since the pages were last released.
+    resident_granules: Mutex<BTreeSet<usize>>,
 }
 
 // SAFETY: the mapping is valid on every thread until `drop`; it is only read, by raw copies and
@@ -57,7 +62,7 @@ impl PeerMapping {
         Ok(Self {
             base,
             bytes,
-            copied_bytes: AtomicUsize::new(0),
+            resident_granules: Mutex::default(),
         })
     }
 
@@ -89,9 +94,10 @@ impl PeerMapping {
                 buffer.len(),
             );
         };
-        let copied_bytes = self.copied_bytes.fetch_add(buffer.len(), Ordering::Relaxed);
-        if copied_bytes >= RESIDENT_BYTES_MAX {
-            self.copied_bytes.store(0, Ordering::Relaxed);
+        let mut granules = self.resident_granules.lock();
+        granules.extend(offset / GRANULE_BYTES..(offset + buffer.len()).div_ceil(GRANULE_BYTES));
+        if granules.len() * GRANULE_BYTES > RESIDENT_BYTES_MAX {
+            granules.clear();
             self.release_pages();
         }
         true

@@ -41,12 +41,15 @@ const CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const TOKEN_SEPARATOR: &str = "?token=";
 /// Ends the nonce of a sender that supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
+/// Starts the nonce of a gateway that accepts CRC digests on this connection. The transcript covers
+/// it, so it cannot be added in transit.
+const CRC64_MARKER: [u8; 8] = *b"CRC64SUM";
 
 /// Each side's first message: 3 bytes of magic, the version and a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Greeting {
     pub version: u8,
-    /// 32 random bytes, never reused.
+    /// Random bytes, never reused. Markers replace up to 16 of them.
     pub nonce: [u8; 32],
 }
 
@@ -70,6 +73,19 @@ impl Greeting {
     /// Whether the greeting's sender can encrypt the connection.
     pub fn can_encrypt(&self) -> bool {
         self.nonce.ends_with(&ENCRYPTION_MARKER)
+    }
+
+    /// Marks a gateway's greeting as accepting CRC digests, if `accepts_crc64` is set.
+    pub fn with_crc64(mut self, accepts_crc64: bool) -> Self {
+        if accepts_crc64 && let Some(start) = self.nonce.first_chunk_mut() {
+            *start = CRC64_MARKER;
+        }
+        self
+    }
+
+    /// Whether the gateway accepts [`super::crc64_digest`] and [`super::Operation::GetCrc64`].
+    pub fn accepts_crc64(&self) -> bool {
+        self.nonce.starts_with(&CRC64_MARKER)
     }
 
     pub fn encode(&self) -> [u8; GREETING_BYTES] {

@@ -20,10 +20,12 @@ pub mod request;
 pub mod response;
 pub mod versions;
 
+mod digest;
 mod document;
 mod tests;
 mod vectors;
 
+pub use digest::{crc64_digest, is_crc64_digest};
 pub use frame::{FrameError, HEADER_BYTES, Opener, Sealer};
 pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{

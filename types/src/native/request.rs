@@ -92,6 +92,7 @@ impl Request {
         match self.operation {
             Operation::Head(_)
             | Operation::Get { .. }
+            | Operation::GetCrc64 { .. }
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
             | Operation::UploadPart { .. } => {
@@ -169,6 +170,12 @@ pub enum Operation {
     },
     /// Aborts a multipart upload.
     AbortUpload { upload: String },
+    /// Like `Get`, but the response's digest is a [`super::crc64_digest`]. Only for gateways whose
+    /// greeting offers it.
+    GetCrc64 {
+        read: Read,
+        destination: Option<Remote>,
+    },
 }
 
 /// The range and conditions of a GET or HEAD.

@@ -90,7 +90,7 @@ pub enum Response {
         object: ObjectInfo,
         /// The half-open byte range that was written.
         range: (u64, u64),
-        /// BLAKE3 of those bytes.
+        /// BLAKE3 of those bytes, or their CRC for [`super::Operation::GetCrc64`].
         digest: [u8; 32],
     },
     /// Response to a conditional GET or HEAD when the client's copy is current.

@@ -131,7 +131,7 @@ impl Operation {
             native::Operation::Put { .. } if is_bucket_request => Self::CreateBucket,
             native::Operation::Delete { .. } if is_bucket_request => Self::DeleteBucket,
             _ if is_bucket_request => Self::Other,
-            native::Operation::Get { .. } => Self::GetObject,
+            native::Operation::Get { .. } | native::Operation::GetCrc64 { .. } => Self::GetObject,
             native::Operation::Head(_) => Self::HeadObject,
             native::Operation::Put { .. } => Self::PutObject,
             native::Operation::Delete { .. } => Self::DeleteObject,

@@ -74,6 +74,7 @@ impl Fixture {
             (Sealer::new([1; 32]), Opener::new([2; 32])),
             welcome,
             None,
+            DigestKind::Blake3,
         );
         if config.endpoints.is_empty() {
             config.endpoints = vec![endpoint];

@@ -403,6 +403,7 @@ impl Layout {
             rdma_address: None,
             rdma_dc_key: None,
             rdma_encryption: self.options.fabric.wire_encryption,
+            rdma_trusted_network: false,
             connections_max: defaults::connections(),
             region: self.plan.region.clone(),
             domain: self.options.domain.clone(),

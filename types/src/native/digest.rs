@@ -1,0 +1,20 @@
+//! The 32-byte digest of a transfer: a BLAKE3 hash or, if the gateway's greeting offers it, a
+//! CRC-64/NVME after a fixed prefix.
+//!
+//! A CRC detects corruption but not tampering, so gateways offer it only where nobody can modify
+//! the data in transit, or where the operator has ruled that out.
+
+const CRC64_PREFIX: [u8; 24] = *b"tenfour CRC-64/NVME sum:";
+
+/// Encodes a CRC-64/NVME as a digest.
+pub fn crc64_digest(crc: u64) -> [u8; 32] {
+    let mut digest = [0; 32];
+    digest[..24].copy_from_slice(&CRC64_PREFIX);
+    digest[24..].copy_from_slice(&crc.to_le_bytes());
+    digest
+}
+
+/// Whether `digest` holds a CRC. Finding data whose BLAKE3 hash has the prefix is infeasible.
+pub fn is_crc64_digest(digest: &[u8; 32]) -> bool {
+    digest.starts_with(&CRC64_PREFIX)
+}
