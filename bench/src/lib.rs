@@ -6,6 +6,7 @@ mod cost;
 mod encode;
 mod encryption;
 mod fabric;
+mod floors;
 mod gateway;
 mod list;
 mod load;
@@ -38,6 +39,9 @@ pub enum BenchCommand {
     /// Measure the fabric between two local processes: latency and throughput of WRITE, READ, SEND
     /// and grants, by size and transport.
     Fabric(fabric::FabricBenchArguments),
+    /// Measure this machine's lower bounds: round trips between threads, disk reads and flushes,
+    /// copies and hashes.
+    Floors(floors::FloorsArguments),
     /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
     FabricPeer(fabric::PeerArguments),
@@ -71,7 +75,7 @@ impl BenchCommand {
     /// Number of runtime threads for this command. Each end of the fabric benchmark uses one core.
     pub fn worker_threads(&self, cores: usize) -> usize {
         match self {
-            Self::Fabric(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
+            Self::Fabric(_) | Self::Floors(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
             Self::S3(_)
             | Self::Rdma(_)
             | Self::Train(_)
@@ -93,6 +97,7 @@ pub async fn run(command: BenchCommand) -> Result<()> {
         BenchCommand::Encryption(arguments) => encryption::run(arguments).await,
         BenchCommand::Fabric(arguments) => fabric::run(arguments).await,
         BenchCommand::FabricPeer(arguments) => fabric::run_peer(arguments).await,
+        BenchCommand::Floors(arguments) => floors::run(&arguments),
         BenchCommand::Rdma(arguments) => rdma::run(arguments).await,
         BenchCommand::Train(arguments) => train::run(arguments).await,
         BenchCommand::Lone(arguments) => lone::run(arguments).await,

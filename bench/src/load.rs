@@ -17,6 +17,8 @@ use tenfour_report::units::ByteSize;
 
 /// Maximum number of keys in one measurement. Further PUTs overwrite earlier objects.
 const KEYS_MAX: u64 = 4096;
+/// GETs step through the keys by this prime, so that each pass reads every object once.
+const SHUFFLE_PRIME: u64 = 2_654_435_761;
 /// Maximum total size of the objects of one measurement.
 const STORED_BYTES_MAX: u64 = 4 << 30;
 /// A worker stops after this many failures.
@@ -36,6 +38,20 @@ impl Operation {
             Self::Put => "PUT",
             Self::Get => "GET",
         }
+    }
+}
+
+/// When a load ends.
+#[derive(Clone, Copy)]
+pub(super) enum Length {
+    Time(Duration),
+    /// After one request for each object of the set.
+    OnePass,
+}
+
+impl From<Duration> for Length {
+    fn from(duration: Duration) -> Self {
+        Self::Time(duration)
     }
 }
 
@@ -120,11 +136,8 @@ impl ObjectSet {
             }
             Operation::Get => {
                 let stored_count = self.stored_count.load(Ordering::Relaxed).max(1);
-                let key_number = self
-                    .get_count
-                    .fetch_add(1, Ordering::Relaxed)
-                    .wrapping_mul(0x9e37_79b9_7f4a_7c15)
-                    % stored_count;
+                let position = self.get_count.fetch_add(1, Ordering::Relaxed) % stored_count;
+                let key_number = position * SHUFFLE_PRIME % stored_count;
                 let started = Instant::now();
                 client
                     .get(&self.key(key_number), Pattern::new(key_number, self.size))
@@ -199,16 +212,27 @@ pub(super) async fn run<W: LoadClient>(
     operation: Operation,
     objects: &ObjectSet,
     clients: Vec<W>,
-    duration: Duration,
+    length: impl Into<Length>,
     processes: &Processes,
 ) -> Result<(Measurement, Vec<W>)> {
+    let length = length.into();
     let run_workers = async {
         let mut measurement = Measurement::empty()?;
         let mut idle_clients = Vec::with_capacity(clients.len());
-        let deadline = Instant::now() + duration;
+        let (started, request_count) = (Instant::now(), Arc::new(AtomicU64::new(0)));
         let mut workers = tokio::task::JoinSet::new();
         for client in clients {
-            workers.spawn(run_worker(client, operation, objects.clone(), deadline));
+            let (request_count, key_count) = (request_count.clone(), objects.key_count);
+            let should_continue = move || match length {
+                Length::Time(duration) => started.elapsed() < duration,
+                Length::OnePass => request_count.fetch_add(1, Ordering::Relaxed) < key_count,
+            };
+            workers.spawn(run_worker(
+                client,
+                operation,
+                objects.clone(),
+                should_continue,
+            ));
         }
         while let Some(result) = workers.join_next().await {
             let (client, stats) = result??;
@@ -228,10 +252,10 @@ async fn run_worker<W: LoadClient>(
     mut client: W,
     operation: Operation,
     objects: ObjectSet,
-    deadline: Instant,
+    should_continue: impl Fn() -> bool,
 ) -> Result<(W, Measurement)> {
     let mut stats = Measurement::empty()?;
-    while Instant::now() < deadline && stats.failures < FAILURES_MAX {
+    while stats.failures < FAILURES_MAX && should_continue() {
         match objects.timed_request(&mut client, operation).await {
             Ok(elapsed) => stats.latency_ns.record(elapsed.as_nanos() as u64)?,
             Err(error) => {

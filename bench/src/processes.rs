@@ -90,6 +90,15 @@ impl Processes {
         Ok(totals)
     }
 
+    /// Returns the context switches so far, of the threads that are still running.
+    pub fn context_switches_by_role(&self) -> BTreeMap<String, u64> {
+        let mut totals = BTreeMap::new();
+        for (role, pid) in &self.0 {
+            *totals.entry(role.clone()).or_default() += context_switches(*pid);
+        }
+        totals
+    }
+
     /// Returns the highest peak resident memory of any process of each role, in MiB.
     pub fn peak_mib(&self) -> BTreeMap<String, u64> {
         let mut peaks = BTreeMap::new();
@@ -117,6 +126,25 @@ pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
         .map(|field| field.parse::<u64>().unwrap_or(0))
         .sum::<u64>();
     Ok(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
+}
+
+/// Returns the voluntary and involuntary context switches of a process's running threads.
+pub(super) fn context_switches(pid: u32) -> u64 {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let statuses =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok());
+    let switches_in = |status: String| -> u64 {
+        let counts = status
+            .lines()
+            .filter_map(|line| line.split_once("ctxt_switches:"));
+        counts
+            .filter_map(|(_, count)| count.trim().parse::<u64>().ok())
+            .sum()
+    };
+    statuses.map(switches_in).sum()
 }
 
 /// Returns the peak resident memory of a process.

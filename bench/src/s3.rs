@@ -3,11 +3,12 @@
 //! The loop itself is in [`super::load`].
 
 use super::Endpoint;
-use super::load::{Measurement, ObjectSet, Operation, run as run_load};
-use super::processes::Processes;
+use super::load::{Length, Measurement, ObjectSet, Operation, run as run_load};
+use super::processes::{Processes, context_switches};
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tenfour_daemon::connect::cluster_section_of;
 use tenfour_daemon::local::layout::counter_sockets;
@@ -39,6 +40,13 @@ pub struct S3Arguments {
     /// Duration of each PUT and each GET measurement, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     seconds: u64,
+    /// Use a data set of this size: store each object once, read each once ("cold"), read each once
+    /// more without measuring, and then read them repeatedly for --seconds.
+    #[arg(long, value_name = "SIZE")]
+    set: Option<ByteSize>,
+    /// With --set: drop the files under this directory from the page cache before the cold read.
+    #[arg(long, value_name = "DIR", requires = "set")]
+    evict: Option<PathBuf>,
     /// Ids of server processes whose CPU time and memory are measured.
     #[arg(
         long,
@@ -51,7 +59,8 @@ pub struct S3Arguments {
     /// this directory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// With --data: also show the CPU seconds per GiB of each stage of the gateways' data path.
+    /// With --data: also show the CPU seconds per GiB of each stage of the gateways' data path, and
+    /// their messages to nodes and metadata replicas.
     #[arg(long, requires = "data")]
     stages: bool,
     /// Also write the results to this file as JSON.
@@ -65,8 +74,12 @@ struct Round {
     concurrency: usize,
     measurement: Measurement,
     stages: Vec<StageUsage>,
-    /// Number of GETs served from the gateways' cache.
-    cache_hits: u64,
+    /// Whether this is the first read of each object.
+    is_cold: bool,
+    /// Increase of the gateways' counters.
+    counters: Counters,
+    /// Context switches of the client and of each role.
+    context_switches: BTreeMap<String, u64>,
 }
 
 pub async fn run(arguments: S3Arguments) -> Result<()> {
@@ -84,17 +97,48 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
             let objects = ObjectSet::new(format!("bench/{size}x{concurrency}"), *size);
-            for operation in [Operation::Put, Operation::Get] {
+            let (objects, phases) = match arguments.set {
+                None => (
+                    objects,
+                    vec![
+                        (Operation::Put, duration.into()),
+                        (Operation::Get, duration.into()),
+                    ],
+                ),
+                Some(set_size) => (
+                    objects.limited_to(set_size),
+                    vec![
+                        (Operation::Put, Length::OnePass),
+                        (Operation::Get, Length::OnePass),
+                        (Operation::Get, duration.into()),
+                    ],
+                ),
+            };
+            for (operation, length) in phases {
+                let is_cold = operation == Operation::Get && matches!(length, Length::OnePass);
+                if let Some(dir) = arguments.evict.as_deref().filter(|_| is_cold) {
+                    evict_from_page_cache(dir)
+                        .with_context(|| format!("--evict {}", dir.display()))?;
+                }
                 let counters_before = read_counters(&arguments).await?;
+                let mut context_switches = read_context_switches(&processes);
                 let clients = vec![client.clone(); concurrency];
-                let (measurement, _) =
-                    run_load(operation, &objects, clients, duration, &processes).await?;
+                let (mut measurement, clients) =
+                    run_load(operation, &objects, clients, length, &processes).await?;
+                for (role, after) in read_context_switches(&processes) {
+                    let switches = context_switches.entry(role).or_default();
+                    *switches = after.saturating_sub(*switches);
+                }
                 let counters_after = read_counters(&arguments).await?;
                 let stages = counters::stage_usage(&counters_before, &counters_after);
-                let cache_hits_in =
-                    |counters: &Counters| counters.get("cache_hits").copied().unwrap_or(0);
-                let cache_hits =
-                    cache_hits_in(&counters_after).saturating_sub(cache_hits_in(&counters_before));
+                let mut counters = Counters::new();
+                counters::add_delta(&mut counters, &counters_before, &counters_after);
+                if is_cold {
+                    let (warm_up, _) =
+                        run_load(operation, &objects, clients, length, &processes).await?;
+                    measurement.failures += warm_up.failures;
+                    measurement.first_failure = measurement.first_failure.or(warm_up.first_failure);
+                }
                 eprintln!(
                     "{} {size} ×{concurrency}: {} in {:.1} s",
                     operation.name(),
@@ -107,7 +151,9 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     concurrency,
                     measurement,
                     stages,
-                    cache_hits,
+                    is_cold,
+                    counters,
+                    context_switches,
                 });
             }
         }
@@ -129,6 +175,33 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     }
 }
 
+fn read_context_switches(processes: &Processes) -> BTreeMap<String, u64> {
+    let mut switches = processes.context_switches_by_role();
+    switches.insert("client".to_owned(), context_switches(std::process::id()));
+    switches
+}
+
+/// Drops the clean pages of all files under `dir`, which needs no privileges.
+fn evict_from_page_cache(dir: &Path) -> std::io::Result<()> {
+    rustix::fs::syncfs(std::fs::File::open(dir)?)?;
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        // The server may remove files meanwhile.
+        for entry in dir.read_dir().into_iter().flatten().flatten() {
+            match entry.file_type() {
+                Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
+                Ok(kind) if kind.is_file() => {
+                    if let Ok(file) = std::fs::File::open(entry.path()) {
+                        rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Reads the gateways' counters if `--stages` is set.
 async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
@@ -145,6 +218,31 @@ async fn read_counters(arguments: &S3Arguments) -> Result<Counters> {
 }
 
 impl Round {
+    fn label(&self) -> String {
+        let suffix = if self.is_cold { " cold" } else { "" };
+        format!("{}{suffix}", self.operation.name())
+    }
+    /// Sums the counters whose names end in one of `suffixes`.
+    fn count(&self, suffixes: &[&str]) -> u64 {
+        let matching = self
+            .counters
+            .iter()
+            .filter(|(name, _)| suffixes.iter().any(|suffix| name.ends_with(suffix)));
+        matching.map(|(_, count)| count).sum()
+    }
+    fn per_operation(&self, total: u64) -> f64 {
+        total as f64 / self.measurement.operations().max(1) as f64
+    }
+    fn node_requests(&self) -> f64 {
+        self.per_operation(self.count(&["_fetched_shards", "_stored_shards"]))
+    }
+    fn metadata_requests(&self) -> f64 {
+        let requests = self.count(&["lookup_times", "commit_times"]);
+        self.per_operation(requests.saturating_sub(self.count(&["shared_lookups"])))
+    }
+    fn cached_percent(&self) -> f64 {
+        self.count(&["cache_hit_bytes"]) as f64 * 100.0 / self.bytes().max(1.0)
+    }
     fn bytes(&self) -> f64 {
         self.measurement.operations() as f64 * self.size.0 as f64
     }
@@ -167,7 +265,12 @@ fn print(rounds: &[Round], processes: &Processes) {
         "failed",
     ];
     if has_processes {
-        header.extend(["CPU s/GiB", "CPU ms/op", "by role (ms/op)"]);
+        header.extend([
+            "CPU s/GiB",
+            "CPU ms/op",
+            "by role (ms/op)",
+            "context switches/op",
+        ]);
     }
     let format_row = |round: &Round| {
         let Measurement {
@@ -178,7 +281,7 @@ fn print(rounds: &[Round], processes: &Processes) {
         } = &round.measurement;
         let operations = round.measurement.operations().max(1) as f64;
         let mut row = vec![
-            round.operation.name().to_owned(),
+            round.label(),
             round.size.to_string(),
             round.concurrency.to_string(),
             format!("{:.0}", round.measurement.operations_per_second()),
@@ -201,6 +304,11 @@ fn print(rounds: &[Round], processes: &Processes) {
                 round.measurement.cpu_seconds() * 1e3 / operations
             ));
             row.push(role_cells.collect::<Vec<_>>().join(", "));
+            let switch_cells = round
+                .context_switches
+                .iter()
+                .map(|(role, switches)| format!("{role} {:.1}", round.per_operation(*switches)));
+            row.push(switch_cells.collect::<Vec<_>>().join(", "));
         }
         row
     };
@@ -245,25 +353,26 @@ fn print_stages(rounds: &[Round]) {
             })
         };
         let mut row = vec![
-            round.operation.name().to_owned(),
+            round.label(),
             round.size.to_string(),
             round.concurrency.to_string(),
         ];
         row.extend(columns.iter().map(cell));
-        row.push(format!(
-            "{:.0}",
-            round.cache_hits as f64 * 100.0 / round.measurement.operations().max(1) as f64
-        ));
+        row.extend([
+            format!("{:.1}", round.node_requests()),
+            format!("{:.2}", round.metadata_requests()),
+            format!("{:.0}", round.cached_percent()),
+        ]);
         row
     };
     let header: Vec<&str> = ["operation", "size", "in flight"]
         .into_iter()
         .chain(columns.iter().copied())
-        .chain(["cached %"])
+        .chain(["to nodes", "to metadata", "cached %"])
         .collect();
     table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
     println!(
-        "\n  cached: GETs served from the gateway's cache, without reading from a node; use \
+        "\n  to nodes, to metadata: requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
     );
 }
@@ -291,7 +400,13 @@ fn to_json(round: &Round) -> Value {
         "cpu_seconds_per_gib": round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30)),
         "cpu_ms_per_operation": round.measurement.cpu_seconds() * 1e3 / operations.max(1) as f64,
         "cpu_seconds_by_role": cpu,
-        "cache_hits": round.cache_hits,
+        "client_cpu_seconds": round.measurement.client_cpu_seconds,
+        "context_switches_by_role": round.context_switches,
+        "cold": round.is_cold,
+        "node_requests_per_operation": round.node_requests(),
+        "metadata_requests_per_operation": round.metadata_requests(),
+        "cached_percent": round.cached_percent(),
+        "cache_hits": round.count(&["cache_hits"]),
         "stages": round.stages.iter().map(|stage| json!({
             "name": stage.name, "times": stage.count, "cpu_seconds": stage.busy_seconds, "seconds": stage.wall_seconds,
         })).collect::<Vec<_>>(),

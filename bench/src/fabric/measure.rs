@@ -5,7 +5,7 @@ use super::peer::{
     GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode_remote, encode_remote, lease_region,
 };
 use super::step::{Driver, OperationKind};
-use super::{PollMode, RunConfig, listen_endpoint, open_domain};
+use super::{Encryption, PollMode, RunConfig, listen_endpoint, open_domain};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
@@ -29,7 +29,7 @@ const OPERATIONS_PER_CLOCK_CHECK: usize = 32;
 /// One row of the table.
 pub(super) struct Measurement {
     pub(super) provider: Provider,
-    pub(super) encryption: WireEncryption,
+    pub(super) encryption: Encryption,
     pub(super) mode: PollMode,
     pub(super) kind: OperationKind,
     pub(super) size: ByteSize,
@@ -97,16 +97,23 @@ impl Bench {
             AffinityGuard::pin()?
         };
         let key: [u8; 32] = rand::random();
+        let is_legacy = config.encryption == Encryption::Legacy;
+        tenfour_rdma::handshake::use_legacy_records(is_legacy);
+        let encryption = match config.encryption {
+            Encryption::None => WireEncryption::Never,
+            Encryption::Tls | Encryption::Legacy => WireEncryption::Always,
+        };
         let domain = open_domain(
             config.provider,
             config.mode.spin_duration(),
             ClusterKey::from_bytes(key),
-            config.encryption,
+            encryption,
         )?;
         let mut listener = domain.listen(&listen_endpoint(&config, dir.path())).await?;
         let child = spawn_peer(
             &listener.local_endpoint(),
             config.mode,
+            is_legacy,
             affinity_guard.as_ref(),
             &hex::encode(key),
         )?;
@@ -215,6 +222,7 @@ async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f
 fn spawn_peer(
     endpoint: &Endpoint,
     mode: PollMode,
+    is_legacy: bool,
     affinity_guard: Option<&AffinityGuard>,
     key: &str,
 ) -> Result<Child> {
@@ -231,6 +239,7 @@ fn spawn_peer(
             &spin_us,
         ])
         .args(cpu_argument)
+        .args(is_legacy.then_some("--legacy-records"))
         .env(KEY_VARIABLE, key)
         .stdin(Stdio::null())
         .stdout(Stdio::null())

@@ -3,7 +3,7 @@
 //!
 //! The second process is this same binary ([`peer`]). Each operation is run one at a time to
 //! measure latency, and with many outstanding to measure throughput, at each size and over each
-//! transport (`tcp` both plaintext and encrypted). Runs are event-driven, as in the servers, and
+//! transport (`tcp` in plaintext, with TLS and with the legacy records). Runs are event-driven, as in the servers, and
 //! also busy-polling where the transport supports it, with each end pinned to its own core. All
 //! latencies come from this process's clock; for ping-pongs they are half the round trip.
 
@@ -88,11 +88,20 @@ impl PollMode {
     }
 }
 
+/// How a connection is encrypted.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Encryption {
+    None,
+    Tls,
+    /// The records that peers of release be64bb09 use.
+    Legacy,
+}
+
 /// Parameters for measuring one transport in one mode.
 #[derive(Clone, Debug)]
 struct RunConfig {
     provider: Provider,
-    encryption: WireEncryption,
+    encryption: Encryption,
     mode: PollMode,
     sizes: Vec<ByteSize>,
     duration: Duration,
@@ -164,18 +173,19 @@ fn select_providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
 }
 
 /// Returns the transport's label in the results table.
-fn transport_label(provider: Provider, encryption: WireEncryption) -> String {
+fn transport_label(provider: Provider, encryption: Encryption) -> String {
     match encryption {
-        WireEncryption::Always => format!("{provider}, encrypted"),
-        _ => provider.to_string(),
+        Encryption::None => provider.to_string(),
+        Encryption::Tls => format!("{provider}, encrypted"),
+        Encryption::Legacy => format!("{provider}, legacy records"),
     }
 }
 
 /// Returns the combinations of encryption and mode to measure for `provider`.
-fn run_variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, PollMode)> {
-    let encryptions: &[WireEncryption] = match provider {
-        Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always],
-        Provider::Shm | Provider::Verbs => &[WireEncryption::Never],
+fn run_variants(provider: Provider, spin_us: u64) -> Vec<(Encryption, PollMode)> {
+    let encryptions: &[Encryption] = match provider {
+        Provider::Tcp => &[Encryption::None, Encryption::Tls, Encryption::Legacy],
+        Provider::Shm | Provider::Verbs => &[Encryption::None],
     };
     let modes = poll_modes(provider, spin_us);
     encryptions
@@ -258,7 +268,8 @@ fn print(rows: &[Measurement]) {
 fn to_json(row: &Measurement) -> serde_json::Value {
     json!({
         "fabric": row.provider.to_string(),
-        "encrypted": row.encryption == WireEncryption::Always,
+        "encrypted": row.encryption != Encryption::None,
+        "legacy_records": row.encryption == Encryption::Legacy,
         "mode": row.mode.name(),
         "operation": row.kind.name(),
         "bytes": row.size.0,

@@ -39,6 +39,9 @@ pub struct PeerArguments {
     /// Pin the process to this core.
     #[arg(long)]
     cpu: Option<usize>,
+    /// Encrypt with the legacy records instead of TLS.
+    #[arg(long)]
+    legacy_records: bool,
 }
 
 /// Connects, and serves requests until the other end closes the connection.
@@ -48,6 +51,7 @@ pub async fn run(arguments: PeerArguments) -> Result<()> {
 
 async fn serve(arguments: PeerArguments) -> Result<()> {
     arguments.cpu.map(super::cores::pin_to_core).transpose()?;
+    tenfour_rdma::handshake::use_legacy_records(arguments.legacy_records);
     let endpoint: Endpoint = arguments.at.parse()?;
     let key = std::env::var(KEY_VARIABLE).with_context(|| format!("{KEY_VARIABLE} is not set"))?;
     // The measuring end decides whether the connection is encrypted.

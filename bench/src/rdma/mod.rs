@@ -10,7 +10,7 @@
 mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
-use super::load::{self, Measurement, ObjectSet, Operation};
+use super::load::{self, Length, Measurement, ObjectSet, Operation};
 use super::processes::{GATEWAY_ROLE, Processes};
 use super::transport::{HTTP, Transport};
 use anyhow::{Context, Result, bail};
@@ -55,6 +55,9 @@ pub struct RdmaArguments {
     /// alternate between slices.
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
+    /// Measure only GETs, of a data set of this size that was stored and read twice before.
+    #[arg(long, value_name = "SIZE")]
+    set: Option<ByteSize>,
     /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -101,7 +104,15 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
             let objects = ObjectSet::new(format!("bench/rdma/{size}x{concurrency}"), *size);
-            for operation in [Operation::Put, Operation::Get] {
+            let (objects, operations) = match arguments.set {
+                None => (objects, &[Operation::Put, Operation::Get][..]),
+                Some(set_size) => {
+                    let objects = objects.limited_to(set_size);
+                    bench.prepare(&objects, concurrency).await?;
+                    (objects, &[Operation::Get][..])
+                }
+            };
+            for &operation in operations {
                 rows.extend(
                     bench
                         .measure(operation, *size, concurrency, &objects)
@@ -185,6 +196,23 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
+    /// Stores the objects over HTTP, and reads each twice.
+    async fn prepare(&self, objects: &ObjectSet, concurrency: usize) -> Result<()> {
+        let transport = self
+            .transports
+            .first()
+            .context("no transport is connected")?;
+        for operation in [Operation::Put, Operation::Get, Operation::Get] {
+            let (workers, processes) = (transport.workers(concurrency), Processes::default());
+            let (measurement, _) =
+                load::run(operation, objects, workers, Length::OnePass, &processes).await?;
+            if let Some(failure) = measurement.first_failure {
+                bail!("failed to prepare the data set: {failure}");
+            }
+        }
+        Ok(())
+    }
+
     async fn measure(
         &self,
         operation: Operation,
@@ -291,13 +319,13 @@ impl Row {
         self.us_per_op(self.measurement.client_cpu_seconds)
     }
 
-    /// Percentage of GETs served from the gateways' cache.
+    /// Percentage of the bytes served from the gateways' cache.
     fn cache_hit_percent(&self) -> Option<f64> {
-        let hits = *self
+        let hit_bytes = *self
             .counters
-            .get("cache_hits")
+            .get("cache_hit_bytes")
             .filter(|_| self.operation == Operation::Get)?;
-        Some(hits as f64 * 100.0 / self.measurement.operations().max(1) as f64)
+        Some(hit_bytes as f64 * 100.0 / (self.measurement.operations() * self.size.0).max(1) as f64)
     }
 
     /// Gateway CPU microseconds per operation, if gateways are measured separately from other

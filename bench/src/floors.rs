@@ -1,0 +1,236 @@
+//! `tenfour bench floors`: what the operations that requests consist of cost on this machine,
+//! without any of the store's code around them.
+
+use anyhow::{Context, Result};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::{Mode, OFlags};
+use rustix::time::{ClockId, clock_gettime};
+use serde::Serialize;
+use std::fs::File;
+use std::hint::black_box;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tenfour_daemon::table;
+use tenfour_erasure::{Md5, crc64};
+
+const MIB: usize = 1 << 20;
+const BLOCK_BYTES: usize = 4096;
+/// Size of the test file and of the memory that is copied, which exceeds the CPU's caches.
+const SET_MIB: usize = 256;
+/// Concurrent transfers when measuring the disk's throughput, as for a stripe.
+const DISK_THREADS: usize = 16;
+const DURATION: Duration = Duration::from_millis(200);
+
+/// Options of `tenfour bench floors`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct FloorsArguments {
+    /// A directory on the disk to measure. A temporary file of 256 MiB is created in it.
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    dir: PathBuf,
+    /// Also write the results to this file as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+}
+
+/// The cost of one operation.
+#[derive(Serialize)]
+struct Floor {
+    name: &'static str,
+    elapsed_us: f64,
+    cpu_us: f64,
+}
+
+pub fn run(arguments: &FloorsArguments) -> Result<()> {
+    let mut floors = round_trips()?;
+    let dir = &arguments.dir;
+    floors.extend(
+        disk(dir).with_context(|| format!("failed to measure direct I/O in {}", dir.display()))?,
+    );
+    floors.extend(memory()?);
+    let format_row = |floor: &Floor| {
+        vec![
+            floor.name.to_owned(),
+            format!("{:.1}", floor.elapsed_us),
+            format!("{:.1}", floor.cpu_us),
+        ]
+    };
+    table::print(
+        &["operation", "elapsed µs", "CPU µs"],
+        &floors.iter().map(format_row).collect::<Vec<_>>(),
+    );
+    if let Some(path) = &arguments.json {
+        let document = serde_json::json!({ "rows": floors });
+        std::fs::write(path, serde_json::to_vec_pretty(&document)?)
+            .with_context(|| format!("failed to write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// Times `work`, which returns the number of operations that it ran.
+fn measure(name: &'static str, work: impl FnOnce() -> io::Result<usize>) -> io::Result<Floor> {
+    let cpu_us = || {
+        let time = clock_gettime(ClockId::ProcessCPUTime);
+        time.tv_sec as f64 * 1e6 + time.tv_nsec as f64 / 1e3
+    };
+    let (started, cpu_before) = (Instant::now(), cpu_us());
+    let count = work()? as f64;
+    Ok(Floor {
+        name,
+        elapsed_us: started.elapsed().as_secs_f64() * 1e6 / count,
+        cpu_us: (cpu_us() - cpu_before) / count,
+    })
+}
+
+/// Times `operation`, which gets the number of the repetition.
+fn repeat(
+    name: &'static str,
+    mut operation: impl FnMut(usize) -> io::Result<()>,
+) -> io::Result<Floor> {
+    measure(name, || {
+        let (started, mut count) = (Instant::now(), 0);
+        while count == 0 || started.elapsed() < DURATION {
+            operation(count)?;
+            count += 1;
+        }
+        Ok(count)
+    })
+}
+
+fn round_trips() -> io::Result<Vec<Floor>> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let client = TcpStream::connect(listener.local_addr()?)?;
+    let (server, _) = listener.accept()?;
+    client.set_nodelay(true)?;
+    server.set_nodelay(true)?;
+    let new_event = || eventfd(0, EventfdFlags::CLOEXEC).map(File::from);
+    let (request, response) = (new_event()?, new_event()?);
+    Ok(vec![
+        ping_pong("TCP round trip", (&client, &client), (&server, &server), 8)?,
+        ping_pong(
+            "eventfd round trip",
+            (&response, &request),
+            (&request, &response),
+            8,
+        )?,
+        ping_pong(
+            "1 MiB over TCP",
+            (&client, &client),
+            (&server, &server),
+            MIB,
+        )?,
+    ])
+}
+
+/// Times requests of `bytes` to another thread, which responds with eight bytes.
+fn ping_pong<S: Read + Write + Send>(
+    name: &'static str,
+    (mut client_input, mut client_output): (S, S),
+    (mut server_input, mut server_output): (S, S),
+    bytes: usize,
+) -> io::Result<Floor> {
+    const PING: u8 = 1;
+    const STOP: u8 = 2;
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            let mut request = vec![0; bytes];
+            while server_input.read_exact(&mut request).is_ok()
+                && request[0] == PING
+                && server_output.write_all(&[PING; 8]).is_ok()
+            {}
+        });
+        let request = vec![PING; bytes];
+        let floor = repeat(name, |_| {
+            client_output.write_all(&request)?;
+            client_input.read_exact(&mut [0; 8])
+        });
+        client_output.write_all(&vec![STOP; bytes])?;
+        floor
+    })
+}
+
+/// Runs `transfer` with a block-aligned buffer of 1 MiB.
+fn with_aligned_buffer<T>(transfer: impl FnOnce(&mut [u8]) -> T) -> T {
+    let mut memory = vec![0x5a; MIB + BLOCK_BYTES];
+    let start = memory.as_ptr().align_offset(BLOCK_BYTES);
+    transfer(&mut memory[start..start + MIB])
+}
+
+/// Transfers the whole file once, 1 MiB at a time on each of several threads.
+fn in_parallel(transfer: impl Fn(&mut [u8], u64) -> io::Result<()> + Sync) -> io::Result<usize> {
+    let run_thread = |first: usize| {
+        let mut offsets = (first..SET_MIB)
+            .step_by(DISK_THREADS)
+            .map(|index| (index * MIB) as u64);
+        with_aligned_buffer(|buffer| offsets.try_for_each(|offset| transfer(buffer, offset)))
+    };
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..DISK_THREADS)
+            .map(|first| scope.spawn(move || run_thread(first)))
+            .collect();
+        for thread in threads {
+            thread
+                .join()
+                .map_err(|_| io::Error::other("a thread panicked"))??;
+        }
+        Ok(SET_MIB)
+    })
+}
+
+fn disk(dir: &Path) -> io::Result<Vec<Floor>> {
+    let temporary_file = tempfile::NamedTempFile::new_in(dir)?;
+    let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(
+        temporary_file.path(),
+        flags,
+        Mode::empty(),
+    )?);
+    file.set_len((SET_MIB * MIB) as u64)?;
+    let write = |buffer: &mut [u8], offset| {
+        file.write_all_at(buffer, offset)
+            .and_then(|()| file.sync_data())
+    };
+    let scattered_offset = |count: usize| (count * 7919 * BLOCK_BYTES % (SET_MIB * MIB)) as u64;
+    with_aligned_buffer(|buffer| {
+        let block = &mut buffer[..BLOCK_BYTES];
+        Ok(vec![
+            measure("1 MiB written and flushed, 16 at once", || {
+                in_parallel(write)
+            })?,
+            measure("1 MiB read directly, 16 at once", || {
+                in_parallel(|buffer, offset| file.read_exact_at(buffer, offset))
+            })?,
+            repeat("4 KiB read directly", |count| {
+                file.read_exact_at(block, scattered_offset(count))
+            })?,
+            repeat("4 KiB written and flushed", |count| {
+                write(block, scattered_offset(count))
+            })?,
+        ])
+    })
+}
+
+fn memory() -> io::Result<Vec<Floor>> {
+    let (data, mut copy) = (vec![0x5a_u8; SET_MIB * MIB], vec![1; MIB]);
+    let for_chunks = |name, operation: &mut dyn FnMut(&[u8])| {
+        repeat(name, |count| {
+            operation(black_box(&data[count % SET_MIB * MIB..][..MIB]));
+            Ok(())
+        })
+    };
+    Ok(vec![
+        for_chunks("1 MiB copied", &mut |chunk| {
+            black_box(&mut copy).copy_from_slice(chunk);
+        })?,
+        for_chunks("CRC-64 of 1 MiB", &mut |chunk| {
+            black_box(crc64(chunk));
+        })?,
+        for_chunks("MD5 of 1 MiB", &mut |chunk| {
+            let mut md5 = Md5::new();
+            md5.update(chunk);
+            black_box(md5.finish());
+        })?,
+    ])
+}
