@@ -26,16 +26,13 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use tenfour_encryption::stored_bytes;
 use tenfour_erasure::{crc64, crc64_combine, crc64_of_blocks, verify_blocks};
 use tenfour_ops::counters::{Counters, increment};
 use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::{Digest, StripeId};
 
-/// Object bytes per page.
+/// Stored bytes per page, which is the maximum size of a cached range.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
-/// Maximum size of a cached range: a page of an encrypted object.
-const CACHED_BYTES_MAX: usize = stored_bytes(PAGE_BYTES);
 /// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// Capacity per hash table shard, large enough for several entries. There are at most
@@ -67,8 +64,6 @@ pub(crate) struct StripeRange {
 #[derive(Clone, Copy)]
 pub(crate) struct Pages {
     pub(crate) extent: StripeRange,
-    /// Stored size of each page but the last.
-    pub(crate) page_bytes: usize,
 }
 
 impl Pages {
@@ -80,10 +75,10 @@ impl Pages {
             end: end as u32,
             ..self.extent
         };
-        let offset_in_page = (range.start - self.extent.start as usize) % self.page_bytes;
-        let page_starts = (range.start - offset_in_page..range.end).step_by(self.page_bytes);
+        let offset_in_page = (range.start - self.extent.start as usize) % PAGE_BYTES;
+        let page_starts = (range.start - offset_in_page..range.end).step_by(PAGE_BYTES);
         page_starts.map(move |start| {
-            let end = (start + self.page_bytes).min(self.extent.end as usize);
+            let end = (start + PAGE_BYTES).min(self.extent.end as usize);
             let part = to_key(start.max(range.start), end.min(range.end));
             (to_key(start, end), part)
         })
@@ -148,10 +143,11 @@ impl Cache {
         }
     }
 
-    /// Returns the bytes of `range`, which must lie within one page.
+    /// Returns the bytes of `range`, if it lies within one page and is cached.
     pub(crate) fn get_page(&self, pages: Pages, range: Range<usize>) -> Option<Bytes> {
+        let end = range.end;
         let (page, part) = pages.split(range).next()?;
-        self.get(page, part)
+        (part.end as usize == end).then(|| self.get(page, part))?
     }
 
     /// Returns the number of pages at the start of `range` that are not cached, or `None` if no page
@@ -223,7 +219,7 @@ impl Cache {
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
         // If a range is read concurrently, only the first few readers copy it.
-        if len > CACHED_BYTES_MAX
+        if len > PAGE_BYTES
             || !self.doorkeeper.check_and_insert(&range)
             || table.contains_key(&range)
         {
@@ -431,9 +427,9 @@ mod tests {
             cache.offer(requested_range, &[test_data(3, 4000)]);
         }
         assert_eq!(cache.get(extent, requested_range), Some(test_data(3, 4000)));
-        let oversized_range = stripe_range(2, 0..CACHED_BYTES_MAX + 1);
+        let oversized_range = stripe_range(2, 0..PAGE_BYTES + 1);
         for _ in 0..3 {
-            cache.offer(oversized_range, &[test_data(1, CACHED_BYTES_MAX + 1)]);
+            cache.offer(oversized_range, &[test_data(1, PAGE_BYTES + 1)]);
             assert_eq!(cache.get(oversized_range, oversized_range), None);
         }
     }
@@ -444,7 +440,6 @@ mod tests {
         let (extent, range) = (700..700 + 4 * PAGE_BYTES + 9, 5000..3 * PAGE_BYTES);
         let pages = Pages {
             extent: stripe_range(1, extent.clone()),
-            page_bytes: PAGE_BYTES,
         };
         let stripe: Bytes = (0..extent.end).map(|index| (index % 251) as u8).collect();
         let chunks = [
@@ -467,6 +462,7 @@ mod tests {
             );
         }
         assert_eq!(cache.get_page(pages, 700..second_page), None);
+        assert_eq!(cache.get_page(pages, second_page..third_page + 1), None);
         assert_eq!(cache.first_cached_page(pages, extent), Some(1));
     }
 

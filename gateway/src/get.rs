@@ -44,6 +44,9 @@ use version::ObjectVersion;
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
+/// Object bytes in a cache page of an encrypted object. A page holds whole packages.
+const PAGE_PLAINTEXT_BYTES: usize =
+    PAGE_BYTES / tenfour_encryption::PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES;
 
 impl Gateway {
     /// Opens the current version of an object for reading.
@@ -393,7 +396,11 @@ impl ObjectReader {
 
     /// Returns the number of object bytes from `position` to the end of the next `page_count` pages.
     fn bytes_in_pages(&self, segment: &Segment, page_count: usize) -> usize {
-        page_count * PAGE_BYTES - (self.position - segment.object_offset) as usize % PAGE_BYTES
+        let page_bytes = match self.key_state {
+            KeyState::Unencrypted => PAGE_BYTES,
+            KeyState::Locked | KeyState::Unlocked(_) => PAGE_PLAINTEXT_BYTES,
+        };
+        page_count * page_bytes - (self.position - segment.object_offset) as usize % page_bytes
     }
 
     fn pages(&self, segment: &Segment) -> Pages {
@@ -402,18 +409,17 @@ impl ObjectReader {
             offset,
             bytes,
         } = segment.extent;
-        let stored_size = |bytes: usize| match self.key_state {
+        let stored_size = match self.key_state {
             KeyState::Unencrypted => bytes,
-            KeyState::Locked | KeyState::Unlocked(_) => stored_bytes(bytes),
+            KeyState::Locked | KeyState::Unlocked(_) => stored_bytes(bytes as usize) as u32,
         };
         Pages {
             extent: StripeRange {
                 stripe,
                 digest: segment.row.digests[TOTAL_SHARDS - 1],
                 start: offset,
-                end: offset + stored_size(bytes as usize) as u32,
+                end: offset + stored_size,
             },
-            page_bytes: stored_size(PAGE_BYTES),
         }
     }
 

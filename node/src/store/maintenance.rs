@@ -13,7 +13,7 @@ use super::segment::{FIRST_RECORD_OFFSET, SegmentHeader, file_name};
 use super::shared::Shared;
 use super::space::{State, WriteHead};
 use crate::disk::{AlignedBuffer, Disk, Engine, write_zeroes};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::bugs::{Bug, is_planted};
