@@ -10,6 +10,7 @@
 use super::assignment::unexpected_response;
 use super::repack::InternalAccess;
 use crate::gateway::Gateway;
+use crate::memory::Flow;
 use crate::pack::SMALL_BYTES_MAX;
 use crate::put::DurableData;
 use futures::StreamExt as _;
@@ -407,7 +408,11 @@ impl Gateway {
         let relay = RelaySource::new(Box::new(object.body), unit.size, kinds);
         let mut source = CopySource { relay, data_key };
         let written = self
-            .write_stripes(self.metadata().group_of(*bucket, key), &mut source)
+            .write_stripes(
+                self.metadata().group_of(*bucket, key),
+                Flow::default(),
+                &mut source,
+            )
             .await;
         let (summary, data) = written.map_err(|error| source.relay.root_cause(error))?;
         // The only other copy is about to be released.
