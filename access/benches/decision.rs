@@ -1,7 +1,8 @@
-//! Benchmarks policy evaluation with ten identity policies and a bucket policy, of ten statements
-//! each.
+//! Benchmarks policy evaluation with ten identity policies and one bucket policy, with ten
+//! statements each.
 //!
-//! `cargo bench -p tenfour-access` prints nanoseconds per decision, and per request context built.
+//! `cargo bench -p tenfour-access` prints the nanoseconds that it takes to make one decision, and
+//! to build one request context.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use tenfour_access::{
     ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
 };
 
-const ROUNDS: u32 = 200_000;
+const ITERATIONS: u32 = 200_000;
 
 fn main() {
     let principal = Principal {
@@ -74,7 +75,7 @@ fn main() {
     });
 }
 
-/// Builds ten identity policies and a bucket policy, of ten statements each. Only the last
+/// Builds ten identity policies and one bucket policy, with ten statements each. Only the last
 /// statement of the last identity policy allows a benchmarked request.
 fn build_policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy_number: usize, statement_number: usize| {
@@ -97,19 +98,21 @@ fn build_policies(other_resource: &str, last_resource: &str) -> Vec<Arc<NamedPol
             r#"{{"Sid": "S{statement_number}", "Effect": "{effect}", {principal} "Action": ["s3:Get*", "s3:PutObject"], {resource}}}"#
         )
     };
-    let build_policy = |policy: usize| {
-        let statements: Vec<String> = (0..10).map(|number| statement(policy, number)).collect();
+    let build_policy = |policy_number: usize| {
+        let statements: Vec<String> = (0..10)
+            .map(|number| statement(policy_number, number))
+            .collect();
         let text = format!(
             r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#,
             statements.join(",")
         );
-        let parse = if policy == 10 {
+        let parse = if policy_number == 10 {
             Policy::parse_resource
         } else {
             Policy::parse_identity
         };
         Arc::new(NamedPolicy {
-            name: format!("policy {policy} of the user alice"),
+            name: format!("policy {policy_number} of the user alice"),
             policy: parse(&text).expect("valid policy"),
         })
     };
@@ -141,11 +144,11 @@ fn context() -> Context {
 fn measure(label: &str, mut run: impl FnMut() -> bool) {
     let mut best_ns = f64::MAX;
     for _ in 0..5 {
-        let started = Instant::now();
-        for _ in 0..ROUNDS {
+        let start_time = Instant::now();
+        for _ in 0..ITERATIONS {
             black_box(run());
         }
-        best_ns = best_ns.min(started.elapsed().as_secs_f64() * 1e9 / f64::from(ROUNDS));
+        best_ns = best_ns.min(start_time.elapsed().as_secs_f64() * 1e9 / f64::from(ITERATIONS));
     }
     println!("{best_ns:>8.0} ns  {label}");
 }

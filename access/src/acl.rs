@@ -61,7 +61,7 @@ const GROUP_URIS: [(Group, &str); 3] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Grantee {
-    /// A user, identified by its canonical id (the access key under which it owns buckets).
+    /// A user, identified by canonical id (the access key under which the user owns buckets).
     User(String),
     Group(Group),
 }
@@ -121,8 +121,8 @@ impl Permission {
             (Self::Read, AclResource::Object) => {
                 is_one_of(&["s3:GetObject", "s3:GetObjectVersion"])
             }
-            // Amazon limits overwrites and deletes to the owners of the bucket and the object. This
-            // implementation ignores the object's owner.
+            // Amazon allows overwrites and deletes only to the owners of the bucket and the object.
+            // Here, any grantee with `WRITE` may overwrite and delete.
             (Self::Write, AclResource::Bucket) => is_one_of(&["s3:PutObject", "s3:DeleteObject"]),
             (Self::Write, AclResource::Object) => false,
             (Self::ReadAcp, AclResource::Bucket) => is_one_of(&["s3:GetBucketAcl"]),
@@ -166,8 +166,8 @@ impl Grantee {
         matches!(self, Self::Group(group) if group.is_public())
     }
 
-    /// Whether the requester is this grantee or a member of it. `canonical_id` identifies the
-    /// requester.
+    /// Whether the requester is this user, or a member of this group. `canonical_id` is the
+    /// requester's canonical id.
     fn includes(&self, principal: &Principal, canonical_id: Option<&str>) -> bool {
         match self {
             Self::User(id) => canonical_id == Some(id),
@@ -208,14 +208,14 @@ impl Acl {
         self.grants.iter().any(|grant| grant.grantee.is_public())
     }
 
-    /// Returns the reason for the decision if the ACL allows the requester to perform `action`. A
-    /// requester without a `canonical_id` can match only group grants.
+    /// If the ACL allows the requester to perform `action`, returns the reason. A requester without
+    /// a `canonical_id` can match only grants to groups.
     pub fn allow_reason(
         &self,
         resource: AclResource,
         (principal, canonical_id): (&Principal, Option<&str>),
         action: &str,
-        ignores_public: bool,
+        ignores_public_grants: bool,
     ) -> Option<String> {
         let resource_name = match resource {
             AclResource::Bucket => "bucket",
@@ -234,7 +234,7 @@ impl Acl {
         let grant = self.grants.iter().find(|grant| {
             grant.permission.permits(resource, action)
                 && grant.grantee.includes(principal, canonical_id)
-                && !(ignores_public && grant.grantee.is_public())
+                && !(ignores_public_grants && grant.grantee.is_public())
         })?;
         Some(format!(
             "the {resource_name}'s ACL grants {} to {}",
@@ -295,7 +295,7 @@ mod tests {
         }
     }
 
-    /// Amazon's table, "Mapping of ACL permissions and access policy permissions".
+    /// Checks against Amazon's table "Mapping of ACL permissions and access policy permissions".
     #[test]
     fn permissions_match_aws_table() {
         let actions = [

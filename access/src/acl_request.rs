@@ -30,7 +30,8 @@ pub enum AclError {
     /// ACLs are disabled for the bucket.
     #[error("The bucket does not allow ACLs")]
     NotSupported,
-    /// The bucket has an ACL, but is being created with or switched to `BucketOwnerEnforced`.
+    /// The request would give a bucket both an ACL and the `BucketOwnerEnforced` setting, which
+    /// disables ACLs.
     #[error("Bucket cannot have ACLs set with ObjectOwnership's BucketOwnerEnforced setting")]
     BucketOwnerEnforced,
     /// The bucket blocks public ACLs.
@@ -118,7 +119,7 @@ impl RequestedAcl {
         }
     }
 
-    /// Fails if there are more than `GRANTS_MAX` grants.
+    /// Wraps explicit grants. Fails if there are more than `GRANTS_MAX`.
     pub fn from_grants(grants: Vec<Grant>) -> Result<Self, AclError> {
         if grants.len() > GRANTS_MAX {
             Err(AclError::Malformed)
@@ -179,8 +180,8 @@ impl RequestedAcl {
                 add_grant(Grantee::Group(Group::LogDelivery), Permission::Write);
                 add_grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
-            // S3 ignores these canned ACLs for buckets, and they are redundant if the bucket owner
-            // owns the object.
+            // These two canned ACLs add no grant to a bucket, as in S3. They also add none to an
+            // object that already belongs to the bucket owner.
             BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
                 if resource == AclResource::Bucket || owner == bucket_owner => {}
             BUCKET_OWNER_READ => {
@@ -220,24 +221,26 @@ fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     while !rest.is_empty() {
         let (kind, value) = rest.split_once('=').ok_or(AclError::InvalidHeader)?;
         let value = value.trim_start();
-        let (value, remainder) = match value.strip_prefix('"') {
+        let (value, after_value) = match value.strip_prefix('"') {
             Some(after_quote) => {
-                let (value, remainder) =
+                let (value, after_value) =
                     after_quote.split_once('"').ok_or(AclError::InvalidHeader)?;
-                let remainder = remainder.trim_start();
+                let after_value = after_value.trim_start();
                 (
                     value,
-                    if remainder.is_empty() {
-                        remainder
+                    if after_value.is_empty() {
+                        after_value
                     } else {
-                        remainder.strip_prefix(',').ok_or(AclError::InvalidHeader)?
+                        after_value
+                            .strip_prefix(',')
+                            .ok_or(AclError::InvalidHeader)?
                     },
                 )
             }
             None => value.split_once(',').unwrap_or((value, "")),
         };
         grantees.push(parse_grantee(kind.trim(), value.trim())?);
-        rest = remainder.trim_start();
+        rest = after_value.trim_start();
     }
     if grantees.is_empty() {
         Err(AclError::InvalidHeader)
@@ -295,10 +298,10 @@ impl Ownership {
 pub struct AclControls {
     /// Determines whether ACLs are enabled.
     pub ownership: Ownership,
-    /// Reject requests that set a public ACL.
-    pub blocks_public: bool,
-    /// Ignore grants to public groups.
-    pub ignores_public: bool,
+    /// Whether requests that set a public ACL are rejected (`BlockPublicAcls`).
+    pub blocks_public_acls: bool,
+    /// Whether grants to public groups are ignored (`IgnorePublicAcls`).
+    pub ignores_public_acls: bool,
 }
 
 impl AclControls {
@@ -369,7 +372,7 @@ impl AclControls {
                 Err(AclError::NotSupported)
             };
         }
-        if self.blocks_public && acl.is_public() {
+        if self.blocks_public_acls && acl.is_public() {
             Err(AclError::PublicAclBlocked)
         } else {
             Ok(acl)
@@ -383,8 +386,8 @@ mod tests {
 
     const PERMISSIVE_CONTROLS: AclControls = AclControls {
         ownership: Ownership::ObjectWriter,
-        blocks_public: false,
-        ignores_public: false,
+        blocks_public_acls: false,
+        ignores_public_acls: false,
     };
 
     fn parse(headers: &[(&str, &str)]) -> Result<RequestedAcl, AclError> {
@@ -403,7 +406,8 @@ mod tests {
         grants.collect::<Vec<_>>().join(", ")
     }
 
-    /// Amazon's table of canned ACLs, for an object that bob writes to alice's bucket.
+    /// Checks against Amazon's table of canned ACLs, for an object that bob writes to alice's
+    /// bucket.
     #[test]
     fn canned_acls_match_aws_table() {
         for (name, extra_object_grants, extra_bucket_grants) in [
@@ -530,8 +534,12 @@ mod tests {
                 "{requested_acl:?}"
             );
         }
-        let grants = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
-        for requested_acl in [canned("public-read"), canned("bucket-owner-read"), grants] {
+        let other_user_grant = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
+        for requested_acl in [
+            canned("public-read"),
+            canned("bucket-owner-read"),
+            other_user_grant,
+        ] {
             assert_eq!(
                 owner_enforced_controls.new_object_acl(&requested_acl, Some("bob"), "alice"),
                 Err(AclError::NotSupported),
@@ -568,7 +576,7 @@ mod tests {
             ownership: Ownership::BucketOwnerPreferred,
             ..PERMISSIVE_CONTROLS
         };
-        let owner = |controls: AclControls, requested_acl: &RequestedAcl, writer| {
+        let object_owner = |controls: AclControls, requested_acl: &RequestedAcl, writer| {
             controls
                 .new_object_acl(requested_acl, writer, "alice")
                 .unwrap()
@@ -576,19 +584,19 @@ mod tests {
         };
         let full_control_acl = canned("bucket-owner-full-control");
         assert_eq!(
-            owner(preferred_controls, &full_control_acl, Some("bob")),
+            object_owner(preferred_controls, &full_control_acl, Some("bob")),
             "alice"
         );
         assert_eq!(
-            owner(preferred_controls, &RequestedAcl::Unspecified, Some("bob")),
+            object_owner(preferred_controls, &RequestedAcl::Unspecified, Some("bob")),
             "bob"
         );
         assert_eq!(
-            owner(PERMISSIVE_CONTROLS, &full_control_acl, Some("bob")),
+            object_owner(PERMISSIVE_CONTROLS, &full_control_acl, Some("bob")),
             "bob"
         );
         assert_eq!(
-            owner(PERMISSIVE_CONTROLS, &RequestedAcl::Unspecified, None),
+            object_owner(PERMISSIVE_CONTROLS, &RequestedAcl::Unspecified, None),
             "alice"
         );
         for name in [
@@ -604,7 +612,7 @@ mod tests {
     #[test]
     fn public_acls_can_be_blocked() {
         let blocking_controls = AclControls {
-            blocks_public: true,
+            blocks_public_acls: true,
             ..PERMISSIVE_CONTROLS
         };
         for (name, is_public) in [

@@ -128,7 +128,7 @@ pub fn find(name: &str) -> Option<&'static BuiltinPolicy> {
 }
 
 impl BuiltinPolicy {
-    /// `arn:aws:iam::aws:policy/NAME`
+    /// Returns the ARN, `arn:aws:iam::aws:policy/NAME`.
     pub fn arn(&self) -> String {
         format!("{ARN_PREFIX}{}", self.name)
     }

@@ -92,7 +92,8 @@ const VERSION_ACTIONS: &[&str] = &[
 ];
 
 /// Keys that are supplied only for the listed actions. Other operations ignore the corresponding
-/// header or parameter, so a client could set the key to any value.
+/// header or parameter. If the key were supplied for those too, a client could set it to any value
+/// without affecting the operation.
 const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:ExistingObjectTag/", EXISTING_OBJECT_ACTIONS),
     ("s3:ObjectCreationOperation", PUT_ACTIONS),
@@ -137,8 +138,8 @@ const ACTION_SPECIFIC_KEYS: &[(&str, &[&str])] = &[
     ("s3:x-amz-website-redirect-location", PUT_ACTIONS),
 ];
 
-/// Maps a request's main action to the additional actions that it may require. These are authorized
-/// with the same condition keys.
+/// Maps a request's main action to the additional actions that the request may require. The
+/// additional actions are authorized with the main action's condition keys.
 const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     (
         "s3:PutObject",
@@ -172,9 +173,9 @@ const DEPENDENT_ACTIONS: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Keys of features that a cluster does not have: organizations, VPCs, MFA, other services, access
-/// points, batch jobs, annotations. They are absent from every request, as on Amazon when the
-/// feature is not involved.
+/// Keys of AWS features that tenfour does not have: organizations, VPCs, MFA, other services,
+/// access points, batch jobs and annotations. These keys are absent from every request, as they are
+/// on AWS for a request that does not use the feature.
 const ABSENT_KEYS: &[&str] = &[
     "aws:AssumedRoot",
     "aws:CalledVia",
@@ -234,19 +235,19 @@ const ABSENT_KEYS: &[&str] = &[
     "ssm:SourceInstanceArn",
 ];
 
-/// Amazon supplies these for buckets with attribute-based access control, which cannot be enabled
-/// here.
+/// Bucket tag keys. AWS supplies them only for buckets with attribute-based access control, which
+/// is not supported here.
 const BUCKET_TAG_KEYS: &[&str] = &["aws:ResourceTag/", "s3:BucketTag/"];
 
 /// The web identity claims that a session exposes as condition keys, named `ISSUER:CLAIM`.
 pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 
 /// Key prefixes of AWS services. Any other prefix names an identity provider.
-const SERVICES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
+const SERVICE_PREFIXES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 
-/// The S3 requests that supply a condition key.
+/// Which S3 requests supply a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Availability {
+pub enum KeyAvailability {
     /// Any request may supply the key.
     General,
     /// Only requests for these actions may supply the key.
@@ -257,14 +258,14 @@ pub enum Availability {
     BucketTag,
 }
 
-fn key_matches(name: &str, key: &str) -> bool {
-    if name.ends_with('/') {
-        key.len() > name.len()
+fn key_matches(known_key: &str, key: &str) -> bool {
+    if known_key.ends_with('/') {
+        key.len() > known_key.len()
             && key
-                .get(..name.len())
-                .is_some_and(|prefix| prefix.eq_ignore_ascii_case(name))
+                .get(..known_key.len())
+                .is_some_and(|prefix| prefix.eq_ignore_ascii_case(known_key))
     } else {
-        key.eq_ignore_ascii_case(name)
+        key.eq_ignore_ascii_case(known_key)
     }
 }
 
@@ -278,14 +279,14 @@ fn actions_for_key(key: &str) -> Option<&'static [&'static str]> {
 /// Whether a key belongs to an identity provider rather than to a service.
 pub(crate) fn is_provider_key(key: &str) -> bool {
     key.split_once(':').is_some_and(|(prefix, _)| {
-        !SERVICES
+        !SERVICE_PREFIXES
             .iter()
             .any(|name| name.eq_ignore_ascii_case(prefix))
     })
 }
 
 /// Returns which requests supply the key, or `None` if it is not an S3 condition key.
-pub fn availability(key: &str) -> Option<Availability> {
+pub fn availability(key: &str) -> Option<KeyAvailability> {
     let is_listed_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
     let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
         is_provider_key(key)
@@ -294,13 +295,13 @@ pub fn availability(key: &str) -> Option<Availability> {
                 .any(|name| name.eq_ignore_ascii_case(claim))
     });
     if is_claim || is_listed_in(GENERAL_KEYS) {
-        Some(Availability::General)
+        Some(KeyAvailability::General)
     } else if is_listed_in(ABSENT_KEYS) {
-        Some(Availability::Absent)
+        Some(KeyAvailability::Absent)
     } else if is_listed_in(BUCKET_TAG_KEYS) {
-        Some(Availability::BucketTag)
+        Some(KeyAvailability::BucketTag)
     } else {
-        actions_for_key(key).map(Availability::Actions)
+        actions_for_key(key).map(KeyAvailability::Actions)
     }
 }
 

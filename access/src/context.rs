@@ -19,8 +19,8 @@ impl Context {
         self.0.retain(|(name, _)| !name.eq_ignore_ascii_case(key));
     }
 
-    /// Keeps only the keys for which `predicate` returns true. Names are passed to it in lower
-    /// case.
+    /// Keeps only the keys for which `predicate` returns true. The predicate receives names in
+    /// lower case.
     pub fn retain(&mut self, predicate: impl Fn(&str) -> bool) {
         self.0.retain(|(key, _)| predicate(key));
     }

@@ -1,7 +1,7 @@
 //! Authorization decisions, following Amazon's policy evaluation logic for a single account.
 
 use crate::policy::{PreparedRequest, PrincipalMatch};
-use crate::session::UNAUTHORIZED_NAME;
+use crate::session::UNAUTHORIZED_NAME_KEY;
 use crate::{NamedPolicy, PrincipalKind, Request};
 use std::borrow::Cow;
 use std::fmt;
@@ -25,16 +25,16 @@ pub struct ApplicablePolicies<'a> {
     pub is_owner: bool,
     /// Description of the ACL grant that allows the request, if any.
     pub acl_grant: Option<&'a str>,
-    /// `RestrictPublicBuckets`: a public resource policy allows nothing to principals outside the
-    /// account.
-    pub restricts_public: bool,
+    /// The `RestrictPublicBuckets` setting. If it is set, a public resource policy allows nothing
+    /// to principals outside the account.
+    pub restrict_public_buckets: bool,
 }
 
 /// The result of authorizing a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Decision {
     pub is_allowed: bool,
-    /// The statement or rule that decided.
+    /// The statement or rule that determined the result.
     pub reason: String,
 }
 
@@ -67,9 +67,13 @@ impl fmt::Display for Decision {
 
 /// Authorizes a request.
 ///
-/// An explicit deny in any policy wins. Otherwise the resource policy may allow the request
-/// directly. Failing that, the request needs an allow from an identity policy, bucket ownership or
-/// an ACL, and must also be allowed by the permissions boundary and a session policy, if present.
+/// The rules apply in this order:
+///
+/// 1. An explicit deny in any policy denies the request.
+/// 2. Otherwise, the resource policy may allow the request directly.
+/// 3. Otherwise, the request needs an allow from an identity policy, bucket ownership or an ACL.
+///    The permissions boundary and a session policy, if present, must also allow it.
+///
 /// Root has full access, so that it cannot be locked out, but root's sessions are limited by their
 /// session policies.
 ///
@@ -92,9 +96,10 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
     let Some(issuer) = issuer.filter(|_| decision.is_allowed) else {
         return decision;
     };
-    // The issuer chooses the session's name, and with it `aws:username`, `aws:userid` and
-    // `aws:PrincipalArn`. The request is therefore also evaluated for the issuer.
-    let is_named_directly = request.context.get(UNAUTHORIZED_NAME).is_none()
+    // The issuer chooses the session's name, and thereby the session's `aws:username`, `aws:userid`
+    // and `aws:PrincipalArn`. To keep the issuer from gaining access that way, also evaluate the
+    // request as if the issuer had sent it.
+    let is_named_directly = request.context.get(UNAUTHORIZED_NAME_KEY).is_none()
         && with_prepared_request(request, |prepared_request| {
             matches!(
                 policies.find_resource_allow(prepared_request),
@@ -131,7 +136,8 @@ pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decis
 pub struct MatchedStatement<'a> {
     /// Name of the statement's policy.
     pub policy: &'a str,
-    /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
+    /// The statement's label: `statement "ReadOnly"` if it has that `Sid`, otherwise its position,
+    /// as in `statement 2`.
     pub statement: &'a str,
     /// Whether the statement's effect is `Allow`.
     pub is_allow: bool,
@@ -202,7 +208,7 @@ fn evaluate(
     match allow_reason {
         Err(decision) => decision,
         Ok(reason) => policies
-            .check_boundary_and_session_policies(prepared_request)
+            .find_boundary_or_session_denial(prepared_request)
             .unwrap_or(Decision {
                 is_allowed: true,
                 reason,
@@ -210,7 +216,8 @@ fn evaluate(
     }
 }
 
-/// Does not allocate if the action fits in `buffer`, as all known actions do.
+/// Returns `action` in lower case. Does not allocate if the action fits in `buffer`, as all known
+/// actions do.
 fn to_lowercase<'a>(action: &str, buffer: &'a mut [u8; 64]) -> Cow<'a, str> {
     let Some(lowercase) = buffer.get_mut(..action.len()) else {
         return action.to_ascii_lowercase().into();
@@ -261,11 +268,13 @@ impl ApplicablePolicies<'_> {
             .find_map(|policy| find_denial(policy, prepared_request))
     }
 
-    /// Returns the reason for an allow that is still subject to the boundary and session policies,
-    /// or `Err` with a final decision.
+    /// Looks for a policy or grant that allows the request. Returns `Ok` with the reason if the
+    /// request is allowed, subject to the permissions boundary and the session policies. Returns
+    /// `Err` with a decision that is already final, which may be an allow or a denial.
     fn find_allow(&self, prepared_request: &PreparedRequest<'_>) -> Result<String, Decision> {
-        // Assuming a role requires its trust policy: the requester's own policies do not suffice.
-        // `sts:TagSession` also applies to federated users, which have no trust policy.
+        // To assume a role, the role's trust policy must allow it; the requester's own policies are
+        // not enough. The exception is `sts:TagSession` on a federated user (an `arn:aws:sts::`
+        // resource), which has no trust policy.
         let needs_trust_policy = TRUST_ACTIONS
             .iter()
             .any(|action| prepared_request.request.action.starts_with(action))
@@ -321,15 +330,15 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Returns the resource policy's allowing statement, unless `restricts_public` disables it for
-    /// this requester.
+    /// Returns the resource policy's allowing statement, unless `restrict_public_buckets` disables
+    /// the policy for this requester.
     fn find_resource_allow(
         &self,
         prepared_request: &PreparedRequest<'_>,
     ) -> Option<(PrincipalMatch, StatementRef<'_>)> {
         let policy = self.resource?;
         let is_restricted =
-            self.restricts_public && !prepared_request.request.principal.is_in_account();
+            self.restrict_public_buckets && !prepared_request.request.principal.is_in_account();
         if is_restricted && policy.policy.is_public() {
             None
         } else {
@@ -337,8 +346,9 @@ impl ApplicablePolicies<'_> {
         }
     }
 
-    /// Whether a resource policy that matches the requester grants access to the session itself,
-    /// rather than to the underlying user.
+    /// Whether an allow in the resource policy applies to the requester's session itself, rather
+    /// than to the underlying user. Such an allow is not limited by the boundary or session
+    /// policies.
     fn grants_to_session(&self, prepared_request: &PreparedRequest<'_>) -> bool {
         let kind = prepared_request.request.principal.kind;
         self.session.is_empty()
@@ -349,7 +359,7 @@ impl ApplicablePolicies<'_> {
     }
 
     /// Returns a denial if the boundary or the session policies do not allow the request.
-    fn check_boundary_and_session_policies(
+    fn find_boundary_or_session_denial(
         &self,
         prepared_request: &PreparedRequest<'_>,
     ) -> Option<Decision> {
@@ -420,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_name_the_statement() {
+    fn decision_reason_names_the_deciding_statement() {
         let read_statement =
             r#"{"Sid": "ReadOnly", "Effect": "Allow", "Action": "s3:Get*", "Resource": "*"}"#;
         let policies = [identity_policy(read_statement)];

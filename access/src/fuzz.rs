@@ -1,13 +1,15 @@
-//! The fuzz target for policy parsing and evaluation. A unit test replays it over `fuzz/corpus`.
+//! The fuzz target for policy parsing and evaluation. A unit test runs it on the inputs in
+//! `fuzz/corpus`.
 
 use crate::{
     ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
 };
 use std::sync::Arc;
 
-/// Checks that parsing and evaluation never panic and are deterministic, that an explicit deny
-/// wins, and that a policy used as its own boundary changes nothing. Returns whether the input is a
-/// valid policy.
+/// Parses and evaluates `bytes` as a policy, and returns whether it is a valid one.
+///
+/// Checks that parsing and evaluation are deterministic and never panic, that an explicit deny
+/// wins, and that using a policy as its own permissions boundary does not change the decision.
 pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
@@ -23,7 +25,7 @@ pub fn policy(bytes: &[u8]) -> bool {
         bucket_policy.is_err() || bucket_policy == resource_policy,
         "bucket validation must not change the parsed policy"
     );
-    let is_policy = identity_policy.is_ok() || resource_policy.is_ok();
+    let is_valid_policy = identity_policy.is_ok() || resource_policy.is_ok();
     for principal in [anonymous(), user()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
             check_invariants(
@@ -34,7 +36,7 @@ pub fn policy(bytes: &[u8]) -> bool {
             );
         }
     }
-    is_policy
+    is_valid_policy
 }
 
 fn anonymous() -> Principal {
@@ -42,32 +44,32 @@ fn anonymous() -> Principal {
 }
 
 fn user() -> Principal {
-    let owned = |text: &str| text.to_owned();
+    let to_owned = |text: &str| text.to_owned();
     Principal {
         kind: PrincipalKind::User,
-        arn: owned("arn:aws:iam::000000000000:user/alice"),
+        arn: to_owned("arn:aws:iam::000000000000:user/alice"),
         role: None,
         issuer: None,
-        id: owned("AIDAALICE"),
-        name: Some(owned("alice")),
-        canonical_id: Some(owned("alice")),
+        id: to_owned("AIDAALICE"),
+        name: Some(to_owned("alice")),
+        canonical_id: Some(to_owned("alice")),
     }
 }
 
 fn check_invariants(
-    identity: Option<&Policy>,
-    resource: Option<&Policy>,
+    identity_policy: Option<&Policy>,
+    resource_policy: Option<&Policy>,
     principal: &Principal,
     action: &str,
 ) {
     let mut context = Context::default();
-    let keys = [
+    let context_entries = [
         ("aws:SourceIp", "10.0.0.1"),
         ("s3:prefix", "home/alice/"),
         ("aws:TagKeys", "a"),
         ("aws:TagKeys", ""),
     ];
-    for (key, value) in keys {
+    for (key, value) in context_entries {
         context.add(key, value);
     }
     let to_named_policy = |policy: &Policy| {
@@ -76,11 +78,14 @@ fn check_invariants(
             policy: policy.clone(),
         })
     };
-    let (identity, resource) = (identity.map(to_named_policy), resource.map(to_named_policy));
-    let policies: Vec<Arc<NamedPolicy>> = identity.into_iter().collect();
+    let (identity_policy, resource_policy) = (
+        identity_policy.map(to_named_policy),
+        resource_policy.map(to_named_policy),
+    );
+    let policies: Vec<Arc<NamedPolicy>> = identity_policy.into_iter().collect();
     let applicable_policies = ApplicablePolicies {
         identity: &policies,
-        resource: resource.as_deref(),
+        resource: resource_policy.as_deref(),
         ..ApplicablePolicies::default()
     };
     let request = Request {

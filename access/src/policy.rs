@@ -28,8 +28,8 @@ use json::Json;
 use statement::{PolicyKind, Statement};
 use std::collections::BTreeMap;
 
-/// Maps the ARNs that a policy names (users, roles and role sessions) to their unique ids at the
-/// time the policy was stored.
+/// Maps each user, role or role session ARN in a policy to the unique id that the principal had
+/// when the policy was stored.
 pub type PrincipalIds = BTreeMap<String, String>;
 
 /// A parsed policy.
@@ -41,10 +41,11 @@ pub struct Policy {
     is_public: bool,
 }
 
-/// A policy with a description of its origin, for use in the reasons for decisions.
+/// A policy and a description of where it is attached. Authorization decisions quote the
+/// description in their reason.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NamedPolicy {
-    /// Such as `policy ReadOnlyAccess of the group analysts`.
+    /// A description such as `policy ReadOnlyAccess of the group analysts`.
     pub name: String,
     pub policy: Policy,
 }
@@ -55,8 +56,8 @@ impl Policy {
         Self::parse(text, PolicyKind::Identity)
     }
 
-    /// Parses a resource policy: a bucket policy or a role's trust policy. The latter may have only
-    /// STS actions.
+    /// Parses a resource policy: a bucket policy or a role's trust policy. A trust policy may
+    /// contain only STS actions.
     pub fn parse_resource(text: &str) -> Result<Self, PolicyError> {
         Self::parse_trust(text).or_else(|_| Self::parse(text, PolicyKind::Resource))
     }
@@ -66,11 +67,12 @@ impl Policy {
         Self::parse(text, PolicyKind::Trust)
     }
 
-    /// Parses a policy for the bucket `name`, with S3's additional checks on bucket policies.
-    pub fn parse_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
+    /// Parses a policy for the bucket `bucket_name`, with S3's additional checks on bucket
+    /// policies.
+    pub fn parse_bucket(text: &str, bucket_name: &str) -> Result<Self, PolicyError> {
         let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
-            bucket::check_statement(statement, name)
+            bucket::check_statement(statement, bucket_name)
                 .map_err(|error| error.with_location(&statement.label))?;
         }
         Ok(policy)
@@ -150,7 +152,8 @@ impl Policy {
         })
     }
 
-    /// Makes the policy match these principals by id instead of by ARN.
+    /// Binds each principal whose ARN is in `ids` to its unique id, so that it is matched by id
+    /// instead of by ARN.
     #[must_use]
     pub fn with_principal_ids(mut self, ids: &PrincipalIds) -> Self {
         let elements = self
@@ -170,8 +173,8 @@ impl Policy {
         self
     }
 
-    /// Whether a `Deny` names this ARN without being bound to an id, in which case renaming the
-    /// user would bypass the `Deny`.
+    /// Whether a `Deny` statement matches this principal by ARN instead of by unique id. Renaming
+    /// the user would bypass such a statement.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
         let elements = self.statements[..self.deny_count]
             .iter()
@@ -197,13 +200,12 @@ impl Policy {
         self.is_public
     }
 
-    /// Returns the label of each statement that matches the request and its principal, and whether
-    /// it is an `Allow`.
+    /// Returns `(label, is_allow)` for each statement that matches the request and its principal.
     pub(crate) fn matching_statements<'a>(
         &'a self,
         prepared_request: &PreparedRequest<'_>,
     ) -> impl Iterator<Item = (&'a str, bool)> {
-        let applies = move |statement: &&Statement| {
+        let is_applicable = move |statement: &&Statement| {
             statement.applies_to(prepared_request)
                 && statement
                     .principal_match(&prepared_request.request)
@@ -211,7 +213,7 @@ impl Policy {
         };
         self.statements
             .iter()
-            .filter(applies)
+            .filter(is_applicable)
             .map(|statement| (&*statement.label, statement.is_allow))
     }
 
@@ -220,18 +222,18 @@ impl Policy {
         &'a self,
         prepared_request: &PreparedRequest<'_>,
     ) -> Option<&'a str> {
-        let mut denies = self.statements[..self.deny_count].iter();
-        let denial = denies.find(|statement| {
+        let mut deny_statements = self.statements[..self.deny_count].iter();
+        let matching_statement = deny_statements.find(|statement| {
             statement.applies_to(prepared_request)
                 && statement
                     .principal_match(&prepared_request.request)
                     .is_some()
         });
-        denial.map(|statement| &*statement.label)
+        matching_statement.map(|statement| &*statement.label)
     }
 
-    /// Returns the label of the `Allow` statement with the strongest principal match, and that
-    /// match.
+    /// Finds the applicable `Allow` statement with the strongest principal match. Returns the match
+    /// and the statement's label.
     pub(crate) fn find_allow<'a>(
         &'a self,
         prepared_request: &PreparedRequest<'_>,
@@ -243,7 +245,7 @@ impl Policy {
             }
             let principal_match = statement.principal_match(&prepared_request.request);
             if let Some(principal_match) = principal_match.filter(|principal_match| {
-                best_match.is_none_or(|(best, _)| *principal_match > best)
+                best_match.is_none_or(|(strongest_match, _)| *principal_match > strongest_match)
             }) {
                 best_match = Some((principal_match, &statement.label));
                 if principal_match == PrincipalMatch::Direct {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 /// The service principal that writes server access logs.
 pub const LOG_DELIVERY: &str = "logging.s3.amazonaws.com";
 
-/// The id of a cluster's single account. It is the same in all clusters, so that policies are
-/// portable between them.
+/// The id of a cluster's only account. All clusters use the same id, so that policies are portable
+/// between clusters.
 pub const ACCOUNT: &str = "000000000000";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,11 +18,11 @@ pub enum PrincipalKind {
     User,
     /// A session of a role.
     AssumedRole,
-    /// The holder of an identity provider's token, requesting to assume a role.
+    /// A requester that presents an identity provider's token in order to assume a role.
     Federated,
     /// A session that a user obtained with `GetFederationToken`.
     FederatedUser,
-    /// The cluster itself, acting as one of Amazon's services. Its name is in [`Principal::id`].
+    /// The cluster itself, acting as an AWS service. [`Principal::id`] holds the service's name.
     Service,
 }
 
@@ -33,15 +33,16 @@ pub struct Principal {
     /// `arn:aws:iam::ACCOUNT:user/alice` or `arn:aws:sts::ACCOUNT:assumed-role/ROLE/SESSION`; empty
     /// if anonymous.
     pub arn: String,
-    /// The role of a session, `arn:aws:iam::ACCOUNT:role/ROLE`.
+    /// For a role session, the role's ARN: `arn:aws:iam::ACCOUNT:role/ROLE`.
     pub role: Option<String>,
     /// For a federated user, the user who requested its token.
     pub issuer: Option<Arc<Principal>>,
-    /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION`.
+    /// `aws:userid`: a user's unique id, or `ROLE-ID:SESSION` for a role session.
     pub id: String,
     /// `aws:username`; set for users only.
     pub name: Option<String>,
-    /// The id used in ACLs and responses: the access key under which the principal owns buckets.
+    /// The canonical id, as used in ACLs and responses. It is the access key that is recorded as
+    /// the owner of the principal's buckets.
     pub canonical_id: Option<String>,
 }
 
@@ -59,12 +60,12 @@ impl Principal {
         }
     }
 
-    /// Returns the principal of a web identity token. `provider` is
+    /// Returns the principal of a web identity token. `provider_arn` has the form
     /// `arn:aws:iam::ACCOUNT:oidc-provider/HOST/PATH`.
-    pub fn federated(provider: &str, subject: &str) -> Self {
+    pub fn federated(provider_arn: &str, subject: &str) -> Self {
         Self {
             kind: PrincipalKind::Federated,
-            arn: provider.to_owned(),
+            arn: provider_arn.to_owned(),
             id: subject.to_owned(),
             ..Self::anonymous()
         }

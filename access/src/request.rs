@@ -6,9 +6,10 @@ use crate::{ACCOUNT, Context, Principal, PrincipalKind};
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub principal: &'a Principal,
-    /// Such as `s3:GetObject`.
+    /// The action, such as `s3:GetObject`.
     pub action: &'a str,
-    /// Such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific resource.
+    /// The resource's ARN, such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific
+    /// resource.
     pub resource: &'a str,
     /// The request's condition keys.
     pub context: &'a Context,

@@ -2,17 +2,19 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Key in [`Session::context`] that marks a federated user whose name was not authorized by the
-/// issuer's policies. Permissions granted to that name do not apply to such a session.
-pub const UNAUTHORIZED_NAME: &str = "tenfour:UnauthorizedName";
+/// A key in [`Session::context`]. It is present if the issuing user's policies did not allow the
+/// name chosen for the federated user. Permissions that are granted to that name then do not apply
+/// to the session.
+pub const UNAUTHORIZED_NAME_KEY: &str = "tenfour:UnauthorizedName";
 
 /// The contents of a session token. The cluster stores no record of a session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Session {
-    /// Starts with `ASIA`.
+    /// The temporary access key id, which starts with `ASIA`.
     pub access_key: String,
     pub of: SessionSubject,
-    /// Session policies as JSON. They further restrict the subject's permissions.
+    /// Session policies as JSON. They further restrict the permissions of the session's user or
+    /// role.
     pub policies: Vec<String>,
     /// Condition keys that the session supplies, such as the claims of a web identity.
     pub context: Vec<(String, String)>,
@@ -36,7 +38,7 @@ pub enum SessionSubject {
     Role {
         /// The role's name.
         role: String,
-        /// The role's unique id. A role recreated with the same name has a different one.
+        /// The role's unique id. A role that is recreated with the same name gets a different id.
         id: String,
         /// The session name.
         name: String,

@@ -19,17 +19,17 @@ impl Cost {
         processes: &Processes,
         work: impl Future<Output = Result<T>>,
     ) -> Result<(T, Self)> {
-        let cpu_before = (
+        let initial_cpu_seconds = (
             processes.cpu_seconds_by_role()?,
             cpu_seconds(std::process::id())?,
         );
-        let started = Instant::now();
+        let start_time = Instant::now();
         let result = work.await?;
-        let seconds = started.elapsed().as_secs_f64();
-        let client_seconds = cpu_seconds(std::process::id())? - cpu_before.1;
-        let cpu_delta = |(role, seconds_after): (String, f64)| {
-            let seconds_before = cpu_before.0.get(&role).copied().unwrap_or(0.0);
-            (role, seconds_after - seconds_before)
+        let elapsed_seconds = start_time.elapsed().as_secs_f64();
+        let client_seconds = cpu_seconds(std::process::id())? - initial_cpu_seconds.1;
+        let cpu_delta = |(role, final_seconds): (String, f64)| {
+            let initial_seconds = initial_cpu_seconds.0.get(&role).copied().unwrap_or(0.0);
+            (role, final_seconds - initial_seconds)
         };
         let server_seconds = processes
             .cpu_seconds_by_role()?
@@ -39,7 +39,7 @@ impl Cost {
         Ok((
             result,
             Self {
-                elapsed_seconds: seconds,
+                elapsed_seconds,
                 cpu_seconds_by_role: server_seconds,
                 client_cpu_seconds: client_seconds,
             },

@@ -1,6 +1,6 @@
 //! `tenfour bench encode`: compares every encoder on this machine, including the GPU if present,
-//! with `reed-solomon-erasure`, ISA-L and memory bandwidth. The measurements are in
-//! `tenfour_erasure::bench` and `tenfour_gpu::measure`; this module handles the options and output.
+//! with `reed-solomon-erasure`, ISA-L and memory bandwidth. `tenfour_erasure::bench` and
+//! `tenfour_gpu::measure` take the measurements; this module handles the options and output.
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
@@ -12,8 +12,8 @@ use tenfour_gpu::measure::Row as GpuRow;
 use tenfour_gpu::{Gpu, When};
 use tenfour_report::units::ByteSize;
 
-/// GPU rows are measured this many times longer than CPU rows, because the first launches are
-/// slower.
+/// Each GPU measurement runs this many times longer than a CPU measurement, because the first
+/// kernel launches are slow.
 const GPU_TIME_FACTOR: u32 = 25;
 
 /// Options of `tenfour bench encode`.
@@ -55,7 +55,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     };
     let report = measure(&options, |progress_text| eprintln!("{progress_text}"))?;
     println!("{report}");
-    let (mut machine, mut rows) = (
+    let (mut machine_description, mut rows) = (
         report.machine.clone(),
         report.rows.iter().map(cpu_row_json).collect::<Vec<_>>(),
     );
@@ -66,20 +66,23 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
             Err(error) => println!("failed to measure {}: {error}", gpu.device_name()),
             Ok(gpu_rows) => {
                 print_gpu(gpu.device_name(), &gpu_rows);
-                machine += &format!(", {}", gpu.device_name());
+                machine_description += &format!(", {}", gpu.device_name());
                 rows.extend(gpu_rows.iter().map(gpu_row_json));
             }
         },
     }
     if let Some(path) = &arguments.json {
-        let text = format!("{:#}\n", json!({ "machine": machine, "rows": rows }));
+        let text = format!(
+            "{:#}\n",
+            json!({ "machine": machine_description, "rows": rows })
+        );
         fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
 
-fn print_gpu(device: &str, rows: &[GpuRow]) {
-    println!("{device}: GB/s of data");
+fn print_gpu(device_name: &str, rows: &[GpuRow]) {
+    println!("{device_name}: throughput in GB/s of data");
     println!(
         "  {:<14}{:>10}  {:<12}{:>8}{:>9}{:>16}",
         "operation", "shard", "bytes in", "callers", "GB/s", "of a copy"
@@ -93,10 +96,10 @@ fn print_gpu(device: &str, rows: &[GpuRow]) {
         of_copy_bandwidth,
     } in rows
     {
-        let fraction =
+        let fraction_text =
             of_copy_bandwidth.map_or("-".to_owned(), |fraction| format!("{fraction:.2}"));
         println!(
-            "  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{fraction:>16}"
+            "  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{fraction_text:>16}"
         );
     }
     println!(
@@ -133,8 +136,8 @@ fn cpu_row_json(row: &Row) -> Value {
 mod tests {
     use super::*;
 
-    /// Ignores speed; checks that every encoder runs, produces correct output, and appears in the
-    /// file under its name.
+    /// Checks that every encoder runs, produces correct output, and appears in the file under its
+    /// name. Speed is not checked.
     #[test]
     fn json_has_a_row_for_every_encoder() {
         let dir = tempfile::tempdir().unwrap();
@@ -177,8 +180,8 @@ mod tests {
 
     #[test]
     fn invalid_library_and_shard_size_are_reported() {
-        let build_arguments = |shards: &str, isal: Option<&str>| EncodeArguments {
-            shards: vec![shards.parse().unwrap()],
+        let build_arguments = |shard_size: &str, isal: Option<&str>| EncodeArguments {
+            shards: vec![shard_size.parse().unwrap()],
             rounds: 1,
             milliseconds: 0,
             isal: isal.map(PathBuf::from),

@@ -56,14 +56,15 @@ pub struct GatewayArguments {
         hide_env_values = true
     )]
     secret_key: Option<String>,
-    /// Ids of local server processes whose total CPU time is measured. Only --data reports gateways
-    /// and nodes separately.
+    /// Ids of local server processes whose total CPU time is measured. To see gateways and nodes
+    /// separately, use --data instead.
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
 }
 
 impl GatewayArguments {
-    /// Whether an RDMA transport was requested explicitly, as opposed to discovered.
+    /// Whether the command line names an RDMA transport or endpoint, as opposed to one being
+    /// discovered from the cluster.
     pub(super) fn requests_rdma(&self) -> bool {
         !self.fabric.is_empty() || !self.at.is_empty()
     }
@@ -94,7 +95,7 @@ impl BenchGateway {
             for provider in &arguments.fabric {
                 provider
                     .check_available()
-                    .with_context(|| format!("--fabric {provider}"))?;
+                    .with_context(|| format!("cannot use --fabric {provider}"))?;
                 if !gateway
                     .rdma_endpoints
                     .iter()
@@ -116,24 +117,28 @@ impl BenchGateway {
     /// Selects the first gateway of a local cluster.
     fn from_local_cluster(dir: &Path, arguments: &GatewayArguments) -> Result<Self> {
         cluster_section_of(dir)?.timeout_scale.set_for_process();
-        let file: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
-        let rdma_listeners = match file.rdma_listen.is_empty() {
+        let gateway_config: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
+        let rdma_listeners = match gateway_config.rdma_listen.is_empty() {
             true => Vec::new(),
-            false => Fabric::Auto.listen_endpoints(&file.rdma_listen)?,
+            false => Fabric::Auto.listen_endpoints(&gateway_config.rdma_listen)?,
         };
         let credentials = config::read(&dir.join("credentials"))?;
-        let scheme = if file.tls.is_some() { "https" } else { "http" };
-        let certificate = file.tls.map(|tls| tls.certificate);
+        let scheme = if gateway_config.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let certificate = gateway_config.tls.map(|tls| tls.certificate);
         Ok(Self {
             http_endpoint: format!(
                 "{scheme}://{}",
-                connectable_address(listen_address(&file.listen)?)
+                connectable_address(listen_address(&gateway_config.listen)?)
             ),
             rdma_endpoints: rdma_listeners
                 .into_iter()
                 .map(|listener| listener.endpoint)
                 .collect(),
-            region: file.region,
+            region: gateway_config.region,
             credentials,
             processes: Processes::from_cluster(dir)?,
             dir: Some(dir.to_owned()),
@@ -169,15 +174,15 @@ impl BenchGateway {
     }
 
     /// Fails unless the gateway serves S3 over RDMA.
-    pub(super) fn check_rdma(&self) -> Result<()> {
+    pub(super) fn require_rdma(&self) -> Result<()> {
         match self.rdma_endpoints.is_empty() {
             true => bail!("no endpoint for S3 over RDMA{}", self.rdma_hint()),
             false => Ok(()),
         }
     }
 
-    /// Returns an error message suffix that explains how to enable S3 over RDMA; empty if there are
-    /// endpoints already.
+    /// Returns an error message suffix that explains how to enable S3 over RDMA, or an empty string
+    /// if the gateway already has RDMA endpoints.
     fn rdma_hint(&self) -> String {
         match &self.dir {
             _ if !self.rdma_endpoints.is_empty() => String::new(),

@@ -72,8 +72,9 @@ pub enum BenchCommand {
 }
 
 impl BenchCommand {
-    /// Number of runtime threads for this command. Each end of the fabric benchmark uses one core.
-    pub fn worker_threads(&self, cores: usize) -> usize {
+    /// Returns the number of runtime threads for this command. Each end of the fabric benchmark
+    /// uses one core.
+    pub fn worker_threads(&self, core_count: usize) -> usize {
         match self {
             Self::Fabric(_) | Self::Floors(_) | Self::FabricPeer(_) | Self::ScaleReader(_) => 1,
             Self::S3(_)
@@ -85,7 +86,7 @@ impl BenchCommand {
             | Self::Lone(_)
             | Self::Repair(_)
             | Self::Versions(_)
-            | Self::Scale(_) => cores,
+            | Self::Scale(_) => core_count,
         }
     }
 }

@@ -9,7 +9,7 @@ use tenfour_client::S3;
 use tenfour_daemon::table;
 
 /// Number of listings timed at each key count; the median is reported.
-const REPEATS: usize = 21;
+const LISTING_REPEATS: usize = 21;
 
 /// Options of `tenfour bench list`.
 #[derive(clap::Args, Clone, Debug)]
@@ -30,19 +30,26 @@ pub struct ListArguments {
 pub async fn run(arguments: ListArguments) -> Result<()> {
     let client = arguments.endpoint.ensure_bucket_client().await?;
     let prefix_count = arguments.prefixes.max(1);
-    let mut stored_keys = 0;
+    let mut stored_key_count = 0;
     let mut rows = Vec::new();
     for key_count in [arguments.keys / 100, arguments.keys / 10, arguments.keys] {
         store(
             &client,
-            stored_keys,
+            stored_key_count,
             key_count,
             prefix_count,
             arguments.concurrency.max(1),
         )
         .await?;
-        stored_keys = key_count.max(stored_keys);
-        rows.push(measure(&client, stored_keys, prefix_count.min(stored_keys)).await?);
+        stored_key_count = key_count.max(stored_key_count);
+        rows.push(
+            measure(
+                &client,
+                stored_key_count,
+                prefix_count.min(stored_key_count),
+            )
+            .await?,
+        );
     }
     table::print(
         &["keys", "delimiter '/': ms", "one page of 1,000 keys: ms"],
@@ -51,14 +58,13 @@ pub async fn run(arguments: ListArguments) -> Result<()> {
     Ok(())
 }
 
-/// Prefix of all keys.
 pub(super) const PREFIX: &str = "list/";
 
 fn key(number: u64, prefix_count: u64) -> String {
     format!("{PREFIX}{:03}/{number:09}", number % prefix_count)
 }
 
-/// Stores the keys in the given range of key numbers as empty objects. The end is exclusive.
+/// Stores an empty object for each key number in `start..end`.
 pub(super) async fn store(
     client: &S3,
     start: u64,
@@ -66,16 +72,16 @@ pub(super) async fn store(
     prefix_count: u64,
     concurrency: u64,
 ) -> Result<()> {
-    let bar = ProgressBar::new(end.saturating_sub(start));
+    let progress_bar = ProgressBar::new(end.saturating_sub(start));
     let mut workers = tokio::task::JoinSet::new();
-    for worker in 0..concurrency {
-        let (client, bar) = (client.clone(), bar.clone());
+    for worker_index in 0..concurrency {
+        let (client, progress_bar) = (client.clone(), progress_bar.clone());
         workers.spawn(async move {
-            for number in (start + worker..end).step_by(concurrency as usize) {
+            for number in (start + worker_index..end).step_by(concurrency as usize) {
                 client
                     .put(&key(number, prefix_count), tenfour_client::Body::empty())
                     .await?;
-                bar.inc(1);
+                progress_bar.inc(1);
             }
             anyhow::Ok(())
         });
@@ -83,17 +89,17 @@ pub(super) async fn store(
     while let Some(result) = workers.join_next().await {
         result??;
     }
-    bar.finish_and_clear();
+    progress_bar.finish_and_clear();
     Ok(())
 }
 
-async fn measure(client: &S3, stored_keys: u64, prefix_count: u64) -> Result<Vec<String>> {
+async fn measure(client: &S3, stored_key_count: u64, prefix_count: u64) -> Result<Vec<String>> {
     let mut delimiter_times = Vec::new();
     let mut page_times = Vec::new();
-    for _ in 0..REPEATS {
-        let started = Instant::now();
+    for _ in 0..LISTING_REPEATS {
+        let start_time = Instant::now();
         let listing = client.list(PREFIX, Some("/"), None).await?;
-        delimiter_times.push(started.elapsed());
+        delimiter_times.push(start_time.elapsed());
         if listing.prefixes.len() as u64 != prefix_count || !listing.objects.is_empty() {
             bail!(
                 "the listing returned {} common prefixes and {} keys; expected {prefix_count} \
@@ -102,26 +108,26 @@ async fn measure(client: &S3, stored_keys: u64, prefix_count: u64) -> Result<Vec
                 listing.objects.len()
             );
         }
-        let started = Instant::now();
+        let start_time = Instant::now();
         let listing = client.list(PREFIX, None, None).await?;
-        page_times.push(started.elapsed());
-        if listing.objects.len() as u64 != stored_keys.min(1000) {
+        page_times.push(start_time.elapsed());
+        if listing.objects.len() as u64 != stored_key_count.min(1000) {
             bail!(
-                "the page has {} keys; expected {}",
+                "the listing page has {} keys; expected {}",
                 listing.objects.len(),
-                stored_keys.min(1000)
+                stored_key_count.min(1000)
             );
         }
     }
     Ok(vec![
-        stored_keys.to_string(),
-        median_ms(&mut delimiter_times),
-        median_ms(&mut page_times),
+        stored_key_count.to_string(),
+        format_median_ms(&mut delimiter_times),
+        format_median_ms(&mut page_times),
     ])
 }
 
 /// Formats the median of `times` in milliseconds.
-pub(super) fn median_ms(times: &mut [Duration]) -> String {
+pub(super) fn format_median_ms(times: &mut [Duration]) -> String {
     times.sort_unstable();
     format!(
         "{:.2}",

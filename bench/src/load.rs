@@ -1,8 +1,8 @@
 //! Closed-loop load generator: each worker sends one request after another until the time is up.
 //!
 //! An object's content is derived from its number, and every byte read is verified. The generator
-//! does little work itself (contents are slices of one block), but it shares the machine with the
-//! servers, so rates are lower bounds.
+//! itself does little work, because contents are slices of one block. It does share the machine
+//! with the servers, so the measured rates are lower bounds.
 
 use super::cost::Cost;
 use super::processes::{CpuSeconds, Processes};
@@ -23,7 +23,7 @@ const SHUFFLE_PRIME: u64 = 2_654_435_761;
 const STORED_BYTES_MAX: u64 = 4 << 30;
 /// A worker stops after this many failures.
 const FAILURES_MAX: u64 = 100;
-/// Larger bodies are generated while they are sent.
+/// Bodies up to this size are built in memory. Larger bodies are generated while they are sent.
 const BUFFERED_BODY_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,10 +55,10 @@ impl From<Duration> for Length {
     }
 }
 
-/// The client through which a worker accesses the store.
+/// A client through which a worker sends PUTs and GETs.
 pub(super) trait LoadClient: Send + 'static {
-    /// Writes the object's content into the buffer that the next PUT sends; not timed. By default,
-    /// content is generated during the PUT.
+    /// Writes the object's content into the buffer that the next PUT sends. This step is not timed.
+    /// The default does nothing, for clients that generate the content during the PUT.
     fn prepare(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
         std::future::ready(Ok(()))
     }
@@ -88,8 +88,8 @@ pub(super) struct ObjectSet {
     prefix: String,
     size: u64,
     key_count: u64,
-    /// Number of PUTs sent. Counted separately from GETs, so that PUTs skip no key when the two are
-    /// interleaved.
+    /// Number of PUTs sent, which selects the next key. GETs have their own counter, so that
+    /// interleaved GETs do not make PUTs skip keys.
     put_count: Arc<AtomicU64>,
     get_count: Arc<AtomicU64>,
     /// Number of objects stored so far.
@@ -109,10 +109,10 @@ impl ObjectSet {
         }
     }
 
-    /// Limits the objects' total size to `bytes`, keeping at least one object.
-    pub(super) fn limited_to(self, bytes: ByteSize) -> Self {
+    /// Limits the objects' total size to `max_total_size`, keeping at least one object.
+    pub(super) fn limited_to(self, max_total_size: ByteSize) -> Self {
         Self {
-            key_count: (bytes.0 / self.size.max(1)).clamp(1, self.key_count),
+            key_count: (max_total_size.0 / self.size.max(1)).clamp(1, self.key_count),
             ..self
         }
     }
@@ -128,21 +128,21 @@ impl ObjectSet {
                 let key_number = self.put_count.fetch_add(1, Ordering::Relaxed) % self.key_count;
                 let content = Pattern::new(key_number, self.size);
                 client.prepare(content).await?;
-                let started = Instant::now();
+                let start_time = Instant::now();
                 client.put(&self.key(key_number), content).await?;
                 self.stored_count
                     .fetch_max(key_number + 1, Ordering::Relaxed);
-                Ok(started.elapsed())
+                Ok(start_time.elapsed())
             }
             Operation::Get => {
                 let stored_count = self.stored_count.load(Ordering::Relaxed).max(1);
                 let position = self.get_count.fetch_add(1, Ordering::Relaxed) % stored_count;
                 let key_number = position * SHUFFLE_PRIME % stored_count;
-                let started = Instant::now();
+                let start_time = Instant::now();
                 client
                     .get(&self.key(key_number), Pattern::new(key_number, self.size))
                     .await?;
-                Ok(started.elapsed())
+                Ok(start_time.elapsed())
             }
         }
     }
@@ -159,7 +159,7 @@ pub(super) struct Measurement {
     pub(super) failures: u64,
     pub(super) first_failure: Option<String>,
     /// CPU time of the servers.
-    pub(super) server_cpu: CpuSeconds,
+    pub(super) server_cpu_by_role: CpuSeconds,
     /// CPU time of this process, which generates the load.
     pub(super) client_cpu_seconds: f64,
 }
@@ -171,7 +171,7 @@ impl Measurement {
             latency_ns: Histogram::new(3)?,
             failures: 0,
             first_failure: None,
-            server_cpu: CpuSeconds::new(),
+            server_cpu_by_role: CpuSeconds::new(),
             client_cpu_seconds: 0.0,
         })
     }
@@ -182,9 +182,11 @@ impl Measurement {
         self.failures += other.failures;
         self.first_failure = self.first_failure.take().or(other.first_failure);
         other
-            .server_cpu
+            .server_cpu_by_role
             .into_iter()
-            .for_each(|(role, seconds)| *self.server_cpu.entry(role).or_default() += seconds);
+            .for_each(|(role, seconds)| {
+                *self.server_cpu_by_role.entry(role).or_default() += seconds;
+            });
         self.client_cpu_seconds += other.client_cpu_seconds;
         Ok(())
     }
@@ -203,7 +205,7 @@ impl Measurement {
 
     /// Total CPU time of all servers.
     pub(super) fn cpu_seconds(&self) -> f64 {
-        self.server_cpu.values().sum()
+        self.server_cpu_by_role.values().sum()
     }
 }
 
@@ -244,7 +246,7 @@ pub(super) async fn run<W: LoadClient>(
     let ((mut measurement, idle_clients), cost) = Cost::measure(processes, run_workers).await?;
     measurement.elapsed_seconds = cost.elapsed_seconds;
     measurement.client_cpu_seconds = cost.client_cpu_seconds;
-    measurement.server_cpu = cost.cpu_seconds_by_role;
+    measurement.server_cpu_by_role = cost.cpu_seconds_by_role;
     Ok((measurement, idle_clients))
 }
 

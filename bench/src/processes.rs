@@ -18,8 +18,8 @@ pub const SERVER_ROLE: &str = "server";
 pub type CpuSeconds = BTreeMap<String, f64>;
 
 impl Processes {
-    /// Measures the given processes as one role. Their threads are included, their children are
-    /// not.
+    /// Selects the given processes for measurement, all under one role. Their threads are included,
+    /// but their child processes are not.
     pub fn from_pids(pids: &[u32]) -> Result<Self> {
         for pid in pids {
             cpu_seconds(*pid)?;
@@ -36,7 +36,7 @@ impl Processes {
     pub fn from_cluster(dir: &Path) -> Result<Self> {
         let dir = dir
             .canonicalize()
-            .with_context(|| format!("no cluster in {}", dir.display()))?;
+            .with_context(|| format!("no cluster found in {}", dir.display()))?;
         let mut processes = Vec::new();
         for entry in std::fs::read_dir("/proc")? {
             let Some(pid) = entry?
@@ -100,18 +100,18 @@ impl Processes {
     }
 
     /// Returns the highest peak resident memory of any process of each role, in MiB.
-    pub fn peak_mib(&self) -> BTreeMap<String, u64> {
+    pub fn peak_rss_mib(&self) -> BTreeMap<String, u64> {
         let mut peaks = BTreeMap::new();
         for (role, pid) in &self.0 {
             let peak = peaks.entry(role.clone()).or_insert(0);
-            *peak = peak_kib(*pid).unwrap_or(0).div_ceil(1024).max(*peak);
+            *peak = peak_rss_kib(*pid).unwrap_or(0).div_ceil(1024).max(*peak);
         }
         peaks
     }
 }
 
-/// Returns the user and system time of a process and all its threads, in seconds (proc(5): fields
-/// 14 and 15 of stat, in ticks of 10 ms).
+/// Returns the user plus system CPU time of a process and all its threads, in seconds. These are
+/// fields 14 and 15 of /proc/PID/stat (see proc(5)), which count ticks of 10 ms.
 pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} not found"))?;
@@ -148,7 +148,7 @@ pub(super) fn context_switches(pid: u32) -> u64 {
 }
 
 /// Returns the peak resident memory of a process.
-pub(super) fn peak_kib(pid: u32) -> Option<u64> {
+pub(super) fn peak_rss_kib(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with("VmHWM:"))?;
     line.split_whitespace().nth(1)?.parse().ok()

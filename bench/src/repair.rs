@@ -33,9 +33,9 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// Id and process name of the node that loses its disk.
-const VICTIM: (NodeId, &str) = (NodeId(5), "node-05");
+const FAILED_NODE: (NodeId, &str) = (NodeId(5), "node-05");
 /// Requests in flight while objects are stored.
-const CONCURRENCY: u64 = 4;
+const PUT_CONCURRENCY: u64 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a node's final repair progress report to arrive.
 const FINAL_REPORT_DELAY: Duration = Duration::from_millis(1500);
@@ -44,8 +44,8 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Options of `tenfour bench repair`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RepairArguments {
-    /// Amount of object data to store before the failure. The lost disk holds a tenth of this (1.4
-    /// times the data, over 14 disks).
+    /// Amount of object data to store before the failure. The lost disk holds a tenth of this
+    /// amount, because 1.4 times the data is spread over 14 disks.
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     data: ByteSize,
     /// Size of each object.
@@ -68,9 +68,9 @@ pub struct RepairArguments {
 }
 
 struct Measurement {
-    /// Time from the disk loss until all stripes are at full width.
-    time_to_full_width: Duration,
-    /// Time from the first map with missing shards until all shards are in place.
+    /// Time from the disk loss until every stripe has all its shards again.
+    time_to_full_redundancy: Duration,
+    /// Time from the first cluster map that shows the loss until all shards are in place.
     repair_time: Duration,
     repair: RepairProgress,
     cpu_seconds: f64,
@@ -84,7 +84,7 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     arguments.fabric.validate_and_apply()?;
     if arguments.object.0 == 0 || arguments.data < arguments.object {
         bail!(
-            "--data {} must be at least --object {}, which must not be zero",
+            "invalid --data {} and --object {}: --object must be greater than zero, and at most --data",
             arguments.data,
             arguments.object
         );
@@ -102,7 +102,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     store_objects(arguments, cluster).await?;
     // Start the measurement from a fully redundant cluster.
     wait_for_repair(cluster, 0).await?;
-    let config_path = cluster.layout.config_file(VICTIM.1);
+    let config_path = cluster.layout.config_file(FAILED_NODE.1);
     let mut node_config: NodeFile = config::read(&config_path)?;
     node_config.repair_bandwidth = arguments.repair_bandwidth;
     config::write_private(&config_path, &node_config)?;
@@ -113,22 +113,22 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         .folder
         .clone();
 
-    let (cpu_before, bytes_read_before) = (
+    let (initial_cpu_seconds, initial_helper_bytes) = (
         cpu_seconds_by_pid(cluster)?,
         helper_bytes_read(cluster).await?,
     );
-    let epoch = cluster.metadata().refresh_map().await?.epoch.0;
+    let initial_epoch = cluster.metadata().refresh_map().await?.epoch.0;
     eprintln!("simulating the loss of a disk: {}", disk_dir.display());
-    let lost_at = Instant::now();
+    let disk_loss_time = Instant::now();
     std::fs::remove_dir_all(&disk_dir)
         .with_context(|| format!("failed to remove {}", disk_dir.display()))?;
-    let repair_time = wait_for_repair(cluster, epoch).await?;
-    let time_to_full_width = lost_at.elapsed();
-    let cpu_after = cpu_seconds_by_pid(cluster)?;
+    let repair_time = wait_for_repair(cluster, initial_epoch).await?;
+    let time_to_full_redundancy = disk_loss_time.elapsed();
+    let final_cpu_seconds = cpu_seconds_by_pid(cluster)?;
     // The node that lost its disk has restarted with a new pid, so all its CPU time counts towards
     // the repair.
-    let cpu_deltas = cpu_after.iter().map(|(pid, seconds)| {
-        let previous_seconds = cpu_before
+    let cpu_deltas = final_cpu_seconds.iter().map(|(pid, seconds)| {
+        let previous_seconds = initial_cpu_seconds
             .iter()
             .find(|(other_pid, _)| other_pid == pid)
             .map_or(0.0, |(_, seconds)| *seconds);
@@ -137,43 +137,44 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let cpu_seconds = cpu_deltas.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = cluster_status(cluster.metadata()).await?;
-    let mut repair = status
+    let mut repair_progress = status
         .repair
-        .get(&VICTIM.0)
+        .get(&FAILED_NODE.0)
         .copied()
-        .context("the node has not reported any repair progress")?;
-    // Include the reads of the helper nodes that reconstruct shards for the victim.
-    repair.bytes_read += helper_bytes_read(cluster)
+        .context("the node that lost its disk has not reported any repair progress")?;
+    // Include the reads of the helper nodes, which reconstruct shards for the node that lost its
+    // disk.
+    repair_progress.bytes_read += helper_bytes_read(cluster)
         .await?
-        .saturating_sub(bytes_read_before);
+        .saturating_sub(initial_helper_bytes);
     verify_shards(arguments, cluster).await?;
     Ok(Measurement {
-        time_to_full_width,
+        time_to_full_redundancy,
         repair_time,
-        repair,
+        repair: repair_progress,
         cpu_seconds,
     })
 }
 
 async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
-    let (keys, endpoints) = (cluster.credentials(), cluster.endpoints());
+    let (credentials, endpoints) = (cluster.credentials(), cluster.endpoints());
     let endpoint = endpoints.first().context("the cluster has no gateway")?;
     let region = &cluster.layout.plan.region;
     let client = S3::new(
         endpoint,
         region,
         "bench",
-        &keys.access_key,
-        &keys.secret_key,
+        &credentials.access_key,
+        &credentials.secret_key,
     )?;
     client.create_bucket().await?;
     let (object_count, object_bytes) = (arguments.data.0 / arguments.object.0, arguments.object.0);
     eprintln!("storing {object_count} objects of {} …", arguments.object);
     let mut workers = tokio::task::JoinSet::new();
-    for worker in 0..CONCURRENCY {
+    for worker_index in 0..PUT_CONCURRENCY {
         let client = client.clone();
         workers.spawn(async move {
-            for number in (worker..object_count).step_by(CONCURRENCY as usize) {
+            for number in (worker_index..object_count).step_by(PUT_CONCURRENCY as usize) {
                 client
                     .put(&format!("{number:08}"), Pattern::new(number, object_bytes))
                     .await?;
@@ -187,25 +188,25 @@ async fn store_objects(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     Ok(())
 }
 
-/// Waits until every shard is on its assigned disk in a map newer than `epoch`. Returns how long
-/// shards were known to be missing.
-async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
+/// Waits until the cluster map is newer than `old_epoch`, and every shard is on its assigned disk.
+/// Returns for how long the cluster was seen to be missing shards.
+async fn wait_for_repair(cluster: &LocalCluster, old_epoch: u64) -> Result<Duration> {
     let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
-    let mut missing_since = None;
+    let mut degraded_start_time = None;
     loop {
-        // Poll only the map, which is sent only when it has changed: the cost of these queries is
-        // included in the measurement.
+        // Polling must be cheap, because its CPU time is included in the measurement. `refresh_map`
+        // transfers the map only when it has changed.
         let map = cluster.metadata().refresh_map().await?;
         let is_degraded = map.groups_at_full_width() < map.groups.len();
-        let disks: Vec<_> = map.disks.keys().copied().collect();
-        if map.epoch.0 > epoch
+        let disk_ids: Vec<_> = map.disks.keys().copied().collect();
+        if map.epoch.0 > old_epoch
             && !is_degraded
-            && count_misplaced_shards(cluster.metadata(), &disks).await? == 0
+            && count_misplaced_shards(cluster.metadata(), &disk_ids).await? == 0
         {
-            return Ok(missing_since.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
+            return Ok(degraded_start_time.map_or(Duration::ZERO, |start: Instant| start.elapsed()));
         }
-        if map.epoch.0 > epoch {
-            missing_since.get_or_insert_with(Instant::now);
+        if map.epoch.0 > old_epoch {
+            degraded_start_time.get_or_insert_with(Instant::now);
         }
         if Instant::now() > deadline {
             bail!(
@@ -217,19 +218,18 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
     }
 }
 
-/// Returns the bytes read for repair by all nodes except the victim.
+/// Returns the bytes read for repair by all nodes except the one that lost its disk.
 async fn helper_bytes_read(cluster: &LocalCluster) -> Result<u64> {
     let status = cluster_status(cluster.metadata()).await?;
-    let victim_bytes = status
+    let failed_node_bytes = status
         .repair
-        .get(&VICTIM.0)
+        .get(&FAILED_NODE.0)
         .map_or(0, |repair| repair.bytes_read);
     Ok(tenfour_report::repair::sum(&status)
         .bytes_read
-        .saturating_sub(victim_bytes))
+        .saturating_sub(failed_node_bytes))
 }
 
-/// CPU seconds by process.
 fn cpu_seconds_by_pid(cluster: &LocalCluster) -> Result<Vec<(u32, f64)>> {
     cluster
         .pids()
@@ -243,13 +243,13 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
     let gateway =
         start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
     let rows = all_stripes(cluster.metadata()).await?;
-    let width_summary = verify_widths(&gateway, &rows).await?;
+    let shard_summary = verify_widths(&gateway, &rows).await?;
     gateway.shutdown().await;
-    if width_summary.full_width_stripes < width_summary.stripes || width_summary.stripes == 0 {
+    if shard_summary.full_width_stripes < shard_summary.stripes || shard_summary.stripes == 0 {
         bail!(
             "only {} of {} stripes have all shards intact after the repair",
-            width_summary.full_width_stripes,
-            width_summary.stripes
+            shard_summary.full_width_stripes,
+            shard_summary.stripes
         );
     }
     Ok(())
@@ -257,7 +257,7 @@ async fn verify_shards(arguments: &RepairArguments, cluster: &LocalCluster) -> R
 
 fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> {
     let Measurement {
-        time_to_full_width,
+        time_to_full_redundancy,
         repair_time,
         repair,
         cpu_seconds,
@@ -283,7 +283,7 @@ fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> 
             format!("{rebuilt_mb_per_s:.1}"),
             format!("{read_amplification:.2}"),
             format!("{cpu_seconds_per_gib:.2}"),
-            format!("{:.1} s", time_to_full_width.as_secs_f64()),
+            format!("{:.1} s", time_to_full_redundancy.as_secs_f64()),
         ]],
     );
     println!();
@@ -295,7 +295,7 @@ fn report(arguments: &RepairArguments, measurement: &Measurement) -> Result<()> 
             "stored_bytes": arguments.data.0, "object_bytes": arguments.object.0, "repair_bandwidth": arguments.repair_bandwidth.0,
             "shards_rebuilt": repair.shards_rebuilt, "bytes_rebuilt": repair.bytes_rebuilt, "bytes_read": repair.bytes_read,
             "mb_per_s": rebuilt_mb_per_s, "bytes_read_per_byte": read_amplification, "cpu_seconds_per_gib": cpu_seconds_per_gib, "cpu_seconds": cpu_seconds,
-            "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_width.as_secs_f64(),
+            "repair_seconds": repair_time.as_secs_f64(), "full_width_seconds": time_to_full_redundancy.as_secs_f64(),
         });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;

@@ -140,7 +140,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
                     measurement.first_failure = measurement.first_failure.or(warm_up.first_failure);
                 }
                 eprintln!(
-                    "{} {size} ×{concurrency}: {} in {:.1} s",
+                    "{} {size} ×{concurrency}: {} requests in {:.1} s",
                     operation.name(),
                     measurement.operations(),
                     measurement.elapsed_seconds
@@ -161,16 +161,16 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     print(&rounds, &processes);
     if let Some(path) = &arguments.json {
         let rows: Vec<Value> = rounds.iter().map(to_json).collect();
-        let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_mib() });
+        let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_rss_mib() });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let failures: u64 = rounds.iter().map(|round| round.measurement.failures).sum();
+    let failure_count: u64 = rounds.iter().map(|round| round.measurement.failures).sum();
     match rounds
         .iter()
         .find_map(|round| round.measurement.first_failure.as_deref())
     {
-        Some(failure) => bail!("{failures} requests failed; the first: {failure}"),
+        Some(failure) => bail!("{failure_count} requests failed; first error: {failure}"),
         None => Ok(()),
     }
 }
@@ -276,10 +276,10 @@ fn print(rounds: &[Round], processes: &Processes) {
         let Measurement {
             elapsed_seconds: seconds,
             failures,
-            server_cpu: cpu,
+            server_cpu_by_role: cpu_seconds_by_role,
             ..
         } = &round.measurement;
-        let operations = round.measurement.operations().max(1) as f64;
+        let operation_count = round.measurement.operations().max(1) as f64;
         let mut row = vec![
             round.label(),
             round.size.to_string(),
@@ -292,16 +292,16 @@ fn print(rounds: &[Round], processes: &Processes) {
             failures.to_string(),
         ];
         if has_processes {
-            let role_cells = cpu
+            let role_cells = cpu_seconds_by_role
                 .iter()
-                .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operations));
+                .map(|(role, seconds)| format!("{role} {:.2}", seconds * 1e3 / operation_count));
             row.push(format!(
                 "{:.2}",
                 round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30))
             ));
             row.push(format!(
                 "{:.3}",
-                round.measurement.cpu_seconds() * 1e3 / operations
+                round.measurement.cpu_seconds() * 1e3 / operation_count
             ));
             row.push(role_cells.collect::<Vec<_>>().join(", "));
             let switch_cells = round
@@ -315,10 +315,10 @@ fn print(rounds: &[Round], processes: &Processes) {
     table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
     print_stages(rounds);
     if has_processes {
-        let peaks = processes.peak_mib();
+        let peak_mib_by_role = processes.peak_rss_mib();
         println!(
             "\n  peak memory per process, MiB: {}",
-            peaks
+            peak_mib_by_role
                 .iter()
                 .map(|(role, peak)| format!("{role} {peak}"))
                 .collect::<Vec<_>>()
@@ -327,14 +327,14 @@ fn print(rounds: &[Round], processes: &Processes) {
     }
 }
 
-/// Prints the cost of the gateways' stages, one row per round.
-fn print_stages(rounds: &[Round]) {
-    let names: Vec<&str> = rounds
+/// Prints the cost of the gateways' stages, one row per run.
+fn print_stages(results: &[Round]) {
+    let stage_names: Vec<&str> = results
         .iter()
         .flat_map(|round| round.stages.iter().map(|stage| stage.name))
         .collect();
     let mut columns: Vec<&str> = Vec::new();
-    names.into_iter().for_each(|name| {
+    stage_names.into_iter().for_each(|name| {
         if !columns.contains(&name) {
             columns.push(name);
         }
@@ -345,7 +345,7 @@ fn print_stages(rounds: &[Round]) {
     println!("\n  gateway CPU seconds per GiB by stage (and wall-clock ms per run of the stage):");
     let format_row = |round: &Round| {
         let gib = round.bytes().max(1.0) / f64::from(1 << 30);
-        let cell = |name: &&str| {
+        let format_cell = |name: &&str| {
             let stage = round.stages.iter().find(|stage| stage.name == *name);
             stage.map_or("-".to_owned(), |stage| {
                 let mean_wall_ms = stage.wall_seconds * 1e3 / stage.count as f64;
@@ -357,7 +357,7 @@ fn print_stages(rounds: &[Round]) {
             round.size.to_string(),
             round.concurrency.to_string(),
         ];
-        row.extend(columns.iter().map(cell));
+        row.extend(columns.iter().map(format_cell));
         row.extend([
             format!("{:.1}", round.node_requests()),
             format!("{:.2}", round.metadata_requests()),
@@ -370,7 +370,7 @@ fn print_stages(rounds: &[Round]) {
         .chain(columns.iter().copied())
         .chain(["to nodes", "to metadata", "cached %"])
         .collect();
-    table::print(&header, &rounds.iter().map(format_row).collect::<Vec<_>>());
+    table::print(&header, &results.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  to nodes, to metadata: requests per operation. cached: bytes served from the gateway's cache, without reading from a node; use \
          `tenfour up --cache 0` to measure the nodes."
@@ -381,16 +381,16 @@ fn to_json(round: &Round) -> Value {
     let Measurement {
         elapsed_seconds: seconds,
         failures,
-        server_cpu: cpu,
+        server_cpu_by_role: cpu_seconds_by_role,
         ..
     } = &round.measurement;
-    let operations = round.measurement.operations();
+    let operation_count = round.measurement.operations();
     json!({
         "operation": round.operation.name(),
         "object_bytes": round.size.0,
         "concurrency": round.concurrency,
         "seconds": seconds,
-        "operations": operations,
+        "operations": operation_count,
         "failures": failures,
         "operations_per_second": round.measurement.operations_per_second(),
         "mb_per_s": round.bytes() / 1e6 / seconds,
@@ -398,8 +398,8 @@ fn to_json(round: &Round) -> Value {
         "p99_ms": round.quantile_ms(0.99),
         "p999_ms": round.quantile_ms(0.999),
         "cpu_seconds_per_gib": round.measurement.cpu_seconds() / (round.bytes().max(1.0) / f64::from(1 << 30)),
-        "cpu_ms_per_operation": round.measurement.cpu_seconds() * 1e3 / operations.max(1) as f64,
-        "cpu_seconds_by_role": cpu,
+        "cpu_ms_per_operation": round.measurement.cpu_seconds() * 1e3 / operation_count.max(1) as f64,
+        "cpu_seconds_by_role": cpu_seconds_by_role,
         "client_cpu_seconds": round.measurement.client_cpu_seconds,
         "context_switches_by_role": round.context_switches,
         "cold": round.is_cold,

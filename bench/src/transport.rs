@@ -2,7 +2,7 @@
 //! HTTP, and the SDK over one RDMA transport.
 //!
 //! Invariant: both clients do the same work. A PUT starts with the object's data in memory, as in a
-//! training job; a GET reads into the worker's buffer, and then verifies the data.
+//! training job. A GET reads into the worker's buffer, and then verifies the data.
 
 use super::gateway::BenchGateway;
 use super::load::LoadClient;
@@ -15,12 +15,13 @@ use tenfour_client::native::{
 use tenfour_client::{Pattern, S3, next_frame};
 use tenfour_rdma::Endpoint;
 
-/// Label of HTTP in the results tables.
-pub(super) const HTTP: &str = "http";
-/// Registered memory in addition to the workers' buffers, for in-flight copies of small objects.
+/// Name of the HTTP transport in the results tables.
+pub(super) const HTTP_TRANSPORT_NAME: &str = "http";
+/// Memory to register in addition to the workers' buffers. The SDK uses it for in-flight copies of
+/// small objects.
 const POOL_EXTRA_BYTES: usize = 16 << 20;
 
-/// A client over HTTP or over one transport of the fabric, shared by its workers.
+/// A client that uses either HTTP or one fabric transport. Its workers share it.
 pub(super) struct Transport {
     /// `http`, or the transport's name.
     pub(super) name: String,
@@ -36,7 +37,7 @@ enum TransportClient {
 impl Transport {
     pub(super) fn http(bucket: S3) -> Self {
         Self {
-            name: HTTP.to_owned(),
+            name: HTTP_TRANSPORT_NAME.to_owned(),
             client: TransportClient::Http(Box::new(bucket)),
         }
     }
@@ -110,19 +111,15 @@ impl Upload {
 }
 
 impl Worker {
-    /// Reads a whole object of `bytes` bytes or, if an offset is given, a range of that length.
-    pub(super) async fn read(
-        &mut self,
-        key: &str,
-        offset: Option<u64>,
-        bytes: u64,
-    ) -> Result<&[u8]> {
+    /// Reads `len` bytes: the whole object if `offset` is `None`, and otherwise the range that
+    /// starts at `offset`.
+    pub(super) async fn read(&mut self, key: &str, offset: Option<u64>, len: u64) -> Result<&[u8]> {
         let data = match self {
-            Self::Http(http) => http.get(key, offset, bytes).await?,
-            Self::Native(native) => native.get(key, offset, bytes).await?,
+            Self::Http(http) => http.get(key, offset, len).await?,
+            Self::Native(native) => native.get(key, offset, len).await?,
         };
-        if data.len() as u64 != bytes {
-            bail!("{key}: received {} bytes; expected {bytes}", data.len());
+        if data.len() as u64 != len {
+            bail!("{key}: received {} bytes; expected {len}", data.len());
         }
         Ok(data)
     }
@@ -234,19 +231,19 @@ impl HttpWorker {
     }
 
     async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let range = offset.map(|first| (first, first + bytes.saturating_sub(1)));
+        let range = offset.map(|start| (start, start + bytes.saturating_sub(1)));
         let mut body = self.bucket.get(key, range).await?.into_body();
         let buffer = self.resize_buffer(bytes)?;
-        let mut filled = 0;
+        let mut filled_bytes = 0;
         while let Some(frame) = next_frame(&mut body).await? {
             let data = frame.into_data().unwrap_or_else(|_| Bytes::new());
-            let destination = buffer.get_mut(filled..filled + data.len());
+            let destination = buffer.get_mut(filled_bytes..filled_bytes + data.len());
             destination
                 .with_context(|| format!("{key}: received more than {bytes} bytes"))?
                 .copy_from_slice(&data);
-            filled += data.len();
+            filled_bytes += data.len();
         }
-        Ok(buffer.get(..filled).unwrap_or_default())
+        Ok(buffer.get(..filled_bytes).unwrap_or_default())
     }
 }
 
@@ -265,13 +262,13 @@ impl NativeWorker {
         Ok(self.buffer.insert(buffer))
     }
 
-    /// Reuses the worker's buffer if its length is in `bytes..=max_bytes`, or else leases one of
-    /// `bytes` bytes.
+    /// Takes the worker's buffer if its length is in `min_bytes..=max_bytes`. Otherwise leases a
+    /// new buffer of `min_bytes` bytes.
     async fn lease(&mut self, bytes: usize, max_bytes: usize) -> Result<Buffer> {
         match self.buffer.take() {
             Some(buffer) if (bytes..=max_bytes).contains(&buffer.len()) => Ok(buffer),
-            other => {
-                drop(other);
+            unsuitable_buffer => {
+                drop(unsuitable_buffer);
                 Ok(self.client.buffer(bytes).await?)
             }
         }
@@ -304,7 +301,7 @@ impl NativeWorker {
     async fn get(&mut self, key: &str, offset: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let len = usize::try_from(bytes)?;
         let destination = self.lease(len, usize::MAX).await?;
-        let range = offset.map_or(Range::All, |first| Range::From(first, Some(first + bytes)));
+        let range = offset.map_or(Range::All, |start| Range::From(start, Some(start + bytes)));
         let options = GetOptions {
             range,
             ..GetOptions::default()
@@ -314,10 +311,10 @@ impl NativeWorker {
             .get_object(&self.bucket, key, destination, &options)
             .await;
         self.buffer = buffer;
-        let bytes = result?.bytes;
+        let received_bytes = result?.bytes;
         self.buffer
             .as_ref()
-            .and_then(|buffer| buffer.get(..bytes))
+            .and_then(|buffer| buffer.get(..received_bytes))
             .context("the SDK did not return the buffer")
     }
 }

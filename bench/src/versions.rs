@@ -1,5 +1,5 @@
-//! `tenfour bench versions`: measures the cost of versioning for GET and PUT of one key, and for
-//! listings of keys with several versions.
+//! `tenfour bench versions`: measures how the number of versions affects GET and PUT of one key,
+//! and listings of many keys.
 
 use super::{Endpoint, list};
 use anyhow::{Result, ensure};
@@ -8,7 +8,7 @@ use tenfour_client::{Body, S3};
 use tenfour_daemon::table;
 
 /// Number of timed requests of each kind; the median is reported.
-const REPEATS: usize = 101;
+const SAMPLE_COUNT: usize = 101;
 /// Keys per listing page.
 const PAGE_KEYS: usize = 1000;
 
@@ -46,27 +46,27 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
         list::store(&client, 0, arguments.keys, 1, arguments.concurrency.max(1)).await?;
     }
     let (mut key_page_latencies, mut version_page_latencies) = (Vec::new(), Vec::new());
-    for _ in 0..REPEATS {
+    for _ in 0..SAMPLE_COUNT {
         let started = Instant::now();
-        let count = client.list(list::PREFIX, None, None).await?.objects.len();
+        let key_count = client.list(list::PREFIX, None, None).await?.objects.len();
         key_page_latencies.push(started.elapsed());
         ensure!(
-            count == PAGE_KEYS.min(arguments.keys as usize),
-            "unexpected page size: {count} keys"
+            key_count == PAGE_KEYS.min(arguments.keys as usize),
+            "the listing page has an unexpected size: {key_count} keys"
         );
         let started = Instant::now();
-        let count = client.list_versions(list::PREFIX).await?;
+        let version_count = client.list_versions(list::PREFIX).await?;
         version_page_latencies.push(started.elapsed());
         ensure!(
-            count >= PAGE_KEYS.min(arguments.keys as usize),
-            "unexpected page size: {count} versions"
+            version_count >= PAGE_KEYS.min(arguments.keys as usize),
+            "the version listing page has an unexpected size: {version_count} versions"
         );
     }
     let label = format!("{} × {}", arguments.keys, arguments.versions_each);
     let row = vec![
         label,
-        list::median_ms(&mut key_page_latencies),
-        list::median_ms(&mut version_page_latencies),
+        list::format_median_ms(&mut key_page_latencies),
+        list::format_median_ms(&mut version_page_latencies),
     ];
     table::print(
         &[
@@ -79,25 +79,25 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     Ok(())
 }
 
-/// Times GET and PUT of a key with `versions` versions.
-async fn measure_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String>> {
-    for _ in 0..versions {
+/// Times GET and PUT of a key with `version_count` versions.
+async fn measure_key(client: &S3, key: &str, version_count: u64) -> Result<Vec<String>> {
+    for _ in 0..version_count {
         client.put(key, Body::empty()).await?;
     }
     let (mut get_latencies, mut put_latencies) = (Vec::<Duration>::new(), Vec::new());
-    for _ in 0..REPEATS {
+    for _ in 0..SAMPLE_COUNT {
         let started = Instant::now();
         client.get_bytes(key, None).await?;
         get_latencies.push(started.elapsed());
     }
-    for _ in 0..REPEATS {
+    for _ in 0..SAMPLE_COUNT {
         let started = Instant::now();
         client.put(key, Body::empty()).await?;
         put_latencies.push(started.elapsed());
     }
     Ok(vec![
-        versions.to_string(),
-        list::median_ms(&mut get_latencies),
-        list::median_ms(&mut put_latencies),
+        version_count.to_string(),
+        list::format_median_ms(&mut get_latencies),
+        list::format_median_ms(&mut put_latencies),
     ])
 }

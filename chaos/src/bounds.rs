@@ -6,7 +6,7 @@
 //! measured as clients see them.
 
 use crate::checks::convergence;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICAS};
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
 use crate::faults;
 use crate::load::endpoint::BUCKET;
 use crate::run::resolve_binary;
@@ -22,13 +22,13 @@ use tenfour_types::MetaGroupId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Number of nodes and number of gateways.
 const CLUSTER_SIZE: (u32, u16) = (14, 2);
-/// Maximum object size. Sizes are spread evenly up to it.
-const BYTES_MAX: u64 = 8 << 20;
+/// Maximum object size. Object sizes are spread evenly between 1 byte and this value.
+const OBJECT_BYTES_MAX: u64 = 8 << 20;
 /// Number of concurrent writers.
-const WRITERS: u64 = 4;
-/// A probe that takes longer than this counts as failed.
+const WRITER_COUNT: u64 = 4;
+/// A probe (a PUT and a GET that test whether the cluster serves) fails if it takes longer than
+/// this.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of probe keys: enough to cover every metadata group.
 const PROBE_KEY_COUNT: u32 = 12;
@@ -36,8 +36,8 @@ const PROBE_KEY_COUNT: u32 = 12;
 const READ_DURATION: Duration = Duration::from_secs(12);
 /// Time for the failure detector to mark a silent node as down.
 const DETECTION_TIME: Duration = Duration::from_secs(6);
-/// Timeout of each wait. Longer than the limits, so that a run that exceeds a limit still yields a
-/// measurement.
+/// Timeout of each wait. It is longer than the recovery time limits, so that a run that exceeds a
+/// limit still yields a measurement.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.
@@ -66,7 +66,7 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
         program: resolve_binary(arguments.tenfour.as_deref())?,
         nodes: CLUSTER_SIZE.0,
         gateways: CLUSTER_SIZE.1,
-        isolated: false,
+        is_isolated: false,
         // Cached reads would hide the effect of a dead node.
         cache: false,
         lifecycle_day: None,
@@ -80,13 +80,17 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "limit");
     for Measurement {
         label,
-        value: measured,
+        value: measured_value,
         limit,
         unit,
     } in &measurements
     {
-        let verdict = if measured <= limit { "" } else { "   MISSED" };
-        println!("{label:<58}{measured:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
+        let verdict = if measured_value <= limit {
+            ""
+        } else {
+            "   EXCEEDED"
+        };
+        println!("{label:<58}{measured_value:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
     }
     Ok(measurements
         .iter()
@@ -105,21 +109,23 @@ async fn measure(cluster: &Cluster, object_count: u64) -> Result<Vec<Measurement
         .context("no gateway serves HTTP")?
         .create_bucket()
         .await?;
-    let started = Instant::now();
+    let started_at = Instant::now();
     let total_bytes = store_objects(&clients, object_count).await?;
     println!(
-        "{object_count} objects, {} MiB, stored in {:.0} s",
+        "stored {object_count} objects ({} MiB) in {:.0} s",
         total_bytes >> 20,
-        started.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
-    let baseline_p99 = read_p99_ms(&clients, object_count).await?;
-    let dead_node_p99 = read_p99_with_dead_node(cluster, &clients, object_count).await?;
-    println!("GET p99: {baseline_p99:.1} ms, and {dead_node_p99:.1} ms with a dead node");
+    let baseline_p99_ms = measure_get_p99_ms(&clients, object_count).await?;
+    let dead_node_p99_ms = measure_get_p99_with_dead_node(cluster, &clients, object_count).await?;
+    println!(
+        "GET p99: {baseline_p99_ms:.1} ms with all nodes up, {dead_node_p99_ms:.1} ms with a dead node"
+    );
     let (failover_seconds, restart_seconds) = (
-        leader_failover_time(cluster, &clients).await?,
-        full_restart_time(cluster, &clients).await?,
+        measure_leader_failover(cluster, &clients).await?,
+        measure_full_restart(cluster, &clients).await?,
     );
-    let repair_seconds = wiped_node_repair_time(cluster).await?;
+    let repair_seconds = measure_wiped_node_repair(cluster).await?;
     Ok(vec![
         Measurement {
             label: "recovery after the metadata leader is killed",
@@ -141,7 +147,7 @@ async fn measure(cluster: &Cluster, object_count: u64) -> Result<Vec<Measurement
         },
         Measurement {
             label: "GET p99 with a dead node, relative to baseline",
-            value: dead_node_p99 / baseline_p99,
+            value: dead_node_p99_ms / baseline_p99_ms,
             limit: 2.0,
             unit: "x",
         },
@@ -155,29 +161,30 @@ fn object_key(number: u64) -> String {
 /// Stores objects with evenly spread sizes, and returns their total size in bytes.
 async fn store_objects(clients: &[S3], object_count: u64) -> Result<u64> {
     let mut writers = JoinSet::new();
-    for first_object in 0..WRITERS {
+    for first_object_number in 0..WRITER_COUNT {
         let clients = clients.to_vec();
         writers.spawn(async move {
-            let mut bytes = 0;
-            for (number, client) in (first_object..object_count)
-                .step_by(WRITERS as usize)
+            let mut stored_bytes = 0;
+            for (number, client) in (first_object_number..object_count)
+                .step_by(WRITER_COUNT as usize)
                 .zip(clients.iter().cycle())
             {
-                let pattern = Pattern::new(number, 1 + BYTES_MAX * number / object_count.max(1));
+                let pattern =
+                    Pattern::new(number, 1 + OBJECT_BYTES_MAX * number / object_count.max(1));
                 client
                     .put(&object_key(number), pattern)
                     .await
-                    .with_context(|| format!("object {number}"))?;
-                bytes += pattern.len();
+                    .with_context(|| format!("failed to store object {number}"))?;
+                stored_bytes += pattern.len();
             }
-            anyhow::Ok(bytes)
+            anyhow::Ok(stored_bytes)
         });
     }
     writers.join_all().await.into_iter().sum()
 }
 
-/// Measures the p99 latency of GETs of the smaller objects.
-async fn read_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
+/// Measures the p99 GET latency over the smallest eighth of the objects.
+async fn measure_get_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
     let deadline = Instant::now() + READ_DURATION;
     let mut readers = JoinSet::new();
     for (seed, client) in (0..).zip(clients.iter().cycle().take(4).cloned()) {
@@ -186,26 +193,27 @@ async fn read_p99_ms(clients: &[S3], object_count: u64) -> Result<f64> {
             let mut latencies = Vec::new();
             while Instant::now() < deadline {
                 let number = random.random_range(0..object_count.div_ceil(8));
-                let started = Instant::now();
+                let started_at = Instant::now();
                 client
                     .get_bytes(&object_key(number), None)
                     .await
-                    .with_context(|| format!("object {number}"))?;
-                latencies.push(started.elapsed());
+                    .with_context(|| format!("failed to read object {number}"))?;
+                latencies.push(started_at.elapsed());
             }
             anyhow::Ok(latencies)
         });
     }
-    let latencies: Result<Vec<Vec<Duration>>> = readers.join_all().await.into_iter().collect();
-    let mut latencies = latencies?.concat();
+    let latencies_by_reader: Result<Vec<Vec<Duration>>> =
+        readers.join_all().await.into_iter().collect();
+    let mut latencies = latencies_by_reader?.concat();
     latencies.sort_unstable();
     let p99 = latencies
         .get(latencies.len() * 99 / 100)
-        .context("no reads completed")?;
+        .context("no GET completed during the latency measurement")?;
     Ok(p99.as_secs_f64() * 1000.0)
 }
 
-async fn read_p99_with_dead_node(
+async fn measure_get_p99_with_dead_node(
     cluster: &Cluster,
     clients: &[S3],
     object_count: u64,
@@ -213,7 +221,7 @@ async fn read_p99_with_dead_node(
     cluster.block_restart("node-03")?;
     kill_matching(cluster, |name| name == "node-03")?;
     sleep(DETECTION_TIME).await;
-    let p99 = read_p99_ms(clients, object_count).await;
+    let p99 = measure_get_p99_ms(clients, object_count).await;
     cluster.allow_restart("node-03")?;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     p99
@@ -221,7 +229,7 @@ async fn read_p99_with_dead_node(
 
 /// Kills the leader of the first metadata group after group 0, and returns the seconds until the
 /// cluster serves again.
-async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
+async fn measure_leader_failover(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;
     let group = metadata
@@ -229,25 +237,25 @@ async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> 
         .first()
         .copied()
         .unwrap_or(MetaGroupId(0));
-    let leader = status
+    let leader_id = status
         .group(group)
-        .and_then(|group| group.leader)
+        .and_then(|group_status| group_status.leader)
         .context("the metadata group has no leader")?;
-    kill_matching(cluster, |name| name == format!("meta-{leader}"))?;
-    let recovery_seconds = time_until_serving(clients).await;
+    kill_matching(cluster, |name| name == format!("meta-{leader_id}"))?;
+    let recovery_seconds = measure_seconds_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
 }
 
-async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
+async fn measure_full_restart(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     kill_matching(cluster, |_| true)?;
-    let recovery_seconds = time_until_serving(clients).await;
+    let recovery_seconds = measure_seconds_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.process_names.len(), WAIT_TIMEOUT).await?;
     recovery_seconds
 }
 
-async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
-    let (_, started) = (
+async fn measure_wiped_node_repair(cluster: &Cluster) -> Result<f64> {
+    let (_, started_at) = (
         convergence::wait_for_convergence(cluster, WAIT_TIMEOUT, false)
             .await?
             .repair_result?,
@@ -257,7 +265,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     // Wait until the loss is detected; before that, the cluster looks healthy.
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     while metadata.refresh_map().await?.groups_at_full_width() == metadata.map().groups.len() {
-        if started.elapsed() > WAIT_TIMEOUT {
+        if started_at.elapsed() > WAIT_TIMEOUT {
             bail!("timed out waiting for the cluster to detect the wiped node");
         }
         sleep(Duration::from_millis(100)).await;
@@ -265,7 +273,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     convergence::wait_for_convergence(cluster, WAIT_TIMEOUT, false)
         .await?
         .repair_result?;
-    Ok(started.elapsed().as_secs_f64())
+    Ok(started_at.elapsed().as_secs_f64())
 }
 
 fn kill_matching(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
@@ -282,10 +290,10 @@ fn kill_matching(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<
     Ok(())
 }
 
-/// Returns the time in seconds until every gateway has written and read back keys of all metadata
-/// groups.
-async fn time_until_serving(clients: &[S3]) -> Result<f64> {
-    let started = Instant::now();
+/// Returns the time in seconds until a PUT and a GET have succeeded through every gateway, for keys
+/// in every metadata group.
+async fn measure_seconds_until_serving(clients: &[S3]) -> Result<f64> {
+    let started_at = Instant::now();
     let probes = clients
         .iter()
         .flat_map(|client| (0..PROBE_KEY_COUNT).map(move |number| (client, number)));
@@ -299,14 +307,14 @@ async fn time_until_serving(clients: &[S3]) -> Result<f64> {
             if matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(_))) {
                 break;
             }
-            if started.elapsed() > WAIT_TIMEOUT {
+            if started_at.elapsed() > WAIT_TIMEOUT {
                 bail!(
-                    "no request was served for {} s ({META_REPLICAS} metadata replicas)",
+                    "the cluster did not resume serving requests within {} s ({META_REPLICA_COUNT} metadata replicas)",
                     WAIT_TIMEOUT.as_secs()
                 );
             }
             sleep(Duration::from_millis(20)).await;
         }
     }
-    Ok(started.elapsed().as_secs_f64())
+    Ok(started_at.elapsed().as_secs_f64())
 }

@@ -1,9 +1,11 @@
 //! A cluster under test, started with `tenfour up`; its processes are discovered through `/proc`.
 //!
-//! `up` restarts processes that die, so a kill needs no follow-up. Closing its standard input stops
-//! the whole cluster, however the harness exits. Each process is started by a launcher script,
-//! which enters the process's network namespace and applies the variable set by
-//! [`Cluster::set_next_env`].
+//! `tenfour up` restarts processes that die, so the harness need not restart a process that it
+//! kills. `tenfour up` also stops the whole cluster when its standard input closes, so the cluster
+//! stops no matter how the harness exits.
+//!
+//! Each process is started by a launcher script, which enters the process's network namespace and
+//! applies the environment variable set by [`Cluster::set_next_env`].
 
 use crate::net::Network;
 use crate::schedule::SMALL_DISK_NODE_COUNT;
@@ -26,24 +28,24 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 /// Process roles, as named on the command line.
 const ROLES: [&str; 3] = ["meta", "node", "gateway"];
-/// Capacity of each small disk. These are tmpfs mounts, so only the used part takes memory.
+/// Capacity of the small disks that some nodes get, so that a fault can fill them. The disks are
+/// tmpfs mounts, so only the used part takes memory.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
-/// Interval between metadata backups. The latest backup pins data that was overwritten after it was
-/// taken, so an idle cluster retains garbage for at most this long.
+/// Interval between metadata backups. Data that is overwritten after a backup is retained until the
+/// next backup, so an idle cluster keeps garbage for at most this long.
 pub const BACKUP_INTERVAL: &str = "20s";
 /// Number of metadata replicas that `tenfour up` starts.
-pub const META_REPLICAS: u32 = 3;
+pub const META_REPLICA_COUNT: u32 = 3;
 
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Path of the `tenfour` binary.
     pub program: PathBuf,
     pub nodes: u32,
     pub gateways: u16,
-    /// Enables network partitions, and gives some nodes small disks. Requires the harness to run in
-    /// its own namespaces.
-    pub isolated: bool,
-    /// Enables the gateways' read cache.
+    /// Whether each process gets its own network namespace, and some nodes get small disks. This is
+    /// needed for partitions and full disks, and requires the harness to run in its own namespaces.
+    pub is_isolated: bool,
+    /// Whether the gateways' read cache is enabled.
     pub cache: bool,
     /// Overrides the length of a day for lifecycle rules.
     pub lifecycle_day: Option<Duration>,
@@ -56,9 +58,9 @@ pub struct ClusterOptions {
 impl ClusterOptions {
     /// Returns the names of all processes.
     pub fn process_names(&self) -> Vec<String> {
-        let metas = (1..=META_REPLICAS).map(|number| format!("meta-{number}"));
+        let replica_names = (1..=META_REPLICA_COUNT).map(|number| format!("meta-{number}"));
         let nodes = (1..=self.nodes).map(|number| format!("node-{number:02}"));
-        metas
+        replica_names
             .chain(nodes)
             .chain((1..=self.gateways).map(|number| format!("gateway-{number}")))
             .collect()
@@ -81,7 +83,7 @@ pub struct Cluster {
     next_start_dir: PathBuf,
     log_path: PathBuf,
     child: Child,
-    /// Kept open because `tenfour up` continues to write to it.
+    /// Kept open because `tenfour up` keeps writing to its standard output.
     _stdout: BufReader<ChildStdout>,
 }
 
@@ -95,10 +97,10 @@ impl Cluster {
         let (data_dir, log_path, next_start_dir) =
             (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
         std::fs::create_dir_all(&next_start_dir)?;
-        let names = options.process_names();
+        let all_process_names = options.process_names();
         let network = options
-            .isolated
-            .then(|| Network::create(&names))
+            .is_isolated
+            .then(|| Network::create(&all_process_names))
             .transpose()?;
         let s3_port = first_free_port(2 * options.gateways)?;
         let rdma_port = s3_port + options.gateways;
@@ -155,7 +157,12 @@ impl Cluster {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("failed to start {}", options.program.display()))?;
-        let mut stdout = BufReader::new(child.stdout.take().context("stdout is not piped")?);
+        let mut stdout = BufReader::new(
+            child
+                .stdout
+                .take()
+                .context("failed to capture the standard output of tenfour up")?,
+        );
         let endpoints = timeout(START_TIMEOUT, read_endpoints(&mut stdout))
             .await
             .context("timed out waiting for the cluster to start")?;
@@ -163,7 +170,7 @@ impl Cluster {
             let log_text = std::fs::read_to_string(&log_path).unwrap_or_default();
             bail!("the cluster did not start: {}", log_text.trim());
         };
-        let with_scheme = |scheme: &str| {
+        let endpoints_with_scheme = |scheme: &str| {
             endpoints
                 .iter()
                 .filter(|endpoint| endpoint.starts_with(scheme))
@@ -171,9 +178,9 @@ impl Cluster {
                 .collect::<Vec<_>>()
         };
         let (http_endpoints, tcp_endpoints, shm_endpoints) = (
-            with_scheme("http:"),
-            with_scheme("tcp:"),
-            with_scheme("shm:"),
+            endpoints_with_scheme("http:"),
+            endpoints_with_scheme("tcp:"),
+            endpoints_with_scheme("shm:"),
         );
         let with_gateway_addresses = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
@@ -191,13 +198,20 @@ impl Cluster {
         );
         let endpoint_pairs = tcp_endpoints.iter().zip(&shm_endpoints).enumerate();
         let rdma_endpoints = endpoint_pairs
-            .map(|(index, (tcp, shm))| if index % 2 == 0 { tcp } else { shm }.clone())
+            .map(|(index, (tcp_endpoint, shm_endpoint))| {
+                if index % 2 == 0 {
+                    tcp_endpoint
+                } else {
+                    shm_endpoint
+                }
+                .clone()
+            })
             .collect();
         Ok(Self {
             dir: data_dir,
             http_endpoints,
             rdma_endpoints,
-            process_names: names,
+            process_names: all_process_names,
             network,
             next_start_dir,
             log_path,
@@ -212,11 +226,11 @@ impl Cluster {
         entries
             .filter_map(|entry| {
                 let pid: i32 = entry.file_name().to_str()?.parse().ok()?;
-                let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-                let command = String::from_utf8_lossy(&command).into_owned();
-                let args: Vec<&str> = command.split('\0').collect();
-                let (role, config) = (args.get(1)?, Path::new(args.get(3)?));
-                let name = config.parent()?.strip_prefix(&self.dir).ok()?;
+                let cmdline_bytes = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+                let cmdline = String::from_utf8_lossy(&cmdline_bytes).into_owned();
+                let args: Vec<&str> = cmdline.split('\0').collect();
+                let (role, config_path) = (args.get(1)?, Path::new(args.get(3)?));
+                let name = config_path.parent()?.strip_prefix(&self.dir).ok()?;
                 ROLES
                     .contains(role)
                     .then(|| (name.display().to_string(), pid))
@@ -224,7 +238,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Sets an environment variable for the next start of a process only.
+    /// Sets an environment variable that applies only to the next start of `process`.
     pub fn set_next_env(&self, process: &str, variable: &str, value: &str) -> Result<()> {
         Ok(std::fs::write(
             self.next_start_dir.join(process),
@@ -294,7 +308,7 @@ impl Cluster {
 fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -> Result<PathBuf> {
     let path = dir.join("launcher");
     let next_start_dir = next_start_dir.display();
-    let enter_netns = if options.isolated {
+    let enter_netns_prefix = if options.is_isolated {
         "nsenter --net=/run/netns/$name -- "
     } else {
         ""
@@ -303,7 +317,7 @@ fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -
     let small_disk_nodes: Vec<String> = (first_small_disk_node..=options.nodes)
         .map(|number| format!("node-{number:02}"))
         .collect();
-    let mount_script = if options.isolated {
+    let mount_script = if options.is_isolated {
         let disk_dir_arg = format!("'{}'/cluster/$name/target", dir.display());
         format!(
             "case $name in {})\n    mkdir -p {disk_dir_arg}\n    mountpoint -q {disk_dir_arg} || \
@@ -316,7 +330,7 @@ fn write_launcher(dir: &Path, next_start_dir: &Path, options: &ClusterOptions) -
     let script = format!(
         "#!/bin/sh\nname=$1\nshift\nwhile [ -f '{next_start_dir}'/$name.hold ]; do sleep 0.2; \
          done\nif [ -f '{next_start_dir}'/$name ]; then\n    . '{next_start_dir}'/$name\n    rm \
-         '{next_start_dir}'/$name\nfi\n{mount_script}exec {enter_netns}\"$@\"\n"
+         '{next_start_dir}'/$name\nfi\n{mount_script}exec {enter_netns_prefix}\"$@\"\n"
     );
     std::fs::write(&path, script)?;
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755))?;
@@ -349,5 +363,7 @@ fn first_free_port(count: u16) -> Result<u16> {
         (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
     };
     let mut candidates = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
-    candidates.find(is_free).context("no free ports found")
+    candidates
+        .find(is_free)
+        .context("failed to find enough consecutive free ports for the gateways")
 }

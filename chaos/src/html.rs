@@ -5,7 +5,7 @@ use crate::load::history::Record;
 use crate::report::RunReport;
 use std::fmt::Write;
 
-const WIDTH: f64 = 1160.0;
+const PAGE_WIDTH: f64 = 1160.0;
 const LEFT_MARGIN: f64 = 110.0;
 const PLOT_TOP: f64 = 20.0;
 const PLOT_HEIGHT: f64 = 260.0;
@@ -18,8 +18,10 @@ pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}
 pub fn render_page(run: &RunReport) -> String {
     let verdict = match run.violations.len() {
         0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
-        count => {
-            format!("<p class=\"bad\">{count} invariant violations; they are listed below.</p>")
+        violation_count => {
+            format!(
+                "<p class=\"bad\">{violation_count} invariant violations; they are listed below.</p>"
+            )
         }
     };
     format!(
@@ -29,21 +31,21 @@ pub fn render_page(run: &RunReport) -> String {
          vertical axis: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● \
          write</span><span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ \
          unknown</span><span style=\"color:{}\">✕ wrong</span>The lanes below show faults by \
-         process: a yellow bar is a pause, a blue bar a partition, a black bar a slow node or a \
-         full disk, a tick a kill, and a ring a wiped directory or corrupted files. Hover over a \
+         process. Yellow bar: pause. Blue bar: partition. Black bar: slow node or \
+         full disk. Tick: kill. Ring: wiped directory or corrupted files. Hover over a \
          mark for details.</p>{}<pre>{}</pre></html>\n",
-        colour("read"),
-        colour("write"),
-        colour("failed"),
-        colour("unknown"),
-        colour("wrong"),
+        colour_for_kind("read"),
+        colour_for_kind("write"),
+        colour_for_kind("failed"),
+        colour_for_kind("unknown"),
+        colour_for_kind("wrong"),
         render_timeline(run),
         escape_html(&run.render_text()),
         seed = run.seed,
     )
 }
 
-fn colour(kind: &str) -> &'static str {
+fn colour_for_kind(kind: &str) -> &'static str {
     match kind {
         "read" => "#4a7fb5",
         "write" => "#3a9a6a",
@@ -60,8 +62,8 @@ fn render_timeline(run: &RunReport) -> String {
         .map(|record| record.ended)
         .chain(run.faults.iter().map(|fault| fault.until))
         .max();
-    let pixels_per_us = (WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
-    let time_to_x = |micros: u64| LEFT_MARGIN + micros as f64 * pixels_per_us;
+    let pixels_per_us = (PAGE_WIDTH - LEFT_MARGIN - 10.0) / end_us.unwrap_or(1).max(1) as f64;
+    let time_to_x = |time_us: u64| LEFT_MARGIN + time_us as f64 * pixels_per_us;
     let mut victims: Vec<&str> = run
         .faults
         .iter()
@@ -71,14 +73,15 @@ fn render_timeline(run: &RunReport) -> String {
     victims.dedup();
     let lanes_top = PLOT_TOP + PLOT_HEIGHT + 30.0;
     let height = lanes_top + victims.len() as f64 * LANE_HEIGHT + 20.0;
-    let mut svg =
-        format!("<svg width=\"{WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">");
+    let mut svg = format!(
+        "<svg width=\"{PAGE_WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">"
+    );
     draw_axes(&mut svg, end_us.unwrap_or(0), &time_to_x);
     for record in &run.history {
         draw_marker(&mut svg, record, time_to_x(record.began));
     }
-    for (lane, victim) in victims.iter().enumerate() {
-        let y = lanes_top + lane as f64 * LANE_HEIGHT;
+    for (lane_index, victim) in victims.iter().enumerate() {
+        let y = lanes_top + lane_index as f64 * LANE_HEIGHT;
         let _ = write!(
             svg,
             "<text x=\"4\" y=\"{:.1}\">{}</text>",
@@ -87,7 +90,7 @@ fn render_timeline(run: &RunReport) -> String {
         );
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT_MARGIN} {0:.1}H{WIDTH}\" stroke=\"#eee\"/>",
+            "<path d=\"M{LEFT_MARGIN} {0:.1}H{PAGE_WIDTH}\" stroke=\"#eee\"/>",
             y + LANE_HEIGHT / 2.0
         );
         for fault in run
@@ -139,25 +142,25 @@ fn render_timeline(run: &RunReport) -> String {
 }
 
 /// Maps a latency to its y coordinate on the logarithmic axis.
-fn latency_to_y(micros: u64) -> f64 {
-    let (min, max) = LATENCY_RANGE_MS;
-    let ms = (micros as f64 / 1000.0).clamp(min, max);
-    PLOT_TOP + PLOT_HEIGHT * (1.0 - (ms / min).ln() / (max / min).ln())
+fn latency_to_y(latency_us: u64) -> f64 {
+    let (min_ms, max_ms) = LATENCY_RANGE_MS;
+    let latency_ms = (latency_us as f64 / 1000.0).clamp(min_ms, max_ms);
+    PLOT_TOP + PLOT_HEIGHT * (1.0 - (latency_ms / min_ms).ln() / (max_ms / min_ms).ln())
 }
 
 fn draw_axes(svg: &mut String, end_us: u64, time_to_x: &impl Fn(u64) -> f64) {
-    for (micros, text) in [
+    for (latency_us, label) in [
         (1000, "1 ms"),
         (10_000, "10 ms"),
         (100_000, "100 ms"),
         (1_000_000, "1 s"),
         (10_000_000, "10 s"),
     ] {
-        let y_pos = latency_to_y(micros);
+        let y_pos = latency_to_y(latency_us);
         let _ = write!(
             svg,
-            "<path d=\"M{LEFT_MARGIN} {y_pos:.1}H{WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
-             y=\"{:.1}\">{text}</text>",
+            "<path d=\"M{LEFT_MARGIN} {y_pos:.1}H{PAGE_WIDTH}\" stroke=\"#ddd\"/><text x=\"60\" \
+             y=\"{:.1}\">{label}</text>",
             y_pos + 4.0
         );
     }
@@ -183,7 +186,7 @@ fn draw_marker(svg: &mut String, record: &Record, x: f64) {
         "ok" | "refused" => "read",
         failure_kind => failure_kind,
     };
-    let colour = colour(kind);
+    let colour = colour_for_kind(kind);
     if matches!(kind, "read" | "write") {
         let _ = write!(
             svg,

@@ -3,12 +3,14 @@
 //!
 //! [`run`] executes one run from a seed. [`cluster`] starts the processes, and [`load::workload`]
 //! records a [`load::history`] of what its clients observed. Meanwhile [`faults`] injects the
-//! faults that [`schedule`] has planned, using [`net`] for partitions. Afterwards
-//! [`checks::register`] and [`checks::listing`] check the history, [`checks::convergence`] and
-//! [`checks::disks`] the stripes, [`checks::replicas`] the metadata, and [`resources`] the
-//! processes; [`report`] and [`html`] present the results. The history checkers assume only S3
-//! semantics; [`checks::disks`] knows the on-disk formats, but does not use the production code
-//! that reads them.
+//! faults that [`schedule`] has planned, using [`net`] for partitions.
+//!
+//! Afterwards, [`checks::register`] and [`checks::listing`] check the history.
+//! [`checks::convergence`] and [`checks::disks`] check the stripes, [`checks::replicas`] checks the
+//! metadata, and [`resources`] checks the processes. [`report`] and [`html`] present the results.
+//!
+//! The history checkers assume only S3 semantics. [`checks::disks`] knows the on-disk formats, but
+//! does not use the production code that reads them.
 
 pub mod bounds;
 pub mod checks;

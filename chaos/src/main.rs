@@ -1,6 +1,7 @@
 //! `tenfour-chaos`: runs a cluster under load and faults, and checks its invariants.
 
-// A run is a single future that contains the futures of all its clients.
+// A run is one deeply nested future that contains the futures of all its clients, so it needs a
+// higher recursion limit.
 #![recursion_limit = "256"]
 
 use anyhow::Result;
@@ -45,7 +46,7 @@ fn main() -> ExitCode {
         Command::Run(run_arguments)
             if run_arguments
                 .kinds()
-                .is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) =>
+                .is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_namespaces())) =>
         {
             net::enter_namespaces().err()
         }
@@ -65,7 +66,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the command, and returns the number of invariant violations.
+/// Runs the command, and returns the number of failed checks.
 async fn execute(command: Command, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     match command {
         Command::Run(arguments) => run::run(arguments, namespace_error).await,

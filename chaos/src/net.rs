@@ -2,9 +2,11 @@
 //!
 //! The harness re-executes itself in new network and mount namespaces, so that nothing is left
 //! behind however it exits. Each cluster process gets its own network namespace, connected to the
-//! harness's by a veth pair. The harness's namespace routes between them, and a routing rule there
-//! silently drops traffic from one process to another. Partitions are therefore directional, and
-//! the clients, which run in the router's namespace, can still reach every process.
+//! harness's namespace by a veth pair.
+//!
+//! The harness's namespace acts as the router. A partition is a routing rule in that namespace,
+//! which silently drops traffic from one process to another, in one direction. The clients run in
+//! the harness's namespace, so they can still reach every process.
 //!
 //! Requires root, `ip` (iproute2), `unshare` and `nsenter` (util-linux). Without them, the faults
 //! that need this network are skipped.
@@ -21,13 +23,13 @@ const IN_NAMESPACE_ENV: &str = "TENFOUR_CHAOS_INSIDE";
 /// Arguments to `unshare`.
 const UNSHARE_ARGS: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
 /// Address of the router, as seen by the cluster's processes.
-const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
+const ROUTER_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 
-/// Re-executes this program in new namespaces. Returns only if it is already inside them, or on
-/// failure.
+/// Re-executes this program in new namespaces. Returns only if the program is already running in
+/// them, or on failure.
 pub fn enter_namespaces() -> Result<()> {
     if std::env::var_os(IN_NAMESPACE_ENV).is_some() {
-        // A cluster without network isolation communicates over loopback.
+        // Bring up loopback, which a cluster without network isolation uses for all its traffic.
         return run_command("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
@@ -68,65 +70,71 @@ pub struct Partition {
 impl Network {
     /// Creates a network for the named processes. The harness must be running in its own
     /// namespaces.
-    pub fn create(names: &[String]) -> Result<Self> {
+    pub fn create(process_names: &[String]) -> Result<Self> {
         if std::env::var_os(IN_NAMESPACE_ENV).is_none() {
             bail!("the harness is not running in its own network namespace");
         }
-        let address_for = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
-        let hosts: Vec<(String, Ipv4Addr)> = names
+        let address_for =
+            |number: usize| Ipv4Addr::from_bits(ROUTER_ADDRESS.to_bits() + 9 + number as u32);
+        let process_addresses: Vec<(String, Ipv4Addr)> = process_names
             .iter()
             .enumerate()
             .map(|(number, name)| (name.clone(), address_for(number)))
             .collect();
         let mut script = format!(
-            "set -e\nip link set lo up\nip addr replace {ROUTER}/32 dev lo\nmkdir -p /run/netns\n\
+            "set -e\nip link set lo up\nip addr replace {ROUTER_ADDRESS}/32 dev lo\nmkdir -p /run/netns\n\
              mountpoint -q /run/netns || mount -t tmpfs tenfour-chaos /run/netns\n\
              echo 1 > /proc/sys/net/ipv4/ip_forward\necho 1 > /proc/sys/net/ipv4/ip_nonlocal_bind\n"
         );
-        for (name, address) in &hosts {
+        for (name, address) in &process_addresses {
             let _ = write!(
                 script,
                 "ip netns del {name} 2>/dev/null || true\nip link del {name} 2>/dev/null || \
                  true\nip netns add {name}\nip link add {name} type veth peer name eth0 netns \
                  {name}\nip link set {name} up\nip route replace {address}/32 dev {name} src \
-                 {ROUTER}\nip -n {name} -batch - <<END\nlink set lo up\nlink set eth0 up\naddr \
-                 add {address}/32 dev eth0\nroute add {ROUTER}/32 dev eth0\nroute add default via \
-                 {ROUTER} dev eth0\nEND\n"
+                 {ROUTER_ADDRESS}\nip -n {name} -batch - <<END\nlink set lo up\nlink set eth0 up\naddr \
+                 add {address}/32 dev eth0\nroute add {ROUTER_ADDRESS}/32 dev eth0\nroute add default via \
+                 {ROUTER_ADDRESS} dev eth0\nEND\n"
             );
         }
-        run_command("sh", &[], &script).context("failed to set up the network")?;
-        Ok(Self { hosts })
+        run_command("sh", &[], &script)
+            .context("failed to set up the network namespaces of the cluster's processes")?;
+        Ok(Self {
+            hosts: process_addresses,
+        })
     }
 
     /// Returns the address of a process.
     pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
         self.hosts
             .iter()
-            .find(|(host, _)| host == name)
+            .find(|(process_name, _)| process_name == name)
             .map(|(_, address)| *address)
     }
 
     /// Returns the addresses of all processes with this role, in order and separated by commas.
     pub fn addresses(&self, role: &str) -> String {
-        let role_hosts = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
-        role_hosts
+        let role_entries = self.hosts.iter().filter(|(name, _)| name.starts_with(role));
+        role_entries
             .map(|(_, address)| address.to_string())
             .collect::<Vec<_>>()
             .join(",")
     }
 
-    /// Starts dropping traffic from the first process of each pair to the second. `partition_id`
-    /// distinguishes concurrent partitions.
-    pub fn cut(&self, partition_id: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
+    /// Starts dropping traffic on each of `links`, given as (source process, destination process).
+    /// `partition_id` distinguishes concurrent partitions.
+    pub fn start_partition(&self, partition_id: u16, links: &[(&str, &str)]) -> Result<Partition> {
         let partition = Partition {
             rule_priority: 1000 + u32::from(partition_id),
-            rule_count: pairs.len(),
+            rule_count: links.len(),
         };
         let mut rules = String::new();
-        for (source, destination) in pairs {
-            let destination_address = self
-                .address(destination)
-                .with_context(|| format!("{destination} is not in the network"))?;
+        for (source, destination) in links {
+            let destination_address = self.address(destination).with_context(|| {
+                format!(
+                    "cannot partition {destination}: the process has no address in the test network"
+                )
+            })?;
             let _ = writeln!(
                 rules,
                 "rule add pref {} iif {source} to {destination_address} blackhole",
@@ -138,7 +146,7 @@ impl Network {
     }
 
     /// Ends a partition.
-    pub fn heal(&self, partition: Partition) -> Result<()> {
+    pub fn end_partition(&self, partition: Partition) -> Result<()> {
         run_command(
             "ip",
             &["-batch", "-"],
@@ -159,12 +167,12 @@ fn run_command(program: &str, arguments: &[&str], input: &str) -> Result<()> {
     child
         .stdin
         .take()
-        .context("stdin is not piped")?
+        .context("failed to open the command's standard input")?
         .write_all(input.as_bytes())?;
     let output = child.wait_with_output()?;
     if !output.status.success() {
         bail!(
-            "{program}: {}",
+            "{program} failed: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         );
     }

@@ -21,16 +21,16 @@ pub struct RunReport {
     pub recovery_time: Option<Duration>,
     /// Time from the last fault until every stripe was known to have all its shards intact.
     pub repair_time: Option<Duration>,
-    /// Number of keys read at the end, through every endpoint.
-    pub keys_verified: usize,
+    /// Number of successful reads in the final pass over all keys and endpoints.
+    pub final_read_count: usize,
     /// Samples of the health model during the load.
     pub health_samples: Vec<Sample>,
-    /// Processes stopped in the final tolerance check, because the health model claimed that their
-    /// loss was tolerable.
-    pub stopped_in_tolerance_check: Vec<String>,
+    /// Processes that the final fault tolerance check stopped, because the health model claimed
+    /// that the cluster could tolerate their loss.
+    pub processes_stopped_in_tolerance_check: Vec<String>,
     /// Resource usage of each process at the end.
     pub usage: BTreeMap<String, Usage>,
-    /// Number of intruder requests that were rejected.
+    /// Number of unauthorized requests that were correctly rejected.
     pub rejected_requests: usize,
     /// Number of uploads aborted in mid-body.
     pub aborted_uploads: usize,
@@ -45,7 +45,7 @@ pub struct RunReport {
 #[derive(Default)]
 pub struct OperationStats {
     /// Count per outcome.
-    pub outcomes: BTreeMap<&'static str, usize>,
+    pub count_by_outcome: BTreeMap<&'static str, usize>,
     /// Latencies of successful operations in µs, sorted.
     pub latencies_us: Vec<u64>,
 }
@@ -67,7 +67,10 @@ impl RunReport {
         let mut stats_by_kind: BTreeMap<&'static str, OperationStats> = BTreeMap::new();
         for record in &self.history {
             let stats = stats_by_kind.entry(record.action.kind()).or_default();
-            *stats.outcomes.entry(record.outcome.kind()).or_default() += 1;
+            *stats
+                .count_by_outcome
+                .entry(record.outcome.kind())
+                .or_default() += 1;
             if matches!(record.outcome.kind(), "ok" | "refused") {
                 stats
                     .latencies_us
@@ -81,11 +84,16 @@ impl RunReport {
     }
 
     /// Returns the number of injected and of skipped faults, by kind.
-    pub fn faults_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
+    pub fn fault_counts_by_kind(&self) -> BTreeMap<&'static str, (usize, usize)> {
         let mut counts_by_kind: BTreeMap<&'static str, (usize, usize)> = BTreeMap::new();
         for fault in &self.faults {
-            let (injected, skipped) = counts_by_kind.entry(fault.kind.name()).or_default();
-            *(if fault.happened { injected } else { skipped }) += 1;
+            let (injected_count, skipped_count) =
+                counts_by_kind.entry(fault.kind.name()).or_default();
+            *(if fault.happened {
+                injected_count
+            } else {
+                skipped_count
+            }) += 1;
         }
         counts_by_kind
     }
@@ -123,11 +131,12 @@ impl RunReport {
             "max ms"
         );
         for (kind, stats) in self.operation_stats() {
-            let count_of = |outcome| stats.outcomes.get(outcome).copied().unwrap_or(0);
-            let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| stats.quantile_ms(quantile));
+            let count_of = |outcome| stats.count_by_outcome.get(outcome).copied().unwrap_or(0);
+            let [p50_ms, p99_ms, max_ms] =
+                [0.5, 0.99, 1.0].map(|quantile| stats.quantile_ms(quantile));
             let _ = writeln!(
                 out,
-                "{kind:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{p50:>10.1}{p99:>10.1}{max:>10.1}",
+                "{kind:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{p50_ms:>10.1}{p99_ms:>10.1}{max_ms:>10.1}",
                 count_of("ok"),
                 count_of("refused"),
                 count_of("failed"),
@@ -142,26 +151,26 @@ impl RunReport {
             self.history.len(),
             self.load_duration.as_secs_f64()
         );
-        for (kind, (injected, skipped)) in self.faults_by_kind() {
-            let skipped_suffix = if skipped == 0 {
+        for (kind, (injected_count, skipped_count)) in self.fault_counts_by_kind() {
+            let skipped_suffix = if skipped_count == 0 {
                 String::new()
             } else {
-                format!(", {skipped} skipped")
+                format!(", {skipped_count} skipped")
             };
-            let _ = writeln!(out, "fault {kind:<12}{injected:>8}{skipped_suffix}");
+            let _ = writeln!(out, "fault {kind:<12}{injected_count:>8}{skipped_suffix}");
         }
-        let ok_samples = self
+        let ok_sample_count = self
             .health_samples
             .iter()
             .filter(|sample| sample.is_ok)
             .count();
         let _ = writeln!(
             out,
-            "\nhealth model: {} samples, {ok_samples} of them ok; all data was readable without {:?}",
+            "\nhealth status: {} samples, {ok_sample_count} of them ok; all data was readable with these processes stopped: {:?}",
             self.health_samples.len(),
-            self.stopped_in_tolerance_check
+            self.processes_stopped_in_tolerance_check
         );
-        let max_memory = self
+        let max_memory_mib = self
             .usage
             .values()
             .map(|usage| usage.memory_kib >> 10)
@@ -173,20 +182,20 @@ impl RunReport {
             .map(|usage| usage.descriptors)
             .max()
             .unwrap_or(0);
-        let format_duration = |time: Option<Duration>| {
-            time.map_or("timed out".to_owned(), |time| {
-                format!("{:.1} s", time.as_secs_f64())
+        let format_duration = |duration: Option<Duration>| {
+            duration.map_or("timed out".to_owned(), |duration| {
+                format!("{:.1} s", duration.as_secs_f64())
             })
         };
         let _ = writeln!(
             out,
-            "\nlongest time without a success: {:.0} ms; recovery after the faults: {}; final \
-             reads: {}\nall stripes repaired after the faults: {}\n{}\nunauthorized requests \
-             rejected: {}; uploads aborted: {}; leaders elected: {}\npeak process memory: \
-             {max_memory} MiB; peak file descriptors: {max_descriptors}\n\nviolations: {}",
+            "\nlongest gap between successful operations: {:.0} ms; recovery time after the last fault: {}; final \
+             reads: {}\ntime from the last fault until all stripes were repaired: {}\n{}\nunauthorized requests \
+             rejected: {}; uploads aborted: {}; leaders elected: {}\nlargest process memory at the end: \
+             {max_memory_mib} MiB; most file descriptors at the end: {max_descriptors}\n\nviolations: {}",
             self.longest_outage_ms(),
             format_duration(self.recovery_time),
-            self.keys_verified,
+            self.final_read_count,
             format_duration(self.repair_time),
             self.disk_report,
             self.rejected_requests,

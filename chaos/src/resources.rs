@@ -9,9 +9,10 @@ use std::collections::BTreeMap;
 use std::fs::DirEntry;
 use tenfour_types::native::login::day_number;
 
-/// Maximum growth in file descriptors of a process that ran for the whole run.
+/// Maximum increase in the number of file descriptors of a process that was never restarted during
+/// the run.
 const DESCRIPTOR_GROWTH_MAX: u64 = 200;
-/// Maximum resident memory of a process: twice the size of its pools.
+/// Maximum resident memory of a process: twice the size of its buffer pools.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
 
 /// Time within which a process must notice that its directory was removed, and exit.
@@ -23,8 +24,8 @@ pub struct Usage {
     pub pid: i32,
     /// Resident memory.
     pub memory_kib: u64,
-    /// Open file descriptors, excluding metadata table files, of which each group keeps up to 900
-    /// open.
+    /// Number of open file descriptors. Metadata table files are not counted, since each metadata
+    /// group may keep up to 900 of them open.
     pub descriptors: u64,
 }
 
@@ -39,16 +40,18 @@ pub fn usage_by_process(cluster: &Cluster) -> BTreeMap<String, Usage> {
 
 fn process_usage(pid: i32) -> Option<Usage> {
     let memory_kib = read_status_kib(pid, "VmRSS:")?;
-    let is_table = |entry: &DirEntry| {
+    let is_metadata_table_file = |entry: &DirEntry| {
         std::fs::read_link(entry.path())
             .is_ok_and(|file| file.parent().is_some_and(|dir| dir.ends_with("tables")))
     };
     let open_fds = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let descriptors = open_fds.filter(|entry| !is_table(entry)).count() as u64;
+    let descriptor_count = open_fds
+        .filter(|entry| !is_metadata_table_file(entry))
+        .count() as u64;
     Some(Usage {
         pid,
         memory_kib,
-        descriptors,
+        descriptors: descriptor_count,
     })
 }
 
@@ -69,23 +72,26 @@ pub fn check_usage(
     final_usage: &BTreeMap<String, Usage>,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (name, current) in final_usage {
-        if current.memory_kib > MEMORY_KIB_MAX {
+    for (name, usage_at_end) in final_usage {
+        if usage_at_end.memory_kib > MEMORY_KIB_MAX {
             violations.push(Violation::new(
                 "I9",
-                format!("{name} uses {} MiB", current.memory_kib >> 10),
+                format!(
+                    "{name} uses {} MiB of resident memory, which exceeds the limit",
+                    usage_at_end.memory_kib >> 10
+                ),
             ));
         }
-        let Some(initial) = initial_usage
+        let Some(usage_at_start) = initial_usage
             .get(name)
-            .filter(|initial| initial.pid == current.pid)
+            .filter(|earlier_usage| earlier_usage.pid == usage_at_end.pid)
         else {
             continue;
         };
-        if current.descriptors > initial.descriptors + DESCRIPTOR_GROWTH_MAX {
+        if usage_at_end.descriptors > usage_at_start.descriptors + DESCRIPTOR_GROWTH_MAX {
             let text = format!(
-                "{name} has {} file descriptors, up from {}",
-                current.descriptors, initial.descriptors
+                "{name} may be leaking file descriptors: it has {} open, up from {}",
+                usage_at_end.descriptors, usage_at_start.descriptors
             );
             violations.push(Violation::new("I9", text));
         }
@@ -93,8 +99,8 @@ pub fn check_usage(
     violations
 }
 
-/// Reports panics, and process exits not caused by an injected fault, including exits during
-/// shutdown. Fault times are relative to `start_us`, in µs since the Unix epoch.
+/// Reports panics, and process exits that no injected fault caused, including exits during
+/// shutdown. The faults' times are relative to `start_us`, which is in µs since the Unix epoch.
 pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
     let mut violations: Vec<Violation> =
         unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
@@ -109,13 +115,17 @@ pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -
 }
 
 /// Returns the process exits that no fault explains.
-fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
+fn unexplained_exits(
+    exit_log_lines: &[String],
+    faults: &[InjectedFault],
+    start_us: u64,
+) -> Vec<String> {
     let faults_of_kind = |kinds: &'static [FaultKind]| {
         faults
             .iter()
             .filter(|fault| fault.happened && kinds.contains(&fault.kind))
     };
-    let injected_kills = faults_of_kind(&[
+    let injected_kill_count = faults_of_kind(&[
         FaultKind::KillNode,
         FaultKind::KillMeta,
         FaultKind::KillGateway,
@@ -130,25 +140,26 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
         let is_at_crash_point = line.contains("TENFOUR_STOP_AT")
             && faults_of_kind(&[FaultKind::StopGateway]).any(|fault| mentions_victim(line, fault));
         // A server exits when its directory is removed, and restarts with empty state.
-        let is_soon_after = |fault: &InjectedFault| {
+        let exited_soon_after = |fault: &InjectedFault| {
             let elapsed_us = parse_log_timestamp(line)
                 .and_then(|logged_us| logged_us.checked_sub(start_us + fault.at));
             elapsed_us.is_some_and(|elapsed_us| elapsed_us < WIPE_EXIT_TIMEOUT_US)
         };
         let mut wipe_faults = faults_of_kind(&[FaultKind::WipeNode, FaultKind::WipeMeta]);
         is_at_crash_point
-            || wipe_faults.any(|fault| mentions_victim(line, fault) && is_soon_after(fault))
+            || wipe_faults.any(|fault| mentions_victim(line, fault) && exited_soon_after(fault))
     };
-    let (killed_exits, other_exits): (Vec<&String>, Vec<&String>) =
-        lines.iter().partition(|line| line.contains("SIGKILL"));
+    let (killed_exits, other_exits): (Vec<&String>, Vec<&String>) = exit_log_lines
+        .iter()
+        .partition(|line| line.contains("SIGKILL"));
     let mut problems: Vec<String> = other_exits
         .into_iter()
         .filter(|line| !is_explained(line))
         .cloned()
         .collect();
-    if killed_exits.len() > injected_kills {
+    if killed_exits.len() > injected_kill_count {
         problems.push(format!(
-            "{} processes were killed, but only {injected_kills} by an injected fault",
+            "{} processes died from SIGKILL, but the injected faults explain only {injected_kill_count}",
             killed_exits.len()
         ));
     }
@@ -173,7 +184,7 @@ mod tests {
 
     #[test]
     fn detects_unexplained_exit() {
-        let kill = InjectedFault {
+        let kill_fault = InjectedFault {
             kind: FaultKind::KillNode,
             victim: "node-01".to_owned(),
             at: 0,
@@ -181,9 +192,9 @@ mod tests {
             note: String::new(),
             happened: true,
         };
-        let pause = InjectedFault {
+        let pause_fault = InjectedFault {
             kind: FaultKind::PauseNode,
-            ..kill.clone()
+            ..kill_fault.clone()
         };
         let start_us = parse_log_timestamp("2026-12-20T23:59:00.000000Z").unwrap();
         let exit_line_at = |time: &str, status: &str| {
@@ -199,23 +210,26 @@ mod tests {
         assert_eq!(
             count_unexplained(
                 exit_line("signal: 9 (SIGKILL)"),
-                &[kill.clone(), pause.clone()]
+                &[kill_fault.clone(), pause_fault.clone()]
             ),
             0
         );
         assert_eq!(
-            count_unexplained(exit_line("signal: 9 (SIGKILL)"), &[pause]),
+            count_unexplained(exit_line("signal: 9 (SIGKILL)"), &[pause_fault]),
             1
         );
         assert_eq!(
-            count_unexplained(exit_line("exit status: 101"), std::slice::from_ref(&kill)),
+            count_unexplained(
+                exit_line("exit status: 101"),
+                std::slice::from_ref(&kill_fault)
+            ),
             1
         );
         let wipe_fault = |victim: &str| InjectedFault {
             kind: FaultKind::WipeNode,
             victim: victim.to_owned(),
             at: 20_000_000,
-            ..kill.clone()
+            ..kill_fault.clone()
         };
         assert_eq!(
             count_unexplained(exit_line("exit status: 1"), &[wipe_fault("node-01")]),
@@ -238,7 +252,7 @@ mod tests {
                 &[wipe_fault("node-01")]
             ),
             1,
-            "a minute later"
+            "a wipe should not explain an exit a minute later"
         );
         assert_eq!(
             count_unexplained(
@@ -246,7 +260,7 @@ mod tests {
                 &[wipe_fault("node-01")]
             ),
             1,
-            "before the wipe"
+            "a wipe should not explain an earlier exit"
         );
     }
 

@@ -9,10 +9,10 @@ use crate::checks::convergence::{self, REPAIR_TIMEOUT, StripeTable, convergence_
 use crate::checks::disks::{self, DiskReport};
 use crate::checks::health;
 use crate::checks::intruders::{Intruder, IntruderReport};
-use crate::checks::replicas::Elections;
-use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICAS};
+use crate::checks::replicas::ElectionMonitor;
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
 use crate::faults::proxy::Proxy;
-use crate::faults::{inject, is_mounted, wait_for_processes};
+use crate::faults::{inject_faults, is_mounted, wait_for_processes};
 use crate::load::endpoint::{BUCKET, Endpoint};
 use crate::load::history::{Record, save};
 use crate::load::permissions;
@@ -35,13 +35,13 @@ use tenfour_daemon::connect::cluster_section_of;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-/// Duration of the load before the first fault and after the last.
+/// Time for which the load runs before the first fault, and again after the last.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
 /// Minimum time to wait for all stripes to be intact, even if the repair timeout has already
 /// expired.
-const MIN_CHECK_TIME: Duration = Duration::from_secs(20);
-/// Clients behind a faulty proxy get ids that start just above this value.
-const PROXY_CLIENT_BASE: u16 = 900;
+const MIN_REPAIR_WAIT: Duration = Duration::from_secs(20);
+/// Clients behind the fault-injecting proxy get ids that start just above this value.
+const PROXY_CLIENT_ID_BASE: u16 = 900;
 
 /// Options of `tenfour-chaos run`.
 #[derive(clap::Args, Clone, Debug)]
@@ -67,8 +67,8 @@ pub struct RunArguments {
     /// Treat orphaned shards on disk as a violation.
     #[arg(long)]
     pub no_orphans: bool,
-    /// Directory in which to keep the history, logs and report, and the cluster's data if an
-    /// invariant was violated.
+    /// Directory in which to keep the history, logs and report. If an invariant was violated, the
+    /// cluster's data is kept there too.
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
     /// Binary under test [default: `tenfour` in the same directory as this program].
@@ -95,7 +95,7 @@ impl Default for RunArguments {
 impl RunArguments {
     /// Returns the fault kinds selected by `--faults`.
     pub fn kinds(&self) -> Result<Vec<FaultKind>> {
-        let Some(list) = &self.faults else {
+        let Some(fault_list) = &self.faults else {
             // A small cluster is meant to reject writes while a node's only disk is full.
             let is_tolerated =
                 |kind: &FaultKind| *kind != FaultKind::FillDisk || !is_small(self.nodes as usize);
@@ -112,14 +112,14 @@ impl RunArguments {
                     .map(|kind| kind.name())
                     .collect();
                 anyhow::anyhow!(
-                    "--faults: unknown fault {name:?}: expected {}, or none",
+                    "--faults: unknown fault kind {name:?}: expected {}, or none",
                     known_kinds.join(", ")
                 )
             })
         };
-        match list.as_str() {
+        match fault_list.as_str() {
             "none" => Ok(Vec::new()),
-            list => list.split(',').map(parse_kind).collect(),
+            fault_list => fault_list.split(',').map(parse_kind).collect(),
         }
     }
 }
@@ -127,23 +127,23 @@ impl RunArguments {
 /// Returns the binary under test: `explicit_path` if given, otherwise the `tenfour` next to this
 /// program. Under `cargo run`, that default binary is rebuilt first, since it could be stale.
 pub fn resolve_binary(explicit_path: Option<&Path>) -> Result<PathBuf> {
-    let program = match explicit_path {
+    let binary_path = match explicit_path {
         Some(explicit_path) => explicit_path.to_path_buf(),
         None => std::env::current_exe()?.with_file_name("tenfour"),
     };
     if explicit_path.is_none()
         && let Some(cargo) = std::env::var_os("CARGO")
     {
-        build_binary(&cargo, &program)?;
+        build_binary(&cargo, &binary_path)?;
     }
-    if !program.is_file() {
-        let path = program.display();
+    if !binary_path.is_file() {
+        let path = binary_path.display();
         bail!(
             "{path} does not exist: build it (cargo build --release), or specify a binary with \
              --tenfour"
         );
     }
-    Ok(program)
+    Ok(binary_path)
 }
 
 /// Builds `binary_path` with the same cargo profile as the running harness.
@@ -154,11 +154,17 @@ fn build_binary(cargo: &OsStr, binary_path: &Path) -> Result<()> {
         .and_then(OsStr::to_str)
     {
         Some("debug") | None => "dev",
-        Some(dir) => dir,
+        Some(profile_dir_name) => profile_dir_name,
     };
-    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
+    let manifest_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
     let status = Command::new(cargo)
-        .args(["build", "--manifest-path", manifest, "--profile", profile])
+        .args([
+            "build",
+            "--manifest-path",
+            manifest_path,
+            "--profile",
+            profile,
+        ])
         .status()?;
     ensure!(
         status.success(),
@@ -168,20 +174,26 @@ fn build_binary(cargo: &OsStr, binary_path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Executes a run, and returns the number of invariant violations. If namespaces are unavailable
-/// (`namespace_error` holds the reason), partitions cannot be injected.
+/// Executes a run, and returns the number of invariant violations. `namespace_error` is set if
+/// private namespaces are unavailable, in which case partitions and full disks cannot be injected.
 pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>) -> Result<usize> {
     let seed = arguments
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
     let mut kinds = arguments.kinds()?;
-    if let Some(reason) = namespace_error.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
+    if let Some(error) =
+        namespace_error.filter(|_| kinds.iter().any(|kind| kind.needs_namespaces()))
+    {
         if arguments.faults.is_some() {
-            bail!("these faults require private network and mount namespaces: {reason:#}");
+            bail!(
+                "the faults selected with --faults require private network and mount namespaces: {error:#}"
+            );
         }
-        println!("skipping cut-node, cut-meta, cut-gateway and fill-disk: {reason:#}");
-        kinds.retain(|kind| !kind.needs_root());
+        println!(
+            "skipping the fault kinds cut-node, cut-meta, cut-gateway and fill-disk: {error:#}"
+        );
+        kinds.retain(|kind| !kind.needs_namespaces());
     }
     let minutes = arguments.minutes;
     if !(0.2..=24.0 * 60.0).contains(&minutes) {
@@ -195,7 +207,7 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
     let keep_dir = arguments.keep.as_deref();
     let dir = keep_dir
         .or(temp_dir.as_ref().map(TempDir::path))
-        .context("no working directory")?
+        .context("the run has no working directory")?
         .to_path_buf();
     let report = match run_cluster(&arguments, seed, &kinds, &dir).await {
         Ok(report) => report,
@@ -219,7 +231,10 @@ pub async fn run(arguments: RunArguments, namespace_error: Option<anyhow::Error>
 /// Keeps the temporary directory of a failed run for diagnosis.
 pub fn keep_temp_dir(temp_dir: Option<TempDir>) {
     if let Some(temp_dir) = temp_dir {
-        println!("kept: {}", temp_dir.keep().display());
+        println!(
+            "kept the run's files for diagnosis in {}",
+            temp_dir.keep().display()
+        );
     }
 }
 
@@ -235,7 +250,7 @@ async fn run_cluster(
         program: resolve_binary(arguments.tenfour.as_deref())?,
         nodes: arguments.nodes,
         gateways: arguments.gateways,
-        isolated: kinds.iter().any(|kind| kind.needs_root()),
+        is_isolated: kinds.iter().any(|kind| kind.needs_namespaces()),
         cache: true,
         lifecycle_day: None,
         // Odd seeds run with encryption.
@@ -243,7 +258,7 @@ async fn run_cluster(
         backup_interval: BACKUP_INTERVAL,
     };
     let mut cluster = Cluster::start(dir, &options).await?;
-    let (journal, start_time) = (
+    let (journal, start_unix_time) = (
         Journal::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
@@ -253,21 +268,21 @@ async fn run_cluster(
     // Save the history even if the run failed, so that it can still be checked.
     save(&dir.join("history.jsonl"), &journal.records())?;
     let stop_result = cluster.stop().await;
-    let (mut report, table) = result?;
+    let (mut report, stripe_table) = result?;
     if let Err(error) = stop_result {
         report
             .violations
             .push(Violation::new("I9", format!("{error:#}")));
     }
-    let start_us = u64::try_from(start_time.as_micros()).unwrap_or(0);
+    let start_us = u64::try_from(start_unix_time.as_micros()).unwrap_or(0);
     report
         .violations
         .extend(resources::check_exits(&cluster, &report.faults, start_us));
-    if let Some(table) = table {
+    if let Some(table) = stripe_table {
         let (data_dir, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
-        let disk_check =
+        let disk_check_task =
             tokio::task::spawn_blocking(move || disks::check(&data_dir, &table, no_orphans));
-        let (disk_report, disk_violations) = disk_check.await?;
+        let (disk_report, disk_violations) = disk_check_task.await?;
         report.violations.extend(disk_violations);
         report.disk_report = disk_report;
     }
@@ -300,7 +315,8 @@ pub fn remove_data(cluster_dir: &Path) -> Result<()> {
 }
 
 /// Runs the load and faults. Once the load has started, failures are reported as violations rather
-/// than errors. Also returns the stripe table of the idle cluster, if it could be read.
+/// than errors. Besides the report, returns the stripe table of the idle cluster, if it could be
+/// read.
 async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
@@ -317,8 +333,8 @@ async fn run_workload(
         .create_bucket()
         .await?;
     VersionedBucket::create(http_endpoint).await?;
-    let versions = VersionRegistry::default();
-    let endpoints = open_endpoints(cluster, &versions).await?;
+    let version_registry = VersionRegistry::default();
+    let endpoints = open_endpoints(cluster, &version_registry).await?;
     let (process_count, initial_usage) =
         (cluster.pids().len(), resources::usage_by_process(cluster));
     let deadline = Instant::now() + load_duration;
@@ -326,35 +342,47 @@ async fn run_workload(
     let client_endpoints = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
-    for (client, endpoint) in (0..).zip(client_endpoints) {
+    for (client_id, endpoint) in (0..).zip(client_endpoints) {
         workers.spawn_local(
-            Worker::new(client, endpoint.clone(), journal.clone(), seed).run(deadline),
+            Worker::new(client_id, endpoint.clone(), journal.clone(), seed).run(deadline),
         );
     }
     let mut proxies = Vec::new();
-    for (number, address) in (1..).zip(&cluster.http_endpoints) {
+    for (gateway_number, address) in (1..).zip(&cluster.http_endpoints) {
         let proxy = Proxy::start(address, seed).await?;
         let endpoint = Endpoint::open(
-            format!("gateway-{number} proxy"),
+            format!("gateway-{gateway_number} proxy"),
             &proxy.address,
-            versions.clone(),
+            version_registry.clone(),
         )
         .await?;
         let endpoint = endpoint.with_versioned_bucket(&proxy.address);
         workers.spawn_local(
-            Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(deadline),
+            Worker::new(
+                PROXY_CLIENT_ID_BASE + gateway_number,
+                endpoint,
+                journal.clone(),
+                seed,
+            )
+            .run(deadline),
         );
         proxies.push(proxy);
     }
     let mut intruders = JoinSet::new();
-    for (number, address) in (0..).zip(&cluster.http_endpoints) {
-        let intruder = Intruder::new(number, address, journal.clone(), versions.clone(), seed)?;
+    for (intruder_index, address) in (0..).zip(&cluster.http_endpoints) {
+        let intruder = Intruder::new(
+            intruder_index,
+            address,
+            journal.clone(),
+            version_registry.clone(),
+            seed,
+        )?;
         intruders.spawn_local(intruder.run(deadline));
     }
     let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.dir)?).await?;
-    let election_task = tokio::spawn(Elections::watch(
+    let election_task = tokio::spawn(ElectionMonitor::watch(
         metadata.clone(),
-        META_REPLICAS as usize,
+        META_REPLICA_COUNT as usize,
         journal.clone(),
         deadline,
     ));
@@ -373,20 +401,20 @@ async fn run_workload(
         seed,
         deadline,
     ));
-    let processes = ProcessCounts {
+    let process_counts = ProcessCounts {
         nodes: arguments.nodes,
-        meta_replicas: META_REPLICAS,
+        meta_replica_count: META_REPLICA_COUNT,
         gateways: arguments.gateways.into(),
     };
     let planned_faults = plan_faults(
         seed,
         load_duration.saturating_sub(2 * FAULT_FREE_TIME),
         kinds,
-        processes,
+        process_counts,
     );
     let injection = async {
         sleep(FAULT_FREE_TIME.min(load_duration / 4)).await;
-        let faults = inject(cluster, &metadata, planned_faults, journal, seed).await;
+        let faults = inject_faults(cluster, &metadata, planned_faults, journal, seed).await;
         (
             faults,
             Instant::now(),
@@ -404,18 +432,19 @@ async fn run_workload(
         .await
         .into_iter()
         .for_each(|report| intruder_report.merge(report));
-    let elections = election_task.await?;
-    let mut violations = elections.violations.clone();
+    let election_monitor = election_task.await?;
+    let mut violations = election_monitor.violations.clone();
     violations.append(&mut intruder_report.violations);
     if let Err(error) = &restart_result {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }
-    // Write first, so that the replaced objects are garbage-collected during the reads.
+    // Write before reading, so that the overwritten objects are garbage-collected during the reads.
     violations.extend(write_all(&endpoints, journal, seed).await);
     let (verified_count, read_violations) = read_all(&endpoints, journal, seed).await;
     violations.extend(read_violations);
-    // The load continued after the last fault, so recovery time is measured to when the final reads
-    // could have started.
+    // The final reads start only when the load ends, so they cannot measure the recovery time.
+    // Instead, use the longer of two times: until all processes were running again, and until the
+    // last failed operation.
     let time_to_recover = restart_result
         .ok()
         .filter(|_| {
@@ -423,11 +452,11 @@ async fn run_workload(
                 .iter()
                 .all(|violation| violation.invariant != "I7")
         })
-        .map(|restart_time| restart_time.max(recovery_time(journal, faults_ended_at)));
+        .map(|restart_time| restart_time.max(time_to_last_failure(journal, faults_ended_at)));
     let time_since_faults = faults_ended_at.elapsed();
     let timeout = REPAIR_TIMEOUT
         .saturating_sub(time_since_faults)
-        .max(MIN_CHECK_TIME);
+        .max(MIN_REPAIR_WAIT);
     let repair_result = convergence::wait_until_intact(cluster, timeout).await;
     let repair_time = repair_result
         .as_ref()
@@ -440,27 +469,29 @@ async fn run_workload(
             Err(error) => violations.push(Violation::new("I13", format!("{error:#}"))),
         }
     }
-    // The tolerance check is itself a fault, so it gets a fresh repair timeout. If that check was
-    // skipped, the timeout has already expired.
+    // Stopping processes in the tolerance check is itself a fault, so allow a new repair timeout.
+    // If the tolerance check was skipped, the first repair timeout has already expired, so do not
+    // wait again.
     let timeout = if repair_result.is_ok() {
         REPAIR_TIMEOUT
     } else {
         Duration::ZERO
     };
-    // Replaced stripes stay in the stripe table while they may be read, and the latest backup
-    // counts as a reader. Wait until they are removed: otherwise nodes would garbage-collect their
-    // shards once the gateways stop, and the disk check would report them missing.
-    let mut table = None;
+    // Wait until the stripes of overwritten objects have left the stripe table. They stay in the
+    // table while they may still be read, and the latest backup counts as a reader. If the disk
+    // check used a table that still lists them, it would report their shards as missing, because
+    // nodes garbage-collect those shards once the gateways stop.
+    let mut final_stripe_table = None;
     match convergence::wait_for_convergence(cluster, timeout, true).await {
         Ok(mut convergence) => {
             convergence.repair_result = repair_result.and(convergence.repair_result);
             violations.extend(convergence.violations());
-            table = convergence.table.ok();
+            final_stripe_table = convergence.table.ok();
         }
         Err(error) => violations.push(convergence_violation(&error)),
     }
-    // The stripe check cannot detect stripes that were garbage-collected by mistake; only a read
-    // can. One endpoint is enough.
+    // The stripe check cannot detect stripes that were garbage-collected by mistake, so read
+    // everything again. One endpoint is enough for that.
     if violations
         .iter()
         .all(|violation| violation.invariant != "I7")
@@ -471,11 +502,12 @@ async fn run_workload(
                 .1,
         );
     }
-    let usage = resources::usage_by_process(cluster);
-    violations.extend(resources::check_usage(&initial_usage, &usage));
+    let final_usage = resources::usage_by_process(cluster);
+    violations.extend(resources::check_usage(&initial_usage, &final_usage));
     let history = journal.records();
-    let history_check = tokio::task::spawn_blocking(move || (checks::check(&history), history));
-    let (history_violations, history) = history_check.await?;
+    let history_check_task =
+        tokio::task::spawn_blocking(move || (checks::check(&history), history));
+    let (history_violations, history) = history_check_task.await?;
     violations.extend(history_violations);
     violations.extend(availability::check(&history, &faults));
     violations.extend(health::check(&samples, &history, &faults));
@@ -486,43 +518,43 @@ async fn run_workload(
         faults,
         recovery_time: time_to_recover,
         repair_time,
-        keys_verified: verified_count,
+        final_read_count: verified_count,
         health_samples: samples,
-        stopped_in_tolerance_check,
-        usage,
+        processes_stopped_in_tolerance_check: stopped_in_tolerance_check,
+        usage: final_usage,
         rejected_requests: intruder_report.rejected_requests,
         aborted_uploads: intruder_report.aborted_uploads,
-        term_count: elections.term_count(),
+        term_count: election_monitor.term_count(),
         disk_report: DiskReport::default(),
         violations,
     };
-    Ok((report, table))
+    Ok((report, final_stripe_table))
 }
 
 /// Opens an HTTP and an RDMA endpoint for every gateway.
 pub async fn open_endpoints(
     cluster: &Cluster,
-    versions: &VersionRegistry,
+    version_registry: &VersionRegistry,
 ) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
-    for (number, (http, rdma)) in
+    for (gateway_number, (http_address, rdma_address)) in
         (1..).zip(cluster.http_endpoints.iter().zip(&cluster.rdma_endpoints))
     {
-        let transport = rdma.split(':').next().unwrap_or_default();
-        for (name, address) in [("http", http), (transport, rdma)] {
-            let endpoint = Endpoint::open(
-                format!("gateway-{number} {name}"),
+        let transport = rdma_address.split(':').next().unwrap_or_default();
+        for (protocol_name, address) in [("http", http_address), (transport, rdma_address)] {
+            let open_future = Endpoint::open(
+                format!("gateway-{gateway_number} {protocol_name}"),
                 address,
-                versions.clone(),
+                version_registry.clone(),
             );
-            endpoints.push(endpoint.await?.with_versioned_bucket(address));
+            endpoints.push(open_future.await?.with_versioned_bucket(address));
         }
     }
     Ok(endpoints)
 }
 
 /// Returns the time from the end of the faults to the last failed operation.
-fn recovery_time(journal: &Journal, faults_ended_at: Instant) -> Duration {
+fn time_to_last_failure(journal: &Journal, faults_ended_at: Instant) -> Duration {
     let faults_ended_us = journal
         .now_us()
         .saturating_sub(u64::try_from(faults_ended_at.elapsed().as_micros()).unwrap_or(0));

@@ -17,36 +17,42 @@ use tenfour_types::limits::TOTAL_SHARDS;
 
 /// Maximum number of simultaneously faulty nodes: the erasure code tolerates four losses.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of faulty nodes that have lost data. It is two because a write while nodes are
-/// down may place two shards of a stripe on one node. If most nodes were down, a write may place
-/// more, in which case no node is wiped until the stripe is spread out again.
+/// Maximum number of faulty nodes that have lost data. The limit is two, not four, because a write
+/// made while nodes are down may place two shards of a stripe on one node.
+///
+/// A write made while most nodes are down may place even more shards on one node. In that case, no
+/// node is wiped until repair has spread that stripe out again.
 pub const NODES_DAMAGED_MAX: usize = 2;
-/// Maximum number of damaged nodes with flipped bits. The corruption may persist until the data is
-/// read.
+/// Maximum number of nodes with flipped bits. The corruption may go undetected, and so unrepaired,
+/// until the data is read.
 const BIT_FLIP_NODES_MAX: usize = 1;
 /// Maximum number of nodes killed simultaneously.
 const KILLED_AT_ONCE_MAX: usize = 4;
-/// Time allowed for a killed process to restart. Its supervisor waits up to 10 s.
+/// Time allowed for a killed process to restart. The supervisor waits up to 10 s before restarting
+/// it.
 const RESTART_TIME: Duration = Duration::from_secs(15);
-/// Time allowed for a gateway that crashes again after its restart, or for a metadata replica that
-/// must rejoin.
+/// Recovery time allowed for a gateway that crashes again after its restart, or for a wiped
+/// metadata replica that must rejoin.
 const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
 /// Time allowed to rebuild the shards of a wiped node.
 const REBUILD_TIME: Duration = Duration::from_secs(60);
-/// Time after a pause for which the process still counts as faulty.
+/// Time after a pause, or another fault with a duration, for which the process still counts as
+/// faulty.
 const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
-/// Maximum duration of a pause.
-const PAUSE_MS_MAX: u64 = 6000;
+/// Maximum duration of a pause, or of another fault with a duration.
+const FAULT_DURATION_MS_MAX: u64 = 6000;
 /// Number of nodes killed by `KillMany`.
-const MASS_KILL_NODES: std::ops::RangeInclusive<usize> = 5..=9;
+const KILL_MANY_NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 5..=9;
 /// Interval between outages, counted back from the end of the run.
 const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
 /// Fault-free time before and after an outage.
-const OUTAGE_QUIET_TIME: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
-/// Number of nodes (the last ones) that get a small dedicated disk, where possible.
+const QUIET_TIME_BEFORE_AND_AFTER_OUTAGE: (Duration, Duration) =
+    (Duration::from_secs(8), Duration::from_secs(25));
+/// Number of nodes that get a small dedicated disk, which `FillDisk` can fill. They are the
+/// highest-numbered nodes, and get the disk only if the cluster is isolated.
 pub const SMALL_DISK_NODE_COUNT: u32 = 2;
 /// Time between faults.
-const FAULT_INTERVAL_MS: std::ops::Range<u64> = 400..3000;
+const FAULT_INTERVAL_RANGE_MS: std::ops::Range<u64> = 400..3000;
 
 /// Whether a cluster has fewer nodes than a full stripe has shards. Such a cluster may survive the
 /// loss of only one node, and of none while shards are misplaced.
@@ -72,7 +78,7 @@ pub enum FaultKind {
     PauseGateway,
     /// Flip bits in the segment files of a running node.
     FlipBits,
-    /// Crash a gateway at a named point of a PUT.
+    /// Crash a gateway at a named failpoint during a PUT.
     StopGateway,
     /// Remove the directory of a running node's disk.
     WipeNode,
@@ -119,7 +125,7 @@ impl FaultKind {
     }
 
     /// Whether the fault requires private network and mount namespaces.
-    pub fn needs_root(self) -> bool {
+    pub fn needs_namespaces(self) -> bool {
         matches!(
             self,
             Self::CutNode | Self::CutMeta | Self::CutGateway | Self::FillDisk
@@ -137,7 +143,7 @@ impl FaultKind {
     }
 
     fn has_duration(self) -> bool {
-        self.needs_root()
+        self.needs_namespaces()
             || matches!(
                 self,
                 Self::PauseNode | Self::PauseMeta | Self::PauseGateway | Self::SlowNode
@@ -161,7 +167,7 @@ impl FaultKind {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedFault {
-    /// Time since the start of the load.
+    /// Start time, relative to the start of fault injection.
     pub start_offset: Duration,
     pub kind: FaultKind,
     /// Name of the affected process.
@@ -174,7 +180,7 @@ pub struct PlannedFault {
 #[derive(Clone, Copy, Debug)]
 pub struct ProcessCounts {
     pub nodes: u32,
-    pub meta_replicas: u32,
+    pub meta_replica_count: u32,
     pub gateways: u32,
 }
 
@@ -183,7 +189,7 @@ pub fn plan_faults(
     seed: u64,
     run_duration: Duration,
     kinds: &[FaultKind],
-    processes: ProcessCounts,
+    process_counts: ProcessCounts,
 ) -> Vec<PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
     let (outage_kinds, tolerable_kinds): (Vec<FaultKind>, Vec<FaultKind>) =
@@ -193,29 +199,31 @@ pub fn plan_faults(
     } else {
         outage_times(run_duration)
     };
-    let mut faults = plan_tolerable(
+    let mut faults = plan_tolerable_faults(
         &mut random,
         run_duration,
         &tolerable_kinds,
-        processes,
+        process_counts,
         &outage_starts,
     );
-    let first_outage_index = random.random_range(0..2);
+    let first_outage_kind_index = random.random_range(0..2);
     for (outage_index, start_offset) in outage_starts.into_iter().enumerate() {
         let Some(&kind) =
-            outage_kinds.get((outage_index + first_outage_index) % outage_kinds.len().max(1))
+            outage_kinds.get((outage_index + first_outage_kind_index) % outage_kinds.len().max(1))
         else {
             break;
         };
-        let mut victims: Vec<String> = (1..=processes.nodes)
+        let mut victims: Vec<String> = (1..=process_counts.nodes)
             .map(|number| format!("node-{number:02}"))
             .collect();
         if kind == FaultKind::KillMany {
             victims.shuffle(&mut random);
-            victims.truncate(random.random_range(MASS_KILL_NODES));
+            victims.truncate(random.random_range(KILL_MANY_NODE_COUNT_RANGE));
         } else {
-            victims.extend((1..=processes.meta_replicas).map(|number| format!("meta-{number}")));
-            victims.extend((1..=processes.gateways).map(|number| format!("gateway-{number}")));
+            victims.extend(
+                (1..=process_counts.meta_replica_count).map(|number| format!("meta-{number}")),
+            );
+            victims.extend((1..=process_counts.gateways).map(|number| format!("gateway-{number}")));
         }
         faults.extend(victims.into_iter().map(|victim| PlannedFault {
             start_offset,
@@ -231,18 +239,18 @@ pub fn plan_faults(
 /// Returns the times of outages: shortly before the end of the run, and at regular intervals before
 /// that.
 fn outage_times(run_duration: Duration) -> Vec<Duration> {
-    let last_outage = run_duration
-        .checked_sub(OUTAGE_QUIET_TIME.1 / 2)
-        .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIME.0);
-    let previous_outage = |start_offset: &Duration| {
+    let last_outage_start = run_duration
+        .checked_sub(QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1 / 2)
+        .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0);
+    let previous_outage_start = |start_offset: &Duration| {
         start_offset
             .checked_sub(OUTAGE_INTERVAL)
-            .filter(|start_offset| *start_offset > OUTAGE_QUIET_TIME.0)
+            .filter(|start_offset| *start_offset > QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0)
     };
-    std::iter::successors(last_outage, previous_outage).collect()
+    std::iter::successors(last_outage_start, previous_outage_start).collect()
 }
 
-fn plan_tolerable(
+fn plan_tolerable_faults(
     random: &mut StdRng,
     run_duration: Duration,
     kinds: &[FaultKind],
@@ -252,7 +260,7 @@ fn plan_tolerable(
     let mut faults: Vec<PlannedFault> = Vec::new();
     let mut start_offset = Duration::from_secs(1);
     loop {
-        start_offset += Duration::from_millis(random.random_range(FAULT_INTERVAL_MS));
+        start_offset += Duration::from_millis(random.random_range(FAULT_INTERVAL_RANGE_MS));
         let Some(&kind) = kinds.choose(random).filter(|_| start_offset < run_duration) else {
             return faults;
         };
@@ -272,10 +280,13 @@ fn plan_tolerable(
                     "node-{:02}",
                     random.random_range(first_node..=processes.nodes)
                 ),
-                "meta" => format!("meta-{}", random.random_range(1..=processes.meta_replicas)),
+                "meta" => format!(
+                    "meta-{}",
+                    random.random_range(1..=processes.meta_replica_count)
+                ),
                 role => format!("{role}-{}", random.random_range(1..=processes.gateways)),
             };
-            let duration = Duration::from_millis(random.random_range(500..PAUSE_MS_MAX));
+            let duration = Duration::from_millis(random.random_range(500..FAULT_DURATION_MS_MAX));
             let duration = if kind.has_duration() {
                 duration
             } else {
@@ -288,8 +299,8 @@ fn plan_tolerable(
                 duration,
             };
             let is_near_outage = outage_times.iter().any(|outage_time| {
-                start_offset + OUTAGE_QUIET_TIME.0 > *outage_time
-                    && start_offset < *outage_time + OUTAGE_QUIET_TIME.1
+                start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > *outage_time
+                    && start_offset < *outage_time + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
             });
             if !is_near_outage && is_tolerable(&faults, &fault, processes) {
                 faults.push(fault);
@@ -299,7 +310,7 @@ fn plan_tolerable(
 }
 
 /// Returns the time at which the fault's victim is expected to have recovered.
-fn recovered_at(fault: &PlannedFault) -> Duration {
+fn expected_recovery_offset(fault: &PlannedFault) -> Duration {
     match fault.kind {
         FaultKind::FlipBits => Duration::MAX,
         FaultKind::StopGateway | FaultKind::WipeMeta => fault.start_offset + DOUBLE_RESTART_TIME,
@@ -318,14 +329,14 @@ fn is_tolerable(
     let role_of = |name: &str| name.split('-').next().map(str::to_owned);
     let same_role_faults = earlier_faults
         .iter()
-        .filter(|other| role_of(&other.victim) == role_of(&fault.victim));
+        .filter(|earlier_fault| role_of(&earlier_fault.victim) == role_of(&fault.victim));
     let active_faults: Vec<&PlannedFault> = same_role_faults
-        .filter(|other| recovered_at(other) > fault.start_offset)
+        .filter(|earlier_fault| expected_recovery_offset(earlier_fault) > fault.start_offset)
         .collect();
-    let count_victims = |filter: &dyn Fn(&PlannedFault) -> bool| {
+    let count_victims_with_new_fault = |is_counted: &dyn Fn(&PlannedFault) -> bool| {
         let mut names: Vec<&str> = active_faults
             .iter()
-            .filter(|other| filter(other))
+            .filter(|active_fault| is_counted(active_fault))
             .map(|other| other.victim.as_str())
             .collect();
         names.push(&fault.victim);
@@ -338,17 +349,19 @@ fn is_tolerable(
     } else {
         1
     };
-    let is_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
-    let is_damage = |other: &PlannedFault| other.kind.damages_data();
-    // Only a bit flip leaves its victim running. A process with any other active fault gets no
-    // further fault.
-    let is_down = active_faults
+    let is_bit_flip = |other: &PlannedFault| other.kind == FaultKind::FlipBits;
+    let damages_data = |other: &PlannedFault| other.kind.damages_data();
+    // A process that already has an active fault gets no further fault, unless the active fault is
+    // a bit flip, which leaves the process running normally.
+    let is_victim_already_faulty = active_faults
         .iter()
-        .any(|other| !is_flip(other) && other.victim == fault.victim);
-    !is_down
-        && count_victims(&|_| true) <= max_faulty
-        && (!is_damage(fault) || count_victims(&is_damage) <= NODES_DAMAGED_MAX)
-        && (fault.kind != FaultKind::FlipBits || count_victims(&is_flip) <= BIT_FLIP_NODES_MAX)
+        .any(|active_fault| !is_bit_flip(active_fault) && active_fault.victim == fault.victim);
+    !is_victim_already_faulty
+        && count_victims_with_new_fault(&|_| true) <= max_faulty
+        && (!damages_data(fault)
+            || count_victims_with_new_fault(&damages_data) <= NODES_DAMAGED_MAX)
+        && (fault.kind != FaultKind::FlipBits
+            || count_victims_with_new_fault(&is_bit_flip) <= BIT_FLIP_NODES_MAX)
 }
 
 #[cfg(test)]
@@ -356,21 +369,21 @@ mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    const PROCESSES: ProcessCounts = ProcessCounts {
+    const PROCESS_COUNTS: ProcessCounts = ProcessCounts {
         nodes: 14,
-        meta_replicas: 3,
+        meta_replica_count: 3,
         gateways: 2,
     };
 
     #[test]
     fn plan_stays_within_fault_tolerance() {
-        let mut count: BTreeMap<FaultKind, u32> = BTreeMap::new();
+        let mut plans_per_kind: BTreeMap<FaultKind, u32> = BTreeMap::new();
         for seed in 0..200 {
             let faults = plan_faults(
                 seed,
                 Duration::from_secs(600),
                 FaultKind::value_variants(),
-                PROCESSES,
+                PROCESS_COUNTS,
             );
             assert!(faults.len() > 50, "{} faults in ten minutes", faults.len());
             for fault in &faults {
@@ -381,7 +394,7 @@ mod tests {
                     let active_faults = faults.iter().filter(|other| {
                         !other.kind.causes_outage()
                             && other.start_offset <= fault.start_offset
-                            && recovered_at(other) > fault.start_offset
+                            && expected_recovery_offset(other) > fault.start_offset
                     });
                     active_faults
                         .map(|other| other.victim.as_str())
@@ -403,12 +416,12 @@ mod tests {
             let kinds: BTreeSet<FaultKind> = faults.iter().map(|fault| fault.kind).collect();
             kinds
                 .into_iter()
-                .for_each(|kind| *count.entry(kind).or_insert(0) += 1);
+                .for_each(|kind| *plans_per_kind.entry(kind).or_insert(0) += 1);
         }
-        assert_eq!(count.len(), FaultKind::value_variants().len());
+        assert_eq!(plans_per_kind.len(), FaultKind::value_variants().len());
         assert!(
-            count.values().all(|count| *count > 150),
-            "number of plans (out of 200) that contain each kind: {count:?}"
+            plans_per_kind.values().all(|count| *count > 150),
+            "number of plans (out of 200) that contain each kind: {plans_per_kind:?}"
         );
     }
 
@@ -419,27 +432,41 @@ mod tests {
                 seed,
                 Duration::from_secs(600),
                 FaultKind::value_variants(),
-                PROCESSES,
+                PROCESS_COUNTS,
             );
             for outage in faults.iter().filter(|fault| fault.kind.causes_outage()) {
-                let is_near = |other: &&PlannedFault| {
-                    other.start_offset + OUTAGE_QUIET_TIME.0 > outage.start_offset
-                        && other.start_offset < outage.start_offset + OUTAGE_QUIET_TIME.1
+                let is_near_outage = |other: &&PlannedFault| {
+                    other.start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.0 > outage.start_offset
+                        && other.start_offset
+                            < outage.start_offset + QUIET_TIME_BEFORE_AND_AFTER_OUTAGE.1
                 };
                 assert!(
                     faults
                         .iter()
-                        .filter(is_near)
+                        .filter(is_near_outage)
                         .all(|other| other.kind == outage.kind),
                     "seed {seed}"
                 );
             }
         }
         assert!(
-            plan_faults(1, Duration::from_secs(28), &[FaultKind::KillAll], PROCESSES).len() == 19
+            plan_faults(
+                1,
+                Duration::from_secs(28),
+                &[FaultKind::KillAll],
+                PROCESS_COUNTS
+            )
+            .len()
+                == 19
         );
         assert!(
-            plan_faults(1, Duration::from_secs(15), &[FaultKind::KillAll], PROCESSES).is_empty()
+            plan_faults(
+                1,
+                Duration::from_secs(15),
+                &[FaultKind::KillAll],
+                PROCESS_COUNTS
+            )
+            .is_empty()
         );
     }
 
@@ -450,7 +477,7 @@ mod tests {
                 seed,
                 Duration::from_secs(60),
                 &[FaultKind::KillNode, FaultKind::PauseMeta],
-                PROCESSES,
+                PROCESS_COUNTS,
             )
         };
         assert_eq!(plan_for_seed(1), plan_for_seed(1));

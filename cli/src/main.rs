@@ -1,7 +1,7 @@
 //! The `tenfour` binary.
 
-/// Replaces glibc's allocator, which spends a sixth of a gateway's CPU time on the many buffers of
-/// a few KiB that requests allocate and free.
+/// Replaces glibc's allocator. Requests allocate and free many buffers of a few KiB, on which
+/// glibc's allocator spent a sixth of a gateway's CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,7 @@
 //! Entry point: parses the command line, sets up logging, and dispatches the command.
 //!
-//! It is in the library so that the commands are compiled only once for both the binary and the
-//! tests.
+//! This module is in the library so that the commands are compiled only once for both the binary
+//! and the tests.
 
 use crate::commands::operation::{self, Operation, error_text, hosted_commands};
 use crate::commands::{config, generate, join, support, up};
@@ -11,14 +11,14 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
-use tenfour_daemon::config::{NoConfigFile, RoleNotOnHost};
+use tenfour_daemon::config::{NoConfigFileError, RoleNotOnHostError};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_daemon::process::removed::NodeRemoved;
+use tenfour_daemon::process::removed::NodeRemovedError;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
-/// Exit status when the role is not configured for this host, or the node was removed. Service
-/// managers do not restart the process.
+/// Exit status when the role is not configured for this host, or the node was removed. This status
+/// tells the service manager not to restart the process.
 const EXIT_NOT_CONFIGURED: u8 = 77;
 /// Exit status for a usage error.
 const EXIT_USAGE: u8 = 2;
@@ -113,11 +113,11 @@ pub fn main() -> ExitCode {
     match log_result.and_then(|()| dispatch(arguments.command, &matches)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
-        Err(error) if error.is::<RoleNotOnHost>() || error.is::<NodeRemoved>() => {
+        Err(error) if error.is::<RoleNotOnHostError>() || error.is::<NodeRemovedError>() => {
             log::report_error(&format!("tenfour: {}", error_text(&error)));
             ExitCode::from(EXIT_NOT_CONFIGURED)
         }
-        Err(error) if error.is::<NoConfigFile>() => {
+        Err(error) if error.is::<NoConfigFileError>() => {
             log::report_error(&format!("tenfour: {}", error_text(&error)));
             ExitCode::from(EXIT_USAGE)
         }
@@ -138,16 +138,19 @@ fn disable_huge_pages() {
     }
 }
 
-/// Exits silently if standard output is closed early, as in `tenfour status | head`. The exit
-/// status is that of a process killed by SIGPIPE, since the work may be unfinished.
+/// Makes the process exit silently if standard output is closed early, as in `tenfour status |
+/// head`. The command may not have finished its work, so the exit status is that of a process
+/// killed by SIGPIPE.
 fn exit_on_broken_pipe() {
     let default_hook = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        let text = panic.payload_as_str().unwrap_or_default();
-        if text.starts_with("failed printing to std") && text.contains(": Broken pipe") {
+    std::panic::set_hook(Box::new(move |panic_info| {
+        let panic_message = panic_info.payload_as_str().unwrap_or_default();
+        if panic_message.starts_with("failed printing to std")
+            && panic_message.contains(": Broken pipe")
+        {
             std::process::exit(128 + libc::SIGPIPE);
         }
-        default_hook(panic);
+        default_hook(panic_info);
     }));
 }
 

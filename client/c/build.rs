@@ -1,4 +1,4 @@
-//! Sets the shared library's soname. Its number changes when the ABI breaks.
+//! Sets the shared library's soname. Increase the soname's version number whenever the ABI breaks.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,5 +1,5 @@
-//! Request bodies: in-memory bytes, files, or a pattern generated on the fly, which makes test
-//! loads of any size nearly free.
+//! Request bodies: in-memory bytes, files, or a pattern that is generated on the fly. A pattern of
+//! any size costs almost no memory or CPU, which suits load tests.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -9,8 +9,8 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
-/// Size of the block that all patterns repeat. It is prime, so that misplaced data cannot match by
-/// alignment.
+/// Size of the block that all patterns repeat. The size is prime, so that data misplaced by a
+/// power-of-two offset cannot match by accident.
 const BLOCK_BYTES: usize = 1_048_573;
 /// Size of an outgoing body frame.
 const FRAME_BYTES: usize = 256 << 10;
@@ -55,11 +55,11 @@ impl Pattern {
 
     /// Returns the whole pattern in memory; intended for small objects.
     pub fn to_bytes(&self) -> Bytes {
-        let mut out = Vec::with_capacity(usize::try_from(self.len).unwrap_or(0));
-        while (out.len() as u64) < self.len {
-            out.extend_from_slice(&self.chunk_at(out.len() as u64, usize::MAX));
+        let mut bytes = Vec::with_capacity(usize::try_from(self.len).unwrap_or(0));
+        while (bytes.len() as u64) < self.len {
+            bytes.extend_from_slice(&self.chunk_at(bytes.len() as u64, usize::MAX));
         }
-        out.into()
+        bytes.into()
     }
 
     /// Copies as much of the pattern as fits into `destination`.
@@ -77,22 +77,23 @@ impl Pattern {
         }
     }
 
-    /// Returns up to `max_len` bytes at `position`, without copying the block; empty at the end.
+    /// Returns up to `max_len` bytes at `position`, without copying the block. The result is empty
+    /// at the end of the pattern.
     fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
-        let remaining = usize::try_from(self.len.saturating_sub(position))
+        let chunk_len = usize::try_from(self.len.saturating_sub(position))
             .unwrap_or(usize::MAX)
             .min(max_len);
         let seed = self.seed.to_le_bytes();
-        if let Some(head) = usize::try_from(position)
+        if let Some(seed_suffix) = usize::try_from(position)
             .ok()
             .and_then(|position| seed.get(position..))
-            .filter(|head| !head.is_empty())
+            .filter(|seed_suffix| !seed_suffix.is_empty())
         {
-            return Bytes::copy_from_slice(head.get(..remaining).unwrap_or(head));
+            return Bytes::copy_from_slice(seed_suffix.get(..chunk_len).unwrap_or(seed_suffix));
         }
         let block_offset =
             ((self.seed % BLOCK_BYTES as u64 + position) % BLOCK_BYTES as u64) as usize;
-        pattern_block().slice(block_offset..BLOCK_BYTES.min(block_offset.saturating_add(remaining)))
+        pattern_block().slice(block_offset..BLOCK_BYTES.min(block_offset.saturating_add(chunk_len)))
     }
 }
 
@@ -171,10 +172,10 @@ impl HttpBody for Body {
                 .poll_frame(context)
                 .map_err(|never| match never {}),
             BodyKind::File { file, remaining } => {
-                let bytes = FRAME_BYTES.min(usize::try_from(*remaining).unwrap_or(FRAME_BYTES));
-                let mut frame = vec![0; bytes];
-                *remaining -= bytes as u64;
-                Poll::Ready((bytes > 0).then(|| {
+                let frame_len = FRAME_BYTES.min(usize::try_from(*remaining).unwrap_or(FRAME_BYTES));
+                let mut frame = vec![0; frame_len];
+                *remaining -= frame_len as u64;
+                Poll::Ready((frame_len > 0).then(|| {
                     file.read_exact(&mut frame)
                         .map(|()| Frame::data(frame.into()))
                 }))
@@ -223,7 +224,10 @@ mod tests {
         assert!(pattern.matches(5, &bytes[5..1_500_000]));
         assert!(!Pattern::new(7_777_778, 3_000_001).matches(0, &bytes));
         assert!(!pattern.matches(1, &bytes));
-        assert!(!pattern.matches(1, &bytes[..]), "past the end");
+        assert!(
+            !pattern.matches(1, &bytes[..]),
+            "data that extends past the pattern's end must not match"
+        );
         let mut corrupted_bytes = bytes.to_vec();
         corrupted_bytes[2_000_000] ^= 1;
         assert!(!pattern.matches(0, &corrupted_bytes));

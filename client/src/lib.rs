@@ -1,9 +1,9 @@
 //! The tenfour SDK: S3 over RDMA, with retries and an optional fallback to HTTP.
 //!
-//! Start at [`native::Client`]. The crate also has [`token`], a client that sends requests over
-//! HTTP and bodies over RDMA, and [`S3`], a minimal HTTP client with SigV4 for demos, load
-//! generation and tests against any S3 endpoint. [`S3`] keeps no state except its connections, and
-//! never retries, since a load generator must see every failure.
+//! Start at [`native::Client`]. The crate has two other clients. [`token`] sends requests over HTTP
+//! and bodies over RDMA. [`S3`] is a minimal HTTP client with SigV4, for demos, load generation and
+//! tests against any S3 endpoint. It keeps no state except its connections, and never retries,
+//! since a load generator must see every failure.
 //!
 //! # Examples
 //!
@@ -70,14 +70,14 @@ use thiserror::Error;
 
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the start of the response to a request that transfers no data.
+/// Time allowed for a response to start, if the request transfers no data.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Slowest transfer rate that timeouts allow for, in bytes per second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// Timeout between two frames of a response body.
+/// Maximum wait between two frames of a response body.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the response timeout of a request that transfers `bytes` before the response.
+/// Returns `base_timeout` plus the time to transfer `bytes` at the slowest allowed rate.
 pub(crate) fn response_timeout(base_timeout: Duration, bytes: u64) -> Duration {
     base_timeout + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
@@ -98,7 +98,7 @@ pub enum ClientError {
     #[error("{0}")]
     Connection(String),
     /// The server did not respond in time.
-    #[error("timed out waiting for a response")]
+    #[error("timed out waiting for a response from the S3 endpoint")]
     TimedOut,
     /// The server returned an error status.
     #[error("{status}: {text}")]
@@ -108,7 +108,7 @@ pub enum ClientError {
         /// The S3 error code and message, as received.
         text: String,
     },
-    /// The response is not valid S3.
+    /// The response is not a valid S3 response.
     #[error("malformed response: {0}")]
     Malformed(String),
     /// The object's content differs from what was expected.
@@ -179,11 +179,11 @@ impl S3 {
             secret_key,
             session_token: None,
         };
-        let service =
+        let http_client =
             SignedHttpClient::with_tls(ca_bundle, &config, CONNECT_TIMEOUT, RESPONSE_TIMEOUT)?;
         Ok(Self {
             bucket: bucket.to_owned(),
-            service,
+            service: http_client,
         })
     }
 
@@ -213,25 +213,25 @@ impl S3 {
 
     /// Enables versioning on the bucket.
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
-        let mut call = UnsignedRequest::new(Method::PUT, bucket_path(&self.bucket)?);
-        call.query = vec![owned_parameter(("versioning", ""))];
+        let mut request = UnsignedRequest::new(Method::PUT, bucket_path(&self.bucket)?);
+        request.query = vec![to_query_parameter(("versioning", ""))];
         let configuration = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
-        call.body = Bytes::from_static(configuration.as_bytes()).into();
-        self.service.send(call).await.map(drop)
+        request.body = Bytes::from_static(configuration.as_bytes()).into();
+        self.service.send(request).await.map(drop)
     }
 
     /// Returns the number of versions and delete markers on the first page of the listing.
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
-        let mut call = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
-        call.query = [
+        let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
+        request.query = [
             ("versions", ""),
             ("encoding-type", "url"),
             ("prefix", prefix),
         ]
-        .map(owned_parameter)
+        .map(to_query_parameter)
         .into();
-        let page = read_body(self.service.send(call).await?.into_body()).await?;
+        let page = read_body(self.service.send(request).await?.into_body()).await?;
         Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
     }
 
@@ -241,11 +241,11 @@ impl S3 {
             .service
             .send(UnsignedRequest {
                 body: body.into(),
-                ..self.object_call(Method::PUT, key)?
+                ..self.object_request(Method::PUT, key)?
             })
             .await?;
         unquote_etag(response.headers().get(header::ETAG))
-            .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
+            .ok_or_else(|| ClientError::Malformed("the PUT response has no ETag header".to_owned()))
     }
 
     /// Starts reading an object, or a range of it (first and last byte, inclusive).
@@ -260,7 +260,7 @@ impl S3 {
         self.service
             .send(UnsignedRequest {
                 headers,
-                ..self.object_call(Method::GET, key)?
+                ..self.object_request(Method::GET, key)?
             })
             .await
     }
@@ -290,20 +290,20 @@ impl S3 {
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
             .collect();
-        let call = UnsignedRequest {
+        let request = UnsignedRequest {
             query,
             headers,
             body: body.into(),
             ..UnsignedRequest::new(method, path)
         };
-        let (parts, body) = self.service.send(call).await?.into_parts();
+        let (parts, body) = self.service.send(request).await?.into_parts();
         Ok(Answer {
             headers: parts.headers,
             body: read_body(body).await?.into(),
         })
     }
 
-    fn object_call(
+    fn object_request(
         &self,
         method: Method,
         key: &str,
@@ -325,7 +325,8 @@ impl S3 {
             .map(Bytes::from)
     }
 
-    /// Streams a whole object and compares it with `expected`, holding one frame at a time.
+    /// Streams a whole object and compares it with `expected`, holding only one frame in memory at
+    /// a time. Returns the object's size.
     pub async fn get_compare(&self, key: &str, expected: &Pattern) -> Result<u64, ClientError> {
         let mut body = self.get(key, None).await?.into_body();
         let mut position = 0;
@@ -353,7 +354,7 @@ impl S3 {
     /// Deletes an object.
     pub async fn delete(&self, key: &str) -> Result<(), ClientError> {
         self.service
-            .send(self.object_call(Method::DELETE, key)?)
+            .send(self.object_request(Method::DELETE, key)?)
             .await
             .map(drop)
     }
@@ -365,21 +366,21 @@ impl S3 {
         delimiter: Option<&str>,
         token: Option<&str>,
     ) -> Result<Listing, ClientError> {
-        let mut call = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
+        let mut request = UnsignedRequest::new(Method::GET, bucket_path(&self.bucket)?);
         let optional_parameters = [("delimiter", delimiter), ("continuation-token", token)];
-        call.query = [
+        request.query = [
             ("list-type", "2"),
             ("encoding-type", "url"),
             ("prefix", prefix),
         ]
-        .map(owned_parameter)
+        .map(to_query_parameter)
         .into();
-        call.query.extend(
+        request.query.extend(
             optional_parameters
                 .into_iter()
-                .filter_map(|(name, value)| Some(owned_parameter((name, value?)))),
+                .filter_map(|(name, value)| Some(to_query_parameter((name, value?)))),
         );
-        let response = self.service.send(call).await?;
+        let response = self.service.send(request).await?;
         let body = read_body(response.into_body()).await?;
         let text = std::str::from_utf8(&body)
             .map_err(|error| ClientError::Malformed(error.to_string()))?;
@@ -396,7 +397,7 @@ impl S3 {
     }
 }
 
-fn owned_parameter((name, value): (&'static str, &str)) -> (&'static str, String) {
+fn to_query_parameter((name, value): (&'static str, &str)) -> (&'static str, String) {
     (name, value.to_owned())
 }
 

@@ -1,11 +1,11 @@
 //! Builds and sends HTTP requests, signed with SigV4 in the `Authorization` header.
 //!
-//! This module is independent of S3 operations. It builds paths without a URL library, which would
-//! resolve `.` and `..` in a key, and so produce a validly signed request for another object,
-//! another bucket, or the bucket itself.
+//! This module is independent of S3 operations. It builds paths without a URL library, because such
+//! a library would resolve `.` and `..` in a key. The result would be a validly signed request for
+//! another object, another bucket, or the bucket itself.
 //!
-//! Invariant: the request is sent exactly as it was signed, including every header except
-//! `Content-Length`, and paths consist of validated names.
+//! Invariants: a request is sent exactly as it was signed, and the signature covers every header
+//! except `Content-Length`. Paths contain only validated bucket names and keys.
 
 use crate::tls::{self, HttpPool};
 use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
@@ -24,8 +24,8 @@ use tokio::time::timeout;
 /// TCP keepalive idle time and probe interval.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// `TCP_USER_TIMEOUT`: the connection is closed if data or probes stay unacknowledged for this
-/// long. A gateway that is waiting for its nodes may stop reading for up to half this time.
-const USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// long. This is twice as long as a gateway may stop reading while it waits for its nodes.
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum length of an error body that is read and reported.
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
@@ -117,31 +117,31 @@ impl SignedHttpClient {
     }
 
     fn build(
-        schemes: &[&str],
+        allowed_schemes: &[&str],
         ca_bundle: Option<&Path>,
         service_config: &SignedHttpConfig<'_>,
         connect_timeout: Duration,
         response_base_timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let invalid_endpoint = || ClientError::Endpoint(service_config.endpoint.to_owned());
+        let invalid_endpoint_error = || ClientError::Endpoint(service_config.endpoint.to_owned());
         let uri: http::Uri = service_config
             .endpoint
             .parse()
-            .map_err(|_| invalid_endpoint())?;
+            .map_err(|_| invalid_endpoint_error())?;
         let scheme = uri
             .scheme_str()
-            .filter(|scheme| schemes.contains(scheme))
-            .ok_or_else(invalid_endpoint)?;
-        let host = uri.authority().ok_or_else(invalid_endpoint)?.as_str();
+            .filter(|scheme| allowed_schemes.contains(scheme))
+            .ok_or_else(invalid_endpoint_error)?;
+        let host = uri.authority().ok_or_else(invalid_endpoint_error)?.as_str();
         if host.contains('@') || uri.query().is_some() {
-            return Err(invalid_endpoint());
+            return Err(invalid_endpoint_error());
         }
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(connect_timeout.scaled()));
         connector.set_keepalive(Some(KEEPALIVE_INTERVAL.scaled()));
         connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL.scaled()));
-        connector.set_tcp_user_timeout(Some(USER_TIMEOUT.scaled()));
+        connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT.scaled()));
         Ok(Self {
             origin: format!("{scheme}://{host}"),
             host: host.to_owned(),
@@ -153,7 +153,7 @@ impl SignedHttpClient {
             service: "s3",
             response_base_timeout,
             pool: match scheme {
-                "https" => HttpPool::tls(connector, tls::build_config(ca_bundle)?),
+                "https" => HttpPool::tls(connector, tls::build_tls_config(ca_bundle)?),
                 _ => HttpPool::plain(connector),
             },
         })
@@ -167,12 +167,12 @@ impl SignedHttpClient {
     /// Signs and sends a request. Any status other than 2xx is an error.
     pub(crate) async fn send(
         &self,
-        call: UnsignedRequest<'_>,
+        unsigned_request: UnsignedRequest<'_>,
     ) -> Result<Response<Incoming>, ClientError> {
-        let bytes = call.body.size_hint().exact().unwrap_or(0);
-        let request = self.sign(call, SystemTime::now())?;
-        let max_wait = response_timeout(self.response_base_timeout, bytes).scaled();
-        let result = timeout(max_wait, self.pool.request(request))
+        let body_len = unsigned_request.body.size_hint().exact().unwrap_or(0);
+        let request = self.sign(unsigned_request, SystemTime::now())?;
+        let request_timeout = response_timeout(self.response_base_timeout, body_len).scaled();
+        let result = timeout(request_timeout, self.pool.request(request))
             .await
             .map_err(|_| ClientError::TimedOut)?;
         let response = result.map_err(|error| match error.is_connect() {
@@ -195,7 +195,7 @@ impl SignedHttpClient {
 
     fn sign(
         &self,
-        call: UnsignedRequest<'_>,
+        unsigned_request: UnsignedRequest<'_>,
         now: SystemTime,
     ) -> Result<Request<Body>, ClientError> {
         let UnsignedRequest {
@@ -205,7 +205,7 @@ impl SignedHttpClient {
             headers: extra_headers,
             body,
             sha256,
-        } = call;
+        } = unsigned_request;
         let amz_date = format_amz_date(now);
         let path = format!("{}{path}", self.path_prefix);
         let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
@@ -226,7 +226,7 @@ impl SignedHttpClient {
             // S3 treats repeated headers as one, with comma-separated values.
             headers
                 .entry(name)
-                .and_modify(|existing| *existing += &format!(",{value}"))
+                .and_modify(|existing_value| *existing_value += &format!(",{value}"))
                 .or_insert(value);
         }
         let canonical_headers: Vec<(&str, String)> = headers
@@ -261,8 +261,8 @@ impl SignedHttpClient {
         let mut request = Request::builder()
             .uri(format!("{}{path}{separator}{query}", self.origin))
             .header(header::AUTHORIZATION, authorization);
-        if let (&Method::PUT, Some(bytes)) = (&method, body.size_hint().exact()) {
-            request = request.header(header::CONTENT_LENGTH, bytes);
+        if let (&Method::PUT, Some(body_len)) = (&method, body.size_hint().exact()) {
+            request = request.header(header::CONTENT_LENGTH, body_len);
         }
         for (name, value) in &headers {
             request = request.header(
@@ -278,7 +278,8 @@ fn malformed_error(error: impl Into<http::Error>) -> ClientError {
     ClientError::Malformed(error.into().to_string())
 }
 
-/// Reads as much of an error body as arrives before the timeout.
+/// Reads up to `ERROR_TEXT_BYTES_MAX` of an error response's body. If the body fails or times out,
+/// returns what has arrived.
 async fn error_text(mut body: Incoming) -> String {
     let mut text = Vec::new();
     while text.len() < ERROR_TEXT_BYTES_MAX
@@ -316,15 +317,18 @@ fn to_hex(bytes: [u8; 32]) -> String {
 }
 
 /// Formats a time as `YYYYMMDDTHHMMSSZ`.
-fn format_amz_date(now: SystemTime) -> String {
-    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    let (days_since_epoch, second) = (seconds / 86_400, seconds % 86_400);
+fn format_amz_date(time: SystemTime) -> String {
+    let seconds = time
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs();
+    let (days_since_epoch, second_of_day) = (seconds / 86_400, seconds % 86_400);
     let date = format_date(i64::try_from(days_since_epoch).unwrap_or_default());
     format!(
         "{date}T{:02}{:02}{:02}Z",
-        second / 3600,
-        second / 60 % 60,
-        second % 60
+        second_of_day / 3600,
+        second_of_day / 60 % 60,
+        second_of_day % 60
     )
 }
 
@@ -349,10 +353,10 @@ mod tests {
         SignedHttpClient::new(&config, Duration::from_secs(1), Duration::from_secs(1))
     }
 
-    fn signed_request(endpoint: &str, call: UnsignedRequest<'_>) -> Request<Body> {
+    fn signed_request(endpoint: &str, unsigned_request: UnsignedRequest<'_>) -> Request<Body> {
         service(endpoint)
             .unwrap()
-            .sign(call, UNIX_EPOCH + SIGNING_TIME)
+            .sign(unsigned_request, UNIX_EPOCH + SIGNING_TIME)
             .unwrap()
     }
 
@@ -397,18 +401,19 @@ mod tests {
 
     #[test]
     fn signed_request_matches_sent_request() {
-        let mut call = UnsignedRequest::new(Method::PUT, object_path("bucket", "k").unwrap());
-        call.query = vec![("uploadId", "a/b=".into()), ("partNumber", "3".into())];
+        let mut unsigned_request =
+            UnsignedRequest::new(Method::PUT, object_path("bucket", "k").unwrap());
+        unsigned_request.query = vec![("uploadId", "a/b=".into()), ("partNumber", "3".into())];
         let headers = [
             ("x-amz-meta-b", "two  words "),
             ("x-amz-meta-a", "ä"),
             ("x-amz-meta-a", "2"),
         ];
-        call.headers = headers
+        unsigned_request.headers = headers
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into();
-        call.sha256 = Some([0xab; 32]);
-        let request = signed_request("http://host:9000", call);
+        unsigned_request.sha256 = Some([0xab; 32]);
+        let request = signed_request("http://host:9000", unsigned_request);
         assert_eq!(
             request.uri().query(),
             Some("partNumber=3&uploadId=a%2Fb%3D")
@@ -425,23 +430,29 @@ mod tests {
         assert!(authorization.contains(signed_headers), "{authorization}");
     }
 
-    /// `/proc` shows which timer is active on a connection; 2 is the keepalive timer.
+    /// Looks for the connection in `/proc/self/net/tcp`, where timer type `02` is the keepalive
+    /// timer.
     #[tokio::test]
     async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let service =
-            SignedHttpClient::new(&service_config(&endpoint), USER_TIMEOUT, USER_TIMEOUT).unwrap();
-        let call = UnsignedRequest::new(Method::GET, bucket_path("bucket").unwrap());
-        let request_task = tokio::spawn(async move { service.send(call).await.map(drop) });
+        let client = SignedHttpClient::new(
+            &service_config(&endpoint),
+            TCP_USER_TIMEOUT,
+            TCP_USER_TIMEOUT,
+        )
+        .unwrap();
+        let unsigned_request = UnsignedRequest::new(Method::GET, bucket_path("bucket").unwrap());
+        let request_task =
+            tokio::spawn(async move { client.send(unsigned_request).await.map(drop) });
         let (_connection, client_address) = listener.accept().await.unwrap();
         let proc_address = format!("0100007F:{:04X}", client_address.port());
         let has_keepalive_timer = || {
             let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
-            let mut lines = table
+            let mut rows = table
                 .lines()
                 .map(|line| line.split_whitespace().collect::<Vec<_>>());
-            lines.any(|line| line[1] == proc_address && line[5].starts_with("02:"))
+            rows.any(|fields| fields[1] == proc_address && fields[5].starts_with("02:"))
         };
         while !has_keepalive_timer() {
             assert!(

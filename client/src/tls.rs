@@ -22,7 +22,8 @@ use tokio_rustls::rustls::{
 
 /// Maximum number of idle connections in the pool.
 const IDLE_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of response headers. Exceeds the number that a gateway stores for an object.
+/// Maximum number of response headers. It is higher than the number of headers that a gateway can
+/// store for an object.
 const HEADERS_MAX: usize = 2048;
 
 /// A connection pool for one service, shared between clones.
@@ -63,9 +64,9 @@ fn build_client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
 }
 
 /// Builds a TLS configuration that trusts `ca_bundle`, or else the system's trust store.
-pub(crate) fn build_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
+pub(crate) fn build_tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
     let trusted_certs = match ca_bundle {
-        Some(file) => read_certificates(file)?,
+        Some(path) => read_certificates(path)?,
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
@@ -75,13 +76,13 @@ pub(crate) fn build_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, Cli
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     let root_verifier = root_verifier.map_err(|error| {
         let message =
-            format!("cannot verify certificates: {error}. Specify a file of trusted certificates.");
+            format!("cannot verify the endpoint's TLS certificate: {error}. Specify a file of trusted certificates.");
         ClientError::Unreachable(message)
     })?;
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| ClientError::Unreachable(error.to_string()))?;
-    let verifier = Arc::new(Verifier {
+    let verifier = Arc::new(CertVerifier {
         root_verifier,
         trusted_certs,
     });
@@ -91,13 +92,13 @@ pub(crate) fn build_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, Cli
         .with_no_client_auth())
 }
 
-fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     let result =
-        CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let no_certificates_error = |reason: &str| {
         ClientError::Unreachable(format!(
             "no trusted certificates found in {}: {reason}",
-            file.display()
+            path.display()
         ))
     };
     match result {
@@ -109,15 +110,16 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Client
     }
 }
 
-/// Verifies as rustls does, but also accepts a trusted CA certificate as the server's own.
-/// `openssl req -x509` creates such certificates, and other clients accept them.
+/// A certificate verifier that behaves like rustls's, except that the server's own certificate may
+/// be a trusted CA certificate. `openssl req -x509` creates such self-signed certificates, and
+/// other clients accept them.
 #[derive(Debug)]
-struct Verifier {
+struct CertVerifier {
     root_verifier: Arc<WebPkiServerVerifier>,
     trusted_certs: Vec<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for CertVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -134,7 +136,8 @@ impl ServerCertVerifier for Verifier {
             now,
         );
         match result {
-            // rustls has already checked the validity period, but not the server name.
+            // This is rustls's error for a CA certificate. rustls has already checked the validity
+            // period, but not the server name, so check the name here.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.trusted_certs.contains(end_entity) =>
             {

@@ -1,7 +1,7 @@
 //! Reads S3's XML responses with `quick-xml`.
 //!
 //! Lookups tolerate malformed text after the matching element, because error bodies may be
-//! truncated or come from a proxy. Only the check of the root element requires a complete document.
+//! truncated or come from a proxy. Only `check_root` requires a complete document.
 
 use crate::ClientError;
 use quick_xml::Reader;
@@ -9,9 +9,11 @@ use quick_xml::escape::unescape;
 use quick_xml::events::Event;
 use std::borrow::Cow;
 
-/// Returns the raw content of each element with this name, at any depth. Skips empty-element tags.
+/// Returns the raw content of each element with this name, at any depth. Skips self-closing
+/// elements such as `<a/>`.
 pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
-    // The reader's positions do not count a byte order mark.
+    // Strip any byte order mark. The reader's positions do not count it, so it would shift the
+    // slices below.
     let xml = xml.trim_start_matches('\u{feff}');
     let mut reader = Reader::from_str(xml);
     let config = reader.config_mut();
@@ -34,8 +36,8 @@ pub(crate) fn elements<'a>(xml: &'a str, name: &'a str) -> impl Iterator<Item = 
     })
 }
 
-/// The unescaped text of the first element with this name.
-pub(crate) fn text_of(xml: &str, name: &str) -> Option<String> {
+/// Returns the unescaped text of the first element with this name.
+pub(crate) fn element_text(xml: &str, name: &str) -> Option<String> {
     let text = elements(xml, name).next()?;
     Some(unescape(text).map_or_else(|_| text.to_owned(), Cow::into_owned))
 }
@@ -53,24 +55,24 @@ pub(crate) fn check_root(xml: &str, name: &str) -> Result<(), ClientError> {
                     .map(drop)
                     .map_err(malformed_error);
             }
-            Event::Start(_) | Event::Eof => return Err(missing_element(name)),
+            Event::Start(_) | Event::Eof => return Err(missing_element_error(name)),
             _ => {}
         }
     }
 }
 
-fn missing_element(name: &str) -> ClientError {
+fn missing_element_error(name: &str) -> ClientError {
     ClientError::Malformed(format!("missing or invalid <{name}> element"))
 }
 
 /// Decodes text that S3 encoded for `encoding-type=url`, in which `+` is a space.
 pub(crate) fn url_decode(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.bytes();
-    while let Some(byte) = rest.next() {
+    let mut input = text.bytes();
+    while let Some(byte) = input.next() {
         bytes.push(match byte {
             b'%' => {
-                let digits = [rest.next()?, rest.next()?];
+                let digits = [input.next()?, input.next()?];
                 u8::from_str_radix(std::str::from_utf8(&digits).ok()?, 16).ok()?
             }
             b'+' => b' ',
@@ -96,9 +98,9 @@ pub(crate) struct ListedObject {
 
 pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
     check_root(xml, "ListBucketResult")?;
-    let is_encoded = text_of(xml, "EncodingType").as_deref() == Some("url");
-    let decoded_key = |entry: &str, name: &str| -> Result<String, ClientError> {
-        let text = text_of(entry, name).ok_or_else(|| missing_element(name))?;
+    let is_encoded = element_text(xml, "EncodingType").as_deref() == Some("url");
+    let decode_key = |entry: &str, name: &str| -> Result<String, ClientError> {
+        let text = element_text(entry, name).ok_or_else(|| missing_element_error(name))?;
         Ok(if is_encoded {
             url_decode(&text).unwrap_or(text)
         } else {
@@ -106,18 +108,18 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
         })
     };
     let parse_object = |entry: &str| -> Result<ListedObject, ClientError> {
-        let size = text_of(entry, "Size").map_or(Ok(0), |size| size.trim().parse());
+        let size = element_text(entry, "Size").map_or(Ok(0), |size| size.trim().parse());
         Ok(ListedObject {
-            key: decoded_key(entry, "Key")?,
-            size: size.map_err(|_| missing_element("Size"))?,
-            etag: text_of(entry, "ETag"),
-            last_modified: text_of(entry, "LastModified"),
+            key: decode_key(entry, "Key")?,
+            size: size.map_err(|_| missing_element_error("Size"))?,
+            etag: element_text(entry, "ETag"),
+            last_modified: element_text(entry, "LastModified"),
         })
     };
-    let token = text_of(xml, "NextContinuationToken").filter(|token| !token.is_empty());
-    let next_token = match text_of(xml, "IsTruncated").as_deref().map(str::trim) {
+    let token = element_text(xml, "NextContinuationToken").filter(|token| !token.is_empty());
+    let next_token = match element_text(xml, "IsTruncated").as_deref().map(str::trim) {
         Some("false" | "0") => None,
-        Some(_) => Some(token.ok_or_else(|| missing_element("NextContinuationToken"))?),
+        Some(_) => Some(token.ok_or_else(|| missing_element_error("NextContinuationToken"))?),
         None => token,
     };
     Ok(ObjectPage {
@@ -125,16 +127,16 @@ pub(crate) fn parse_object_page(xml: &str) -> Result<ObjectPage, ClientError> {
             .map(parse_object)
             .collect::<Result<_, _>>()?,
         prefixes: elements(xml, "CommonPrefixes")
-            .map(|entry| decoded_key(entry, "Prefix"))
+            .map(|entry| decode_key(entry, "Prefix"))
             .collect::<Result<_, _>>()?,
         next_token,
     })
 }
 
-/// The upload ID in a CreateMultipartUpload response.
+/// Returns the upload id in a CreateMultipartUpload response.
 pub(crate) fn parse_upload_id(xml: &str) -> Result<String, ClientError> {
     check_root(xml, "InitiateMultipartUploadResult")?;
-    text_of(xml, "UploadId").ok_or_else(|| missing_element("UploadId"))
+    element_text(xml, "UploadId").ok_or_else(|| missing_element_error("UploadId"))
 }
 
 #[cfg(test)]
@@ -145,10 +147,10 @@ mod tests {
     fn text_keeps_whitespace_and_resolves_character_references() {
         let xml = "\u{feff}<?xml version=\"1.0\"?><E><!-- <M>no</M> --><M a=\"b\"> &#34;ä&#x22; \
              </M><Cut>x";
-        assert_eq!(text_of(xml, "M").as_deref(), Some(" \"ä\" "));
-        assert_eq!(text_of(xml, "Cut"), None);
+        assert_eq!(element_text(xml, "M").as_deref(), Some(" \"ä\" "));
+        assert_eq!(element_text(xml, "Cut"), None);
         assert_eq!(
-            text_of("<html><hr></p>a & b<M>c & d</M>", "M").as_deref(),
+            element_text("<html><hr></p>a & b<M>c & d</M>", "M").as_deref(),
             Some("c & d")
         );
     }

@@ -14,7 +14,7 @@ fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 
 /// Makes every call as an application would, with the task owning its client.
 #[expect(dead_code, reason = "only checked at compile time")]
-fn assert_every_call_is_spawnable(client: &Client, device: &DeviceRegion) {
+fn assert_every_call_is_spawnable(client: &Client, device_region: &DeviceRegion) {
     let clone_client = || client.clone();
     assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
@@ -58,19 +58,19 @@ fn assert_every_call_is_spawnable(client: &Client, device: &DeviceRegion) {
             .await
             .unwrap();
     });
-    let (client, device) = (clone_client(), device.clone());
+    let (client, device_region) = (clone_client(), device_region.clone());
     assert_spawnable(async move {
         let (get_options, put_options) = (GetOptions::default(), PutOptions::default());
         client
-            .put_from_device("b", "k", &device, &put_options)
+            .put_from_device("b", "k", &device_region, &put_options)
             .await
             .unwrap();
         client
-            .upload_part_from_device("b", "k", "u", 1, &device, &put_options)
+            .upload_part_from_device("b", "k", "u", 1, &device_region, &put_options)
             .await
             .unwrap();
         client
-            .get_to_device("b", "k", &device, &get_options)
+            .get_to_device("b", "k", &device_region, &get_options)
             .await
             .unwrap();
     });
@@ -88,49 +88,52 @@ fn assert_every_call_is_spawnable(client: &Client, device: &DeviceRegion) {
     assert_spawnable(async move {
         let complete_options = CompleteOptions::default();
         let body = client.buffer(1).await.unwrap().freeze();
-        let upload = client
+        let upload_id = client
             .create_upload("b", "k", &Headers::default(), None)
             .await
             .unwrap();
         client
-            .upload_part("b", "k", &upload, 1, &body, &PutOptions::default())
+            .upload_part("b", "k", &upload_id, 1, &body, &PutOptions::default())
             .await
             .unwrap();
         client
-            .complete_upload("b", "k", &upload, &[], &complete_options)
+            .complete_upload("b", "k", &upload_id, &[], &complete_options)
             .await
             .unwrap();
         client
-            .complete_version("b", "k", &upload, &[], &complete_options)
+            .complete_version("b", "k", &upload_id, &[], &complete_options)
             .await
             .unwrap();
-        client.abort_upload("b", "k", &upload).await.unwrap();
+        client.abort_upload("b", "k", &upload_id).await.unwrap();
     });
 }
 
 #[test]
 fn every_public_call_is_covered() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
+    let source_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
     let this_file = include_str!("tasks.rs");
     let mut call_count = 0;
-    for file in std::fs::read_dir(dir)
+    for path in std::fs::read_dir(source_dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
     {
-        let text = if file.is_file() {
-            std::fs::read_to_string(&file).unwrap()
+        let text = if path.is_file() {
+            std::fs::read_to_string(&path).unwrap()
         } else {
             String::new()
         };
         for fn_source in text.split("\n    pub async fn ").skip(1) {
-            let name = fn_source.split('(').next().unwrap();
+            let fn_name = fn_source.split('(').next().unwrap();
             assert!(
-                this_file.contains(&format!(".{name}(")) || name == "connect",
-                "{name} in {} is not covered",
-                file.display()
+                this_file.contains(&format!(".{fn_name}(")) || fn_name == "connect",
+                "{fn_name} in {} is not called in client/tests/tasks.rs; add a call to it",
+                path.display()
             );
             call_count += 1;
         }
     }
-    assert!(call_count > 15, "only {call_count} calls were found");
+    assert!(
+        call_count > 15,
+        "found only {call_count} public async functions in src/native; the search is probably broken"
+    );
 }

@@ -1,8 +1,8 @@
 //! The web console's static files, which the gateway serves under `/-/console/`.
 //!
-//! The entry point is [`asset`], which looks up an embedded file by its path. `web` holds the
-//! sources, and `dist` the output of `tools/console`. `dist` is committed, so that building tenfour
-//! does not require Node.js.
+//! The entry point is [`asset`], which looks up an embedded file by its path. The directory `web`
+//! holds the sources, and `dist` holds the output of `tools/console`. `dist` is committed, so that
+//! building tenfour does not require Node.js.
 
 /// A static file of the console.
 #[derive(Debug)]
@@ -10,7 +10,8 @@ pub struct Asset {
     pub bytes: &'static [u8],
     /// The value of `Content-Type`.
     pub content_type: &'static str,
-    /// The value of `ETag`, with its quotes. It changes when any of the files does.
+    /// The value of `ETag`, including its quotes. All files share one value, which changes whenever
+    /// any file changes.
     pub etag: &'static str,
 }
 
@@ -55,22 +56,24 @@ mod tests {
     use super::*;
 
     /// Returns the values of the page's `src` and `href` attributes.
-    fn references(page: &str) -> Vec<&str> {
-        let tails = ["src=\"", "href=\""]
+    fn referenced_paths(page: &str) -> Vec<&str> {
+        let texts_after_attributes = ["src=\"", "href=\""]
             .into_iter()
-            .flat_map(|name| page.split(name).skip(1));
-        tails.filter_map(|tail| tail.split('"').next()).collect()
+            .flat_map(|attribute_prefix| page.split(attribute_prefix).skip(1));
+        texts_after_attributes
+            .filter_map(|tail| tail.split('"').next())
+            .collect()
     }
 
     #[test]
     fn all_referenced_assets_exist() {
-        let page = asset("").expect("the page");
-        let text = std::str::from_utf8(page.bytes).expect("UTF-8");
-        let references = references(text);
+        let page = asset("").expect("the index page should exist");
+        let text = std::str::from_utf8(page.bytes).expect("the index page should be UTF-8");
+        let references = referenced_paths(text);
         assert_eq!(
             references.len(),
             3,
-            "script, style and icon: {references:?}"
+            "the page should reference a script, a stylesheet and an icon: {references:?}"
         );
         for path in references {
             assert!(
@@ -83,7 +86,8 @@ mod tests {
 
     #[test]
     fn page_has_no_inline_scripts_or_styles() {
-        let text = std::str::from_utf8(asset("").expect("the page").bytes).expect("UTF-8");
+        let text = std::str::from_utf8(asset("").expect("the index page should exist").bytes)
+            .expect("the index page should be UTF-8");
         assert!(!text.contains("<style") && !text.contains("style=") && !text.contains("onload="));
         assert_eq!(
             text.matches("<script").count(),
@@ -96,7 +100,7 @@ mod tests {
         let unquoted_etag = ETAG
             .strip_prefix('"')
             .and_then(|rest| rest.strip_suffix('"'))
-            .expect("quotes");
+            .expect("the ETag should be quoted");
         assert!(
             unquoted_etag.len() >= 16
                 && unquoted_etag

@@ -70,24 +70,24 @@ pub struct ClusterArguments {
 }
 
 impl ClusterArguments {
-    /// Returns the cluster's connection settings, and applies its `timeout_scale` and feature level
-    /// to this process.
+    /// Returns the cluster's connection settings. Also applies their process-wide options, such as
+    /// `timeout_scale` and the feature level, to this process.
     pub fn load_cluster_section(&self) -> Result<ClusterSection> {
-        let (mut section, file) = match &self.config {
+        let (mut section, config_path) = match &self.config {
             Some(path) => (config::read_cluster_section(path)?, path.clone()),
             None => (
                 cluster_section_of(&self.data)?,
                 self.data.join("gateway-1").join("config.toml"),
             ),
         };
-        section.add_known_replicas(&file);
+        section.add_known_replicas(&config_path);
         section.apply_to_process();
         Ok(section)
     }
 }
 
-/// Returns the connection settings of the cluster in the directory `root`. Works while another
-/// process is running the cluster.
+/// Returns the connection settings of the single-machine cluster in the directory `root`. This
+/// works even while another process is running the cluster.
 pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
     if !plan_file.try_exists().with_path(&plan_file)? {
@@ -97,11 +97,11 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
             root.display()
         );
     }
-    // Use the timeout scale of the last start.
-    let last_config_path = root.join("meta-1").join("config.toml");
-    let timeout_scale = match last_config_path.exists() {
+    // Use the timeout scale with which the cluster was last started.
+    let replica_config_path = root.join("meta-1").join("config.toml");
+    let timeout_scale = match replica_config_path.exists() {
         true => {
-            config::read::<CommonConfig>(&last_config_path)?
+            config::read::<CommonConfig>(&replica_config_path)?
                 .cluster
                 .timeout_scale
         }
@@ -114,7 +114,8 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     ))
 }
 
-/// Builds the `[cluster]` section for the cluster with this plan in the directory `root`.
+/// Builds the `[cluster]` section for the single-machine cluster that `plan` describes, whose
+/// directory is `root`.
 pub(crate) fn cluster_section(
     root: &Path,
     plan: &Plan,
@@ -135,22 +136,22 @@ pub(crate) fn cluster_section(
 
 /// The metadata replicas respond, but are still waiting for one of them to bootstrap the cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct NotBootstrapped;
+pub struct NotBootstrappedError;
 
-impl std::error::Error for NotBootstrapped {}
+impl std::error::Error for NotBootstrappedError {}
 
-impl fmt::Display for NotBootstrapped {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("the cluster has not been bootstrapped yet")
+impl fmt::Display for NotBootstrappedError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("the cluster has not been bootstrapped yet")
     }
 }
 
 /// Connects to the cluster's metadata service.
 pub async fn connect(section: &ClusterSection) -> Result<Metadata> {
-    connect_with(section, ConfigScope::Full).await
+    connect_with_scope(section, ConfigScope::Full).await
 }
 
-async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
+async fn connect_with_scope(section: &ClusterSection, scope: ConfigScope) -> Result<Metadata> {
     let config = MetadataConfig {
         cluster: section.cluster_id()?,
         cluster_key: section.cluster_key()?,
@@ -158,18 +159,18 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
         timeout: Duration::from_secs(10),
     };
     let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
-    let peers = peers.join(", ");
-    Metadata::connect_with(config, scope)
+    let peer_list = peers.join(", ");
+    Metadata::connect_with_scope(config, scope)
         .await
         .map_err(|error| {
             let message = match &error {
                 MetadataError::ClusterMismatch(_) => format!(
-                    "the metadata replicas at {peers} rejected this process: check that `id`, \
+                    "the metadata replicas at {peer_list} rejected this process: check that `id`, \
                  `wire_encryption` and the key in {} match theirs",
                     section.key_file.display()
                 ),
                 _ => format!(
-                    "no metadata replica responded at {peers}: check that the replicas are running \
+                    "no metadata replica responded at {peer_list}: check that the replicas are running \
                  and reachable (a single-machine cluster is started with `tenfour up`)"
                 ),
             };
@@ -177,17 +178,18 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
         })
 }
 
-/// Like [`connect`], for a process that starts together with the replicas: retries until a replica
-/// responds and the cluster is bootstrapped.
+/// Like [`connect`], but retries for up to `max_wait`, until a replica responds and the cluster is
+/// bootstrapped. Intended for processes that start at the same time as the replicas.
 ///
 /// Errors that an operator must fix (another cluster's key, a missing file) are retried with
 /// exponential backoff, and logged once a minute.
 pub async fn connect_within(section: &ClusterSection, max_wait: Duration) -> Result<Metadata> {
-    connect_scope_within(section, ConfigScope::Full, max_wait).await
+    connect_with_scope_and_retry(section, ConfigScope::Full, max_wait).await
 }
 
-/// Like [`connect_within`], for a process that needs only `scope` of the configuration.
-pub async fn connect_scope_within(
+/// Like [`connect_within`], but fetches only the part of the cluster's configuration that
+/// `scope` selects.
+pub async fn connect_with_scope_and_retry(
     section: &ClusterSection,
     scope: ConfigScope,
     max_wait: Duration,
@@ -198,9 +200,9 @@ pub async fn connect_scope_within(
         LogLimiter::default(),
     );
     loop {
-        let (error, is_transient) = match connect_with(section, scope).await {
+        let (error, is_transient) = match connect_with_scope(section, scope).await {
             Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
-            Ok(_) => (NotBootstrapped.into(), true),
+            Ok(_) => (NotBootstrappedError.into(), true),
             Err(error) => {
                 let is_transient = error
                     .downcast_ref()
@@ -212,9 +214,9 @@ pub async fn connect_scope_within(
         if now > deadline {
             return Err(error);
         }
-        let line = format!("{error:#}");
-        if let Some(suppressed_count) = log_limiter.admit(&line, now.into_std()) {
-            tracing::warn!(left_out = suppressed_count, "{line}");
+        let message = format!("{error:#}");
+        if let Some(suppressed_count) = log_limiter.admit(&message, now.into_std()) {
+            tracing::warn!(left_out = suppressed_count, "{message}");
         }
         backoff = if is_transient {
             POLL_INTERVAL
@@ -236,11 +238,11 @@ mod tests {
     #[tokio::test]
     async fn misconfiguration_backs_off_and_is_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, attempts) = (
+        let (address, attempt_count) = (
             listener.local_addr().unwrap(),
             Arc::<AtomicUsize>::default(),
         );
-        let attempt_counter = Arc::clone(&attempts);
+        let attempt_counter = Arc::clone(&attempt_count);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 attempt_counter.fetch_add(1, Ordering::Relaxed);
@@ -281,8 +283,8 @@ mod tests {
         );
         // Attempts are made no earlier than at 0, 100, 300, 700, 1,500 and 3,100 ms.
         assert!(
-            (1..=6).contains(&attempts.load(Ordering::Relaxed)),
-            "{attempts:?}"
+            (1..=6).contains(&attempt_count.load(Ordering::Relaxed)),
+            "expected 1 to 6 connection attempts with backoff, but counted {attempt_count:?}"
         );
     }
 }

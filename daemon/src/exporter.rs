@@ -1,9 +1,9 @@
 //! `tenfour exporter`: serves the cluster's state and the gateways' metrics to Prometheus.
 //!
-//! One exporter per cluster is enough, on any machine that can reach the metadata replicas, since
-//! the nodes report to the replicas. A gateway's metrics are available only on the gateway's
-//! machine, to the user that runs it. No state is kept between scrapes, so running several
-//! exporters is harmless.
+//! One exporter per cluster is enough, because the nodes report to the metadata replicas. It can
+//! run on any machine that can reach the replicas. A gateway's metrics, however, are available only
+//! on the gateway's machine, and only to the user that runs the gateway. No state is kept between
+//! scrapes, so running several exporters is harmless.
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterArguments, ClusterOptions, connect};
@@ -26,18 +26,18 @@ use tokio::time::timeout;
 
 /// Timeout for the metadata queries of a scrape; below Prometheus's default of 10 s.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
-/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not
-/// multiplied by `timeout_scale`, since Prometheus's timeout is fixed.
+/// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. It
+/// is not multiplied by `timeout_scale`, because Prometheus's own timeout is fixed.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for fetching bucket usage.
-const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
+const BUCKET_USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour exporter`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ExporterArguments {
     #[command(flatten)]
     cluster: ClusterOptions,
-    /// Address to serve /metrics on. It is open to anyone who can reach it.
+    /// Address to serve /metrics on. The page is unauthenticated: anyone who can reach the address
+    /// can read it.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_listen_address)]
     listen: SocketAddr,
     /// Export per-bucket usage if there are at most this many buckets; 0 disables it.
@@ -50,7 +50,7 @@ struct Exporter {
     cluster: ClusterArguments,
     section: ClusterSection,
     metadata: OnceCell<Metadata>,
-    buckets_max: usize,
+    max_buckets: usize,
 }
 
 /// Serves `/metrics` until a shutdown signal arrives.
@@ -58,7 +58,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
     let ExporterArguments {
         cluster,
         listen,
-        buckets: buckets_max,
+        buckets: max_buckets,
     } = arguments;
     let cluster = cluster.resolve()?;
     let section = cluster.load_cluster_section()?;
@@ -66,7 +66,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
         cluster,
         section,
         metadata: OnceCell::new(),
-        buckets_max,
+        max_buckets,
     };
     let listener = TcpListener::bind(listen).await.with_context(|| {
         format!("failed to listen on {listen}; choose another address with --listen")
@@ -110,14 +110,15 @@ impl Exporter {
             .metadata
             .get_or_try_init(|| connect(&self.section))
             .await?;
-        // Run concurrently, since an unreachable replica delays each query by the same timeout.
+        // Run the queries concurrently. An unreachable replica delays each one by a timeout, and
+        // those delays must not add up.
         let budget = TimeBudget {
             response_timeout: STEP_TIMEOUT,
             misplaced_scan_timeout: STEP_TIMEOUT,
             full_scan_timeout: Duration::ZERO,
             ..TimeBudget::polling()
         };
-        let (health, flush_waits, metrics, backups, lifecycle) = tokio::join!(
+        let (health, flush_waits, replica_metrics, backups, lifecycle_progress) = tokio::join!(
             Health::collect(metadata, budget),
             metadata.flush_waits(),
             metadata.metrics(),
@@ -125,25 +126,26 @@ impl Exporter {
             LifecycleProgress::fetch(metadata),
         );
         let health = health?;
-        // This must be the last await: if the scrape timed out after `page.add_health`, the page
-        // would get a second health state.
+        // This must be the last await. If the scrape timed out after `page.add_health`, `scrape`
+        // would add a second, conflicting health state to the page.
         self.add_bucket_metrics(metadata, page).await;
         page.add_health(&health);
         page.add_backups(&backups);
-        page.add_lifecycle(&lifecycle);
+        page.add_lifecycle(&lifecycle_progress);
         page.add_flush_waits(&flush_waits);
-        page.add_replicas(&metrics);
+        page.add_replicas(&replica_metrics);
         Ok(())
     }
 
-    /// Adds nothing if usage is not known yet, or if there are more than `buckets_max` buckets.
+    /// Adds per-bucket usage to the page, unless usage is not known yet or there are more than
+    /// `max_buckets` buckets.
     async fn add_bucket_metrics(&self, metadata: &Metadata, page: &mut MetricsPage) {
         let config = metadata.config();
-        if (1..=self.buckets_max).contains(&config.buckets.len())
-            && let Ok(Ok(Some(buckets))) =
-                timeout(BUCKETS_TIMEOUT, usage::fetch(metadata, &config, None)).await
+        if (1..=self.max_buckets).contains(&config.buckets.len())
+            && let Ok(Ok(Some(bucket_usage))) =
+                timeout(BUCKET_USAGE_TIMEOUT, usage::fetch(metadata, &config, None)).await
         {
-            page.add_buckets(&buckets);
+            page.add_buckets(&bucket_usage);
         }
     }
 }
@@ -151,12 +153,12 @@ impl Exporter {
 /// Returns the metrics sockets of this machine's gateways: those of `tenfour up`, or the one
 /// configured by `--config`.
 pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
-    let Some(file) = &cluster.config else {
+    let Some(config_path) = &cluster.config else {
         return counter_sockets(&cluster.data);
     };
     // `--config` may name another process's file; there is then no gateway to query.
-    let gateway = config::read_process_config::<GatewayFile>(file, None).ok();
-    Ok(gateway
+    let gateway_file = config::read_process_config::<GatewayFile>(config_path, None).ok();
+    Ok(gateway_file
         .and_then(|gateway| gateway.counters)
         .into_iter()
         .collect())
@@ -169,7 +171,7 @@ pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
         cluster: cluster.clone(),
         section,
         metadata: OnceCell::new(),
-        buckets_max: 0,
+        max_buckets: 0,
     };
     Ok(exporter.scrape().await.into_text())
 }

@@ -21,13 +21,13 @@ impl<T, E: Error + Send + Sync + 'static> PathContext<T> for Result<T, E> {
     }
 }
 
-/// Size of the file system that holds `path`.
+/// Returns the total size of the file system that holds `path`.
 pub fn filesystem_size_bytes(path: &Path) -> Result<u64> {
     let stats = rustix::fs::statvfs(path).with_path(path)?;
     Ok(stats.f_blocks.saturating_mul(stats.f_frsize))
 }
 
-/// Free bytes of the file system that holds `path`.
+/// Returns the bytes available to unprivileged users on the file system that holds `path`.
 pub fn free_bytes(path: &Path) -> Result<u64> {
     let stats = rustix::fs::statvfs(path).with_path(path)?;
     Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
@@ -39,60 +39,62 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     let Some(dir) = path.parent() else {
         bail!("{} has no parent directory", path.display())
     };
-    let context = || format!("failed to write {}", path.display());
+    let error_context = || format!("failed to write {}", path.display());
     let temp_path = path.with_extension("new");
     match std::fs::remove_file(&temp_path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            return Err(error).with_context(context);
+            return Err(error).with_context(error_context);
         }
         _ => {}
     }
-    // Create the file exclusively: following a planted symlink could overwrite another file or leak
-    // the contents.
+    // Create the file exclusively. Following a symlink that an attacker put there could overwrite
+    // another file or leak the contents.
     let mut file = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&temp_path)
-        .with_context(context)?;
-    keep_owner(&file, path).with_context(context)?;
-    file.write_all(text.as_bytes()).with_context(context)?;
-    file.sync_all().with_context(context)?;
-    std::fs::rename(&temp_path, path).with_context(context)?;
+        .with_context(error_context)?;
+    preserve_owner(&file, path).with_context(error_context)?;
+    file.write_all(text.as_bytes())
+        .with_context(error_context)?;
+    file.sync_all().with_context(error_context)?;
+    std::fs::rename(&temp_path, path).with_context(error_context)?;
     File::open(dir)
         .and_then(|dir| dir.sync_all())
-        .with_context(context)
+        .with_context(error_context)
 }
 
-/// Like [`write_private_text`], but safe for concurrent writers. When run as root, sets the file's
-/// owner to the directory's owner.
+/// Like [`write_private_text`], but safe for concurrent writers. When run as root, gives the file
+/// the same owner as its directory.
 pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
-    let context = || format!("failed to write {}", path.display());
+    let error_context = || format!("failed to write {}", path.display());
     let dir = parent_dir(path);
-    let mut file = NamedTempFile::new_in(dir).with_context(context)?;
+    let mut file = NamedTempFile::new_in(dir).with_context(error_context)?;
     if geteuid().is_root() {
-        let dir_metadata = dir.metadata().with_context(context)?;
+        let dir_metadata = dir.metadata().with_context(error_context)?;
         fchown(
             file.as_file(),
             Some(dir_metadata.uid()),
             Some(dir_metadata.gid()),
         )
-        .with_context(context)?;
+        .with_context(error_context)?;
     }
-    file.write_all(text.as_bytes()).with_context(context)?;
-    file.as_file().sync_all().with_context(context)?;
-    file.persist(path).with_context(context)?;
+    file.write_all(text.as_bytes())
+        .with_context(error_context)?;
+    file.as_file().sync_all().with_context(error_context)?;
+    file.persist(path).with_context(error_context)?;
     File::open(dir)
         .and_then(|dir| dir.sync_all())
-        .with_context(context)
+        .with_context(error_context)
 }
 
 /// When run as root, gives `path` the same owner as `reference`.
-pub fn chown_like(path: &Path, reference: &Path) -> Result<()> {
+pub fn copy_owner_if_root(path: &Path, reference_path: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
     }
-    let reference_metadata = reference.metadata().with_path(reference)?;
+    let reference_metadata = reference_path.metadata().with_path(reference_path)?;
     chown(
         path,
         Some(reference_metadata.uid()),
@@ -110,7 +112,7 @@ pub fn parent_dir(path: &Path) -> &Path {
 
 /// When root replaces a file, gives the new file the old one's owner, so that the cluster's service
 /// user can still read it.
-fn keep_owner(file: &File, replaced_path: &Path) -> io::Result<()> {
+fn preserve_owner(file: &File, replaced_path: &Path) -> io::Result<()> {
     match replaced_path.metadata() {
         Ok(metadata) if geteuid().is_root() && metadata.uid() != 0 => {
             fchown(file, Some(metadata.uid()), Some(metadata.gid()))

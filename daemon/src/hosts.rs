@@ -1,8 +1,8 @@
 //! Resolves the local addresses that operators give as IP addresses or host names.
 //!
-//! A listen name is resolved immediately, and must resolve to a local address other than loopback.
-//! If the machine's own name resolves only to loopback, as in Debian's `/etc/hosts`, services that
-//! authenticate all peers listen on all addresses instead.
+//! A host name to listen on is resolved immediately, and must resolve to a local address other than
+//! loopback. On some systems, such as Debian, `/etc/hosts` maps the machine's own name only to
+//! loopback. In that case, services that authenticate all peers listen on all addresses instead.
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
@@ -17,8 +17,8 @@ pub fn listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     }
 }
 
-/// Like `listen_address`, for a service that authenticates its peers and is reached by the
-/// machine's name.
+/// Like `listen_address`, for a service that authenticates its peers. Returns the wildcard
+/// address if the machine's own name resolves only to loopback.
 pub fn cluster_listen_address(host_port: &HostPort) -> Result<SocketAddr> {
     match host_port {
         HostPort::Ip(address) => Ok(*address),

@@ -12,8 +12,8 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// Maximum lifetime of a connection, which carries one request. Keeps a slow client from starving
-/// others.
+/// Maximum lifetime of a connection, which carries one request. The limit keeps slow clients from
+/// using up all connections.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 32;
 /// Pause after a failed `accept(2)`.
@@ -21,8 +21,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(crate) type Reply = Response<Full<Bytes>>;
 
-/// Serves `render_page` at `path` until dropped. Other requests get 404 with `not_found_text` as
-/// the body.
+/// Serves the result of `render_page` at `path` until this future is dropped. Other requests get a
+/// 404 response with `not_found_text` as its body.
 pub(crate) async fn serve(
     listener: &TcpListener,
     path: &str,
@@ -38,7 +38,7 @@ pub(crate) async fn serve(
         .await;
 }
 
-pub(crate) fn text_reply(status: StatusCode, text: impl Into<Bytes>) -> Reply {
+pub(crate) fn text_response(status: StatusCode, text: impl Into<Bytes>) -> Reply {
     let mut response = Response::new(Full::new(text.into()));
     *response.status_mut() = status;
     response
@@ -65,7 +65,7 @@ async fn serve_connection(
         Ok::<_, Infallible>(if is_page_request {
             render_page().await
         } else {
-            text_reply(StatusCode::NOT_FOUND, not_found_text)
+            text_response(StatusCode::NOT_FOUND, not_found_text)
         })
     });
     let connection = http1::Builder::new()

@@ -38,12 +38,13 @@ pub async fn with_gateway<T>(
     config: GatewayConfig,
     work: impl AsyncFnOnce(&Gateway) -> Result<T>,
 ) -> Result<T> {
-    // Spawn the signal listener, so that it is running before the gateway starts.
+    // Listen for signals in a separate task, so that a signal is not missed while the gateway
+    // starts.
     let signal_task = tokio::spawn(shutdown_signal(false));
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {
         outcome = work(&gateway) => outcome,
-        signal = signal_task => signal?.and_then(|()| bail!("interrupted")),
+        signal = signal_task => signal?.and_then(|()| bail!("interrupted by a signal")),
     };
     gateway.shutdown().await;
     outcome

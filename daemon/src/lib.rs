@@ -1,5 +1,5 @@
 //! Turns configuration into running servers: metadata replicas, storage nodes, gateways and the
-//! exporter. No protocol logic.
+//! exporter. This crate contains no protocol logic.
 //!
 //! Start at [`process`], which wires up and runs each server from its [`config`] file. [`local`]
 //! supervises a whole cluster on one machine, and [`connect`] and [`internal_gateway`] give

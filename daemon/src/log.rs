@@ -26,19 +26,21 @@ use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// Overrides the default log filter.
-const FILTER_VARIABLE: &str = "TENFOUR_LOG";
+const FILTER_ENV_VAR: &str = "TENFOUR_LOG";
 /// Sets the log format, like the `log_format` option.
-const FORMAT_VARIABLE: &str = "TENFOUR_LOG_FORMAT";
+const FORMAT_ENV_VAR: &str = "TENFOUR_LOG_FORMAT";
 /// Default log level of server processes.
 pub const SERVER_DEFAULT_LEVEL: &str = "info";
-/// Default levels of noisy libraries, unless the filter names them explicitly.
+/// Default log levels of noisy libraries. A filter that names a library explicitly overrides its
+/// level.
 const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
-/// This target is never logged. On a signature mismatch it logs the expected signature, which would
-/// let readers of the log impersonate any user. It also logs every rejected request as an error.
+/// Output of the `s3s` library is never logged. On a signature mismatch, `s3s` logs the expected
+/// signature, which would let readers of the log impersonate any user. It also logs every rejected
+/// request as an error.
 const SUPPRESSED_TARGET: &str = "s3s";
 
-/// Crates of released versions, each with the crates that were later split from it. A filter for
-/// the original crate applies to those too.
+/// Maps each crate of an earlier release to the crates that were later split from it. A log filter
+/// that names the original crate also applies to those crates, so existing filters keep working.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ("tenfour_cli", &["tenfour_daemon"]),
     ("tenfour_metadata", &["tenfour_metadata_client"]),
@@ -55,11 +57,11 @@ const SPLIT_CRATES: &[(&str, &[&str])] = &[
     ),
 ];
 /// Set by systemd to the device and inode of the journal stream.
-const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
+const JOURNAL_ENV_VAR: &str = "JOURNAL_STREAM";
 
 /// Handle for replacing the log filter at run time.
-static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
-/// Whether lines are JSON.
+static FILTER_HANDLE: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
+/// Whether log lines are currently written as JSON.
 static IS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The format of log lines.
@@ -79,30 +81,30 @@ impl LogFormat {
     }
 
     fn from_environment() -> Result<Option<Self>> {
-        match std::env::var(FORMAT_VARIABLE).as_deref() {
+        match std::env::var(FORMAT_ENV_VAR).as_deref() {
             Err(_) | Ok("") => Ok(None),
             Ok("text") => Ok(Some(Self::Text)),
             Ok("json") => Ok(Some(Self::Json)),
-            Ok(other) => bail!("invalid {FORMAT_VARIABLE}={other}: must be text or json"),
+            Ok(other) => bail!("invalid {FORMAT_ENV_VAR}={other}: must be text or json"),
         }
     }
 }
 
 /// Applies the `log_level` and `log_format` options. Unset options fall back to the environment.
 pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
-    let directives = match level {
+    let filter = match level {
         Some(level) => parse_filter("log_level", level)?,
         None => parse_filter(
-            FILTER_VARIABLE,
-            &std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| SERVER_DEFAULT_LEVEL.to_owned()),
+            FILTER_ENV_VAR,
+            &std::env::var(FILTER_ENV_VAR).unwrap_or_else(|_| SERVER_DEFAULT_LEVEL.to_owned()),
         )?,
     };
     format
         .or(LogFormat::from_environment()?)
         .unwrap_or(LogFormat::Text)
         .set_for_process();
-    if let Some(handle) = FILTER.get() {
-        handle.reload(directives)?;
+    if let Some(handle) = FILTER_HANDLE.get() {
+        handle.reload(filter)?;
     }
     Ok(())
 }
@@ -114,26 +116,26 @@ pub fn validate_level(level: &str) -> Result<()> {
 
 /// Initializes logging at `level`, unless `TENFOUR_LOG` overrides it.
 pub fn init(level: &str) -> Result<()> {
-    let directives = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| level.to_owned());
-    let with_priority = is_journal();
+    let directives = std::env::var(FILTER_ENV_VAR).unwrap_or_else(|_| level.to_owned());
+    let has_priority_prefix = stderr_is_journal();
     if let Some(format) = LogFormat::from_environment()? {
         format.set_for_process();
     }
-    let (filter, handle) = reload::Layer::new(parse_filter(FILTER_VARIABLE, &directives)?);
-    let _ = FILTER.set(handle);
+    let (filter, handle) = reload::Layer::new(parse_filter(FILTER_ENV_VAR, &directives)?);
+    let _ = FILTER_HANDLE.set(handle);
     let format_layer = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)
         .map_event_format(|inner| LineFormatter {
             inner,
-            with_priority,
+            has_priority_prefix,
             is_json: &IS_JSON,
         });
     tracing_subscriber::registry()
         .with(filter)
         .with(format_layer)
         .init();
-    if with_priority || IS_JSON.load(Ordering::Relaxed) {
+    if has_priority_prefix || IS_JSON.load(Ordering::Relaxed) {
         std::panic::set_hook(Box::new(|panic| {
             let backtrace = Backtrace::capture();
             let backtrace_text = if backtrace.status() == BacktraceStatus::Captured {
@@ -162,13 +164,13 @@ fn write_to_stderr(level: Level, text: &str) {
         as_json(
             level,
             "tenfour",
-            Map::from_iter([(MESSAGE.to_owned(), text.into())]),
+            Map::from_iter([(MESSAGE_FIELD.to_owned(), text.into())]),
             Vec::new(),
         )
     } else {
         text.to_owned()
     };
-    let text = if is_journal() {
+    let text = if stderr_is_journal() {
         with_priority_prefix(level, &text)
     } else {
         format!("{text}\n")
@@ -176,10 +178,10 @@ fn write_to_stderr(level: Level, text: &str) {
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
-/// Whether standard error is the journal. The variable alone is not enough, because children
-/// inherit it even if their standard error is redirected.
-fn is_journal() -> bool {
-    let Ok(journal_stream) = std::env::var(JOURNAL_VARIABLE) else {
+/// Returns whether standard error is the systemd journal. It is not enough that `JOURNAL_STREAM` is
+/// set, because child processes inherit the variable even if their standard error is redirected.
+fn stderr_is_journal() -> bool {
+    let Ok(journal_stream) = std::env::var(JOURNAL_ENV_VAR) else {
         return false;
     };
     let stderr_stat = rustix::fs::fstat(std::io::stderr());
@@ -189,7 +191,7 @@ fn is_journal() -> bool {
 }
 
 /// Maps a level to its `syslog(3)` priority.
-fn priority(level: Level) -> u8 {
+fn syslog_priority(level: Level) -> u8 {
     match level {
         Level::ERROR => 3,
         Level::WARN => 4,
@@ -200,16 +202,16 @@ fn priority(level: Level) -> u8 {
 
 /// Prefixes each line with its priority.
 fn with_priority_prefix(level: Level, text: &str) -> String {
-    let layer = text.lines().filter(|line| !line.is_empty());
-    layer
-        .map(|line| format!("<{}>{line}\n", priority(level)))
+    let lines = text.lines().filter(|line| !line.is_empty());
+    lines
+        .map(|line| format!("<{}>{line}\n", syslog_priority(level)))
         .collect()
 }
 
 /// Formats events as text or JSON, with an optional priority prefix.
 struct LineFormatter<F> {
     inner: F,
-    with_priority: bool,
+    has_priority_prefix: bool,
     is_json: &'static AtomicBool,
 }
 
@@ -229,12 +231,12 @@ where
             self.is_json.load(Ordering::Relaxed),
             *event.metadata().level(),
         );
-        if !self.with_priority && !is_json {
+        if !self.has_priority_prefix && !is_json {
             return self.inner.format_event(context, writer, event);
         }
         let mut text = String::new();
         if is_json {
-            let mut fields = Fields::default();
+            let mut fields = EventFields::default();
             event.record(&mut fields);
             text = as_json(
                 level,
@@ -247,7 +249,7 @@ where
             self.inner
                 .format_event(context, Writer::new(&mut text), event)?;
         }
-        writer.write_str(&if self.with_priority {
+        writer.write_str(&if self.has_priority_prefix {
             with_priority_prefix(level, &text)
         } else {
             text
@@ -256,13 +258,12 @@ where
 }
 
 /// Name of the field that holds an event's message.
-const MESSAGE: &str = "message";
+const MESSAGE_FIELD: &str = "message";
 
-/// The fields of an event.
 #[derive(Default)]
-struct Fields(Map<String, Value>);
+struct EventFields(Map<String, Value>);
 
-impl Visit for Fields {
+impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         self.0
             .insert(field.name().to_owned(), format!("{value:?}").into());
@@ -311,9 +312,9 @@ fn as_json(
     let mut time = String::new();
     // Writing to a `String` cannot fail.
     let _ = SystemTime.format_time(&mut Writer::new(&mut time));
-    let message = fields.remove(MESSAGE).unwrap_or_default();
+    let message = fields.remove(MESSAGE_FIELD).unwrap_or_default();
     let mut line =
-        json!({"time": time, "level": level.as_str(), "target": target, MESSAGE: message});
+        json!({"time": time, "level": level.as_str(), "target": target, MESSAGE_FIELD: message});
     if !fields.is_empty() {
         line["fields"] = fields.into();
     }
@@ -324,7 +325,7 @@ fn as_json(
 }
 
 /// Parses `level` and `target=level` directives, which override `LIBRARY_LEVELS`.
-fn parse_filter(option: &str, directives: &str) -> Result<Targets> {
+fn parse_filter(option_name: &str, directives: &str) -> Result<Targets> {
     let (mut filter, mut inherited_filter) = (Targets::new(), Targets::new());
     for directive in LIBRARY_LEVELS
         .split(',')
@@ -337,7 +338,7 @@ fn parse_filter(option: &str, directives: &str) -> Result<Targets> {
             .map_or((None, directive), |(target, level)| (Some(target), level));
         let Ok(level) = level.parse::<LevelFilter>() else {
             bail!(
-                "invalid {option}={directives}: {level:?} is not a log level. Use off, error, \
+                "invalid {option_name}={directives}: {level:?} is not a log level. Use off, error, \
                  warn, info, debug or trace, optionally per module, as in \
                  info,tenfour_gateway::access=debug"
             );
@@ -345,26 +346,27 @@ fn parse_filter(option: &str, directives: &str) -> Result<Targets> {
         filter = match target {
             Some(target) if target.split("::").next() == Some(SUPPRESSED_TARGET) => filter,
             Some(target) => {
-                inherited_filter.extend(split_targets(target).map(|target| (target, level)));
+                inherited_filter.extend(inherited_targets(target).map(|target| (target, level)));
                 filter.with_target(target, level)
             }
             None => filter.with_default(level),
         };
     }
-    // A level given for a target by its own name replaces an inherited one.
+    // A directive that names a split crate overrides the level inherited from its original crate.
     inherited_filter.extend(filter.iter());
     let filter = inherited_filter.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
     Ok(filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
-/// Returns the same module path in each crate that was split from the crate of `target`.
-fn split_targets(target: &str) -> impl Iterator<Item = String> {
-    let (name, path) = target.split_at(target.find("::").unwrap_or(target.len()));
+/// For each crate that was split from the crate of `target`, returns `target`'s module path under
+/// that crate's name.
+fn inherited_targets(target: &str) -> impl Iterator<Item = String> {
+    let (original_name, module_path) = target.split_at(target.find("::").unwrap_or(target.len()));
     let split_crates = SPLIT_CRATES
         .iter()
-        .filter(move |(original_crate, _)| *original_crate == name)
+        .filter(move |(original_crate, _)| *original_crate == original_name)
         .flat_map(|(_, split_crates)| *split_crates);
-    split_crates.map(move |crate_name| format!("{crate_name}{path}"))
+    split_crates.map(move |crate_name| format!("{crate_name}{module_path}"))
 }
 
 #[cfg(test)]
@@ -378,7 +380,7 @@ mod tests {
     #[test]
     fn levels_apply_globally_or_per_target() {
         let filter = parse_filter(
-            FILTER_VARIABLE,
+            FILTER_ENV_VAR,
             "info,, sled=warn, tenfour_gateway::access=debug,",
         )
         .unwrap();
@@ -393,7 +395,7 @@ mod tests {
     #[test]
     fn filters_apply_to_split_crates_unless_overridden() {
         let directives = "info,tenfour_kms=warn,tenfour_gateway=debug,tenfour_cli::process=debug";
-        let filter = parse_filter(FILTER_VARIABLE, directives).unwrap();
+        let filter = parse_filter(FILTER_ENV_VAR, directives).unwrap();
         assert!(filter.would_enable("tenfour_s3::server", &Level::DEBUG));
         assert!(!filter.would_enable("tenfour_kms", &Level::INFO));
         assert!(filter.would_enable("tenfour_daemon::process::node", &Level::DEBUG));
@@ -407,7 +409,8 @@ mod tests {
             Arc::new(Mutex::new(Vec::new())),
             Arc::new(Mutex::new(Vec::new())),
         );
-        for (output, with_priority) in [(&prefixed_output, true), (&unprefixed_output, false)] {
+        for (output, has_priority_prefix) in [(&prefixed_output, true), (&unprefixed_output, false)]
+        {
             let output = Arc::clone(output);
             let layer = tracing_subscriber::fmt::layer()
                 .with_writer(move || SharedBuffer(Arc::clone(&output)))
@@ -415,7 +418,7 @@ mod tests {
                 .without_time()
                 .map_event_format(|inner| LineFormatter {
                     inner,
-                    with_priority,
+                    has_priority_prefix,
                     is_json: &TEXT_FORMAT,
                 });
             tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
@@ -447,7 +450,7 @@ mod tests {
             .with_ansi(false)
             .map_event_format(|inner| LineFormatter {
                 inner,
-                with_priority: true,
+                has_priority_prefix: true,
                 is_json: &JSON_FORMAT,
             });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
@@ -485,12 +488,12 @@ mod tests {
     #[test]
     fn libraries_are_quiet_unless_named() {
         assert!(
-            !parse_filter(FILTER_VARIABLE, "debug")
+            !parse_filter(FILTER_ENV_VAR, "debug")
                 .unwrap()
                 .would_enable("openraft::core", &Level::INFO)
         );
         assert!(
-            parse_filter(FILTER_VARIABLE, "info,openraft=debug")
+            parse_filter(FILTER_ENV_VAR, "info,openraft=debug")
                 .unwrap()
                 .would_enable("openraft::core", &Level::DEBUG)
         );
@@ -500,7 +503,7 @@ mod tests {
     fn signatures_are_never_logged() {
         for directives in ["trace", "s3s=debug", "info,s3s::ops::signature=trace"] {
             assert!(
-                !parse_filter(FILTER_VARIABLE, directives)
+                !parse_filter(FILTER_ENV_VAR, directives)
                     .unwrap()
                     .would_enable("s3s::ops::signature", &Level::ERROR),
                 "{directives}"
@@ -512,7 +515,7 @@ mod tests {
     fn invalid_level_is_named_in_error() {
         for invalid_filter in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
             assert!(
-                parse_filter(FILTER_VARIABLE, invalid_filter)
+                parse_filter(FILTER_ENV_VAR, invalid_filter)
                     .unwrap_err()
                     .to_string()
                     .contains("is not a log level"),

@@ -1,9 +1,9 @@
-//! Mounted file systems, and the checks that keep new data out of mount points whose disks are not
-//! mounted.
+//! Lists mounted file systems, and checks that new data is not written into a mount point whose
+//! disk is not mounted.
 //!
-//! An unmounted mount point is an ordinary empty directory, so the checks rely on what the host
-//! declares (`/etc/fstab`, systemd mount units) and on the convention that disks are mounted below
-//! `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
+//! An unmounted mount point looks like any other empty directory. The checks therefore rely on what
+//! the host declares (`/etc/fstab`, systemd mount units), and on the convention that disks are
+//! mounted below `/mnt` or `/media`. The `root` parameters are `/`, except in tests.
 
 use anyhow::{Result, bail};
 use std::fs;
@@ -16,9 +16,8 @@ const SYSTEMD_UNIT_DIR: &str = "etc/systemd/system";
 /// A mounted file system.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mount {
-    /// Major and minor number of its device, such as `8:1`.
+    /// Major and minor number of the file system's device, such as `8:1`.
     pub device: String,
-    /// The mount point.
     pub mount_point: PathBuf,
     /// The file system type, such as `ext4`.
     pub fs_type: String,
@@ -61,17 +60,21 @@ fn unescape(text: &str) -> String {
 }
 
 /// Returns the file system that contains `dir`.
-pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
-    // The last mount at a mount point hides the earlier ones.
+pub fn find_mount<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
+    // If several file systems are mounted at the same point, the last one hides the others.
     mounts
         .iter()
         .filter(|mount| dir.starts_with(&mount.mount_point))
         .max_by_key(|mount| mount.mount_point.components().count())
 }
 
-/// Returns a mount point above `dir` that is declared but not mounted, and the file that declares
-/// it. `mount` is the file system that currently contains `dir`.
-pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
+/// Returns a mount point at or above `dir` that is declared but not mounted, and the file that
+/// declares it. `current_mount` is the file system that contains `dir` now.
+pub fn find_missing_mount(
+    root: &Path,
+    dir: &Path,
+    current_mount: &Mount,
+) -> Option<(PathBuf, String)> {
     let fstab = read_lossy(&root.join("etc/fstab"));
     let entries = fstab
         .lines()
@@ -107,59 +110,64 @@ pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf,
     let absolute_mounts = fstab_mounts
         .chain(unit_mounts)
         .filter(|(mount_point, _)| mount_point.starts_with('/'));
-    let mut declared_mounts = absolute_mounts
-        .map(|(mount_point, source)| (resolve(root, Path::new(&mount_point)), source));
+    let mut declared_mounts = absolute_mounts.map(|(mount_point, declaring_file)| {
+        (resolve(root, Path::new(&mount_point)), declaring_file)
+    });
     declared_mounts.find(|(mount_point, _)| {
         dir.starts_with(mount_point)
-            && *mount_point != mount.mount_point
-            && mount_point.starts_with(&mount.mount_point)
+            && *mount_point != current_mount.mount_point
+            && mount_point.starts_with(&current_mount.mount_point)
     })
 }
 
 /// Fails if the host declares a mount point above `dir` that is not mounted.
 pub fn require_declared_mounts(dir: &Path) -> Result<()> {
-    Location::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_declared())
+    DirLocation::new(Path::new("/"), dir)
+        .map_or(Ok(()), |location| location.check_declared_mounts())
 }
 
 /// Fails if a new disk or metadata store in `dir` would be written into an unmounted mount point.
 pub fn require_mounted(dir: &Path) -> Result<()> {
-    Location::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_mounted())
+    DirLocation::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_mounted())
 }
 
 /// Whether a file system other than the root file system is mounted exactly at `dir`.
 pub fn is_mount_point(dir: &Path) -> bool {
-    Location::new(Path::new("/"), dir).is_some_and(|location| {
-        location.mount.mount_point == location.dir && !location.is_on_root()
+    DirLocation::new(Path::new("/"), dir).is_some_and(|location| {
+        location.mount.mount_point == location.dir && !location.is_on_root_fs()
     })
 }
 
 /// A directory, which need not exist, and the file system that it is on.
-struct Location<'a> {
+struct DirLocation<'a> {
     root: &'a Path,
     /// An absolute path without symbolic links.
     dir: PathBuf,
     mount: Mount,
 }
 
-impl<'a> Location<'a> {
+impl<'a> DirLocation<'a> {
     /// Returns `None` if the mounts cannot be listed, for example without `/proc`.
     fn new(root: &'a Path, dir: &Path) -> Option<Self> {
-        // Resolve the path before listing mounts, because that triggers automounts.
+        // Resolve the path before listing the mounts: accessing the path triggers automounts, which
+        // the list must include.
         let dir = resolve(root, &std::path::absolute(dir).ok()?);
-        let mount = mount_of(&read_mounts(root), &dir)?.clone();
+        let mount = find_mount(&read_mounts(root), &dir)?.clone();
         Some(Self { root, dir, mount })
     }
 
-    fn is_on_root(&self) -> bool {
+    fn is_on_root_fs(&self) -> bool {
         self.mount.mount_point.parent().is_none()
     }
 
-    fn check_declared(&self) -> Result<()> {
-        let Some((mount_point, source)) = missing_mount(self.root, &self.dir, &self.mount) else {
+    fn check_declared_mounts(&self) -> Result<()> {
+        let Some((mount_point, declaring_file)) =
+            find_missing_mount(self.root, &self.dir, &self.mount)
+        else {
             return Ok(());
         };
         bail!(
-            "the disk for {} is not mounted: {source} declares a mount point at {1}. Run `mount \
+            "the disk for {} is not mounted: {declaring_file} declares a mount point at {1}. Run `mount \
              {1}`, or remove that entry",
             self.dir.display(),
             mount_point.display()
@@ -167,21 +175,23 @@ impl<'a> Location<'a> {
     }
 
     fn check_mounted(&self) -> Result<()> {
-        self.check_declared()?;
-        if self.is_on_root() && self.looks_like_mount_point() {
+        self.check_declared_mounts()?;
+        if self.is_on_root_fs() && self.looks_like_mount_point() {
             bail!(
                 "the disk for {0} is not mounted: the directory would be on the root file system. \
-                 Mount the disk. To use the root file system on purpose, first create the \
-                 directory, at least two levels below /mnt or /media",
+                 Mount the disk. To use the root file system instead, create the \
+                 directory yourself; it must be at least two levels below /mnt or /media, such as /mnt/a/b",
                 self.dir.display()
             );
         }
         Ok(())
     }
 
-    /// Whether the path leads through a missing or empty directory below `/mnt` or `/media`. An
-    /// existing directory at least two levels below them was created on purpose, and does not
-    /// count.
+    /// Whether the path looks like an unmounted mount point: it leads through a missing or empty
+    /// directory below `/mnt` or `/media`.
+    ///
+    /// An existing directory two or more levels below `/mnt` or `/media` is assumed to be
+    /// intentional, even if it is empty.
     fn looks_like_mount_point(&self) -> bool {
         let Some(relative_path) = MOUNT_PARENTS
             .iter()
@@ -219,8 +229,8 @@ fn resolve(root: &Path, path: &Path) -> PathBuf {
     resolved_path.unwrap_or_else(|| path.to_owned())
 }
 
-fn read_lossy(file: &Path) -> String {
-    String::from_utf8_lossy(&fs::read(file).unwrap_or_default()).into_owned()
+fn read_lossy(path: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
 #[cfg(test)]
@@ -260,7 +270,7 @@ mod tests {
     #[test]
     fn directory_is_on_the_nearest_file_system() {
         let mounts = read_mounts(mock_host_root().path());
-        let device_of = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
+        let device_of = |dir: &str| find_mount(&mounts, Path::new(dir)).unwrap().device.as_str();
         assert_eq!(
             (
                 device_of("/mnt/disk 1/tenfour"),
@@ -273,10 +283,10 @@ mod tests {
 
     #[test]
     fn unmounted_mount_points_are_rejected() {
-        let host = mock_host_root();
-        let root = host.path().canonicalize().unwrap();
-        let accepts = |dir: &str| {
-            Location::new(&root, Path::new(dir))
+        let host_root = mock_host_root();
+        let root = host_root.path().canonicalize().unwrap();
+        let is_accepted = |dir: &str| {
+            DirLocation::new(&root, Path::new(dir))
                 .unwrap()
                 .check_mounted()
                 .is_ok()
@@ -295,7 +305,7 @@ mod tests {
             "/media/a",
         ];
         for dir in declared_dirs.into_iter().chain(conventional_dirs) {
-            assert!(!accepts(dir), "{dir}");
+            assert!(!is_accepted(dir), "{dir}");
         }
         let mounted_dirs = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
         let intentional_dirs = [
@@ -305,7 +315,7 @@ mod tests {
             "/data/old/tenfour",
         ];
         for dir in mounted_dirs.into_iter().chain(intentional_dirs) {
-            assert!(accepts(dir), "{dir}");
+            assert!(is_accepted(dir), "{dir}");
         }
     }
 }

@@ -13,7 +13,7 @@ pub fn header(name: &str, size: usize, mtime: u64) -> io::Result<[u8; BLOCK_BYTE
     if name.len() > NAME_MAX {
         return Err(io::Error::new(
             ErrorKind::InvalidInput,
-            format!("the name {name} is too long for an archive"),
+            format!("the file name {name} is too long for a tar archive"),
         ));
     }
     let mut header = [0; BLOCK_BYTES];

@@ -1,4 +1,5 @@
-//! `tenfour admin verify`: makes the nodes read and verify every shard of every stripe, online.
+//! `tenfour admin verify`: makes the nodes read and verify every shard of every stripe, while the
+//! cluster keeps serving.
 
 use anyhow::{Result, bail};
 use tenfour_gateway::Gateway;
@@ -15,7 +16,6 @@ const BATCH_STRIPES: u32 = 1024;
 /// Summary of the number of intact shards per stripe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WidthSummary {
-    /// Total number of stripes.
     pub stripes: usize,
     /// Stripes with all their shards durable and intact.
     pub full_width_stripes: usize,
@@ -65,18 +65,19 @@ async fn verify_rows(
     let mut rows = rows.to_vec();
     for is_last_pass in [false, true] {
         let intact_shards = gateway.count_intact_shards(&rows).await;
-        let (full_width_rows, degraded_rows): (Vec<_>, Vec<_>) = rows
+        let (fully_intact_rows, degraded_rows): (Vec<_>, Vec<_>) = rows
             .into_iter()
             .zip(intact_shards)
             .partition(|(row, intact_shards)| *intact_shards == row.shape().total_shards());
-        // A missing shard may have been moved, or deleted with its object, since the row was read.
+        // A shard may only seem to be missing: since the stripe's row was read, it may have been
+        // moved, or deleted with its object.
         let degraded_rows = refresh_rows(gateway.metadata(), degraded_rows).await?;
         let map = gateway.metadata().map();
         let (final_rows, rows_to_recheck): (Vec<_>, Vec<_>) =
             degraded_rows.into_iter().partition(|(row, intact_shards)| {
-                is_last_pass || *intact_shards >= reachable_shards(&map, row)
+                is_last_pass || *intact_shards >= count_reachable_shards(&map, row)
             });
-        full_width_rows
+        fully_intact_rows
             .into_iter()
             .chain(final_rows)
             .for_each(|(row, intact_shards)| summary.add(&row, intact_shards));
@@ -85,9 +86,9 @@ async fn verify_rows(
     Ok(())
 }
 
-/// Returns the number of the stripe's shards on nodes that are up, which is the most that a recheck
-/// can find.
-fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
+/// Returns how many of the stripe's shards are on nodes that are up. A recheck cannot find more
+/// intact shards than that.
+fn count_reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     let is_up = |node| {
         map.nodes
             .get(&node)
@@ -100,8 +101,8 @@ fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     row.shards().filter(is_reachable).count()
 }
 
-/// Refreshes the rows' placement and drops deleted stripes, keeping each row's count of intact
-/// shards.
+/// Rereads each stripe's placement from the metadata service, and drops stripes that were deleted.
+/// The count of intact shards paired with each row is kept.
 async fn refresh_rows(
     metadata: &Metadata,
     rows: Vec<(StripeRow, usize)>,
@@ -111,12 +112,17 @@ async fn refresh_rows(
         rows.chunk_by(|(previous, _), (next, _)| previous.id.meta_group == next.id.meta_group)
     {
         for batch in group_rows.chunks(STRIPE_STATES_MAX) {
-            let stripes: Vec<_> = batch.iter().map(|(row, _)| row.id).collect();
-            let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else {
+            let stripe_ids: Vec<_> = batch.iter().map(|(row, _)| row.id).collect();
+            let Some(group) = stripe_ids.first().map(|stripe_id| stripe_id.meta_group) else {
                 continue;
             };
             let response = metadata
-                .query(group, IndexQuery::StripeStates { stripes })
+                .query(
+                    group,
+                    IndexQuery::StripeStates {
+                        stripes: stripe_ids,
+                    },
+                )
                 .await?;
             let IndexResponse::StripeStates(states) = response.response else {
                 bail!("unexpected response type from {group}")

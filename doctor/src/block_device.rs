@@ -6,20 +6,20 @@ use tenfour_daemon::mounts::Mount;
 /// Returns the disk and partition that back `mount`, or `None` if it is not backed by a single
 /// disk.
 pub fn backing_disk(root: &HostRoot, mount: &Mount) -> Option<BlockDevice> {
-    let partition = root
+    let partition_dir = root
         .path(format!("sys/dev/block/{}", mount.device))
         .canonicalize()
         .ok()?;
-    let device = if partition.join("partition").exists() {
-        partition.parent()?.to_owned()
+    let device_dir = if partition_dir.join("partition").exists() {
+        partition_dir.parent()?.to_owned()
     } else {
-        partition.clone()
+        partition_dir.clone()
     };
-    let name = device.file_name()?.to_string_lossy().into_owned();
+    let name = device_dir.file_name()?.to_string_lossy().into_owned();
     Some(BlockDevice {
         name,
-        partition: HostRoot::new(partition),
-        device: HostRoot::new(device),
+        partition: HostRoot::new(partition_dir),
+        device: HostRoot::new(device_dir),
     })
 }
 

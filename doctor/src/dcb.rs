@@ -48,15 +48,15 @@ pub fn query_traffic_classes(interface: &str) -> io::Result<TrafficClasses> {
     set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     send(&socket, &encode_request(interface), SendFlags::empty())?;
     let mut response = vec![0; 32 << 10];
-    let (bytes, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
-    parse_response(response.get(..bytes).unwrap_or_default())
+    let (received_len, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
+    parse_response(response.get(..received_len).unwrap_or_default())
 }
 
 fn encode_request(interface: &str) -> Vec<u8> {
-    let name = [interface.as_bytes(), &[0]].concat();
+    let c_name = [interface.as_bytes(), &[0]].concat();
     let mut message = vec![0; NETLINK_HEADER_BYTES];
     message.extend([0, DCB_CMD_IEEE_GET, 0, 0]);
-    message.extend(encode_attribute(DCB_ATTR_IFNAME, &name));
+    message.extend(encode_attribute(DCB_ATTR_IFNAME, &c_name));
     let length = message.len() as u32;
     message[..4].copy_from_slice(&length.to_ne_bytes());
     message[4..6].copy_from_slice(&RTM_GETDCB.to_ne_bytes());
@@ -65,9 +65,14 @@ fn encode_request(interface: &str) -> Vec<u8> {
 }
 
 /// Encodes a netlink attribute: length, type and value, padded to a multiple of 4 bytes.
-fn encode_attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+fn encode_attribute(attribute_type: u16, value: &[u8]) -> Vec<u8> {
     let length = (4 + value.len()) as u16;
-    let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    let mut bytes = [
+        &length.to_ne_bytes()[..],
+        &attribute_type.to_ne_bytes(),
+        value,
+    ]
+    .concat();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     bytes
 }
@@ -79,11 +84,11 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
             "failed to parse the kernel's netlink response",
         )
     };
-    let kind = u16_at(response, 4).ok_or_else(malformed_error)?;
+    let message_type = read_u16_at(response, 4).ok_or_else(malformed_error)?;
     let rest = response
         .get(NETLINK_HEADER_BYTES..)
         .ok_or_else(malformed_error)?;
-    if kind == NLMSG_ERROR {
+    if message_type == NLMSG_ERROR {
         let code = rest
             .first_chunk()
             .map(|code| i32::from_ne_bytes(*code))
@@ -92,7 +97,7 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     }
     let payload = rest
         .get(DCB_HEADER_BYTES..)
-        .filter(|_| kind == RTM_GETDCB)
+        .filter(|_| message_type == RTM_GETDCB)
         .ok_or_else(malformed_error)?;
     let mut classes = TrafficClasses::default();
     for (_, ieee_attributes) in parse_attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE)
@@ -113,8 +118,8 @@ fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
 fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
     classes.pfc_priorities = Some(*value.get(1)?);
     let counter_at = |offset: usize| Some(u64::from_ne_bytes(*value.get(offset..)?.first_chunk()?));
-    for (priority, pauses) in classes.pause_frames.iter_mut().enumerate() {
-        *pauses = (
+    for (priority, pause_counts) in classes.pause_frames.iter_mut().enumerate() {
+        *pause_counts = (
             counter_at(8 + 8 * priority)?,
             counter_at(72 + 8 * priority)?,
         );
@@ -125,19 +130,21 @@ fn parse_pfc(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
 /// Parses `struct dcb_app` entries: selector, priority and protocol (here the DSCP value).
 fn parse_app_table(table: &[u8], classes: &mut TrafficClasses) {
     for (_, entry) in parse_attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
-        if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) = (entry, u16_at(entry, 2)) {
+        if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) =
+            (entry, read_u16_at(entry, 2))
+        {
             classes.dscp_to_priority.insert(dscp as u8, *priority);
         }
     }
 }
 
-fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+fn read_u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
 
 fn parse_attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
-        let (length, kind) = (usize::from(u16_at(bytes, 0)?), u16_at(bytes, 2)?);
+        let (length, kind) = (usize::from(read_u16_at(bytes, 0)?), read_u16_at(bytes, 2)?);
         let value = bytes.get(4..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         // The top two bits of the type are encoding flags.
@@ -164,7 +171,7 @@ mod tests {
         let entries = [[5, 3, 26, 0], [1, 6, 0, 0]]
             .map(|entry| encode_attribute(DCB_ATTR_IEEE_APP, &entry))
             .concat();
-        let ieee = [
+        let ieee_attributes = [
             encode_attribute(DCB_ATTR_IEEE_PFC, &pfc_bytes),
             encode_attribute(DCB_ATTR_IEEE_APP_TABLE, &entries),
         ]
@@ -172,7 +179,7 @@ mod tests {
         let payload = [
             vec![0; DCB_HEADER_BYTES],
             encode_attribute(DCB_ATTR_IFNAME, b"eth1\0"),
-            encode_attribute(DCB_ATTR_IEEE, &ieee),
+            encode_attribute(DCB_ATTR_IEEE, &ieee_attributes),
         ]
         .concat();
         let classes = parse_response(&build_response(RTM_GETDCB, &payload)).unwrap();
@@ -199,10 +206,10 @@ mod tests {
     /// The loopback device does not support DCB, so a well-formed request gets a specific error.
     #[test]
     fn kernel_accepts_the_request() {
-        let error = query_traffic_classes("lo").unwrap_err().raw_os_error();
+        let errno = query_traffic_classes("lo").unwrap_err().raw_os_error();
         assert!(
-            [Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&error),
-            "{error:?}"
+            [Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&errno),
+            "{errno:?}"
         );
         assert_eq!(
             query_traffic_classes("nosuch0").unwrap_err().raw_os_error(),

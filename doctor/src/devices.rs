@@ -1,9 +1,9 @@
 //! Lists the ports of this host's RDMA devices, using the same code as the fabric.
 
 use super::root::HostRoot;
-pub use tenfour_rdma::{Port, PortKind as Kind};
+pub use tenfour_rdma::{PortKind as Kind, RdmaPort};
 
-pub fn ports(root: &HostRoot) -> Vec<Port> {
+pub fn ports(root: &HostRoot) -> Vec<RdmaPort> {
     tenfour_rdma::list_ports(&root.path(""))
 }
 

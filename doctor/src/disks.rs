@@ -10,14 +10,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tenfour_daemon::files::{filesystem_size_bytes, free_bytes};
-use tenfour_daemon::mounts::{Mount, missing_mount, mount_of, read_mounts};
+use tenfour_daemon::mounts::{Mount, find_missing_mount, find_mount, read_mounts};
 use tenfour_node::disk::BLOCK_BYTES;
 use tenfour_node::store::SUPERBLOCK;
 use tenfour_report::units::ByteSize;
 
 const TOPIC: &str = "disks";
-/// With less free space, a metadata replica will soon fail to write.
-const METADATA_BYTES_MIN: u64 = 1 << 30;
+/// Minimum free space of a metadata replica. With less, its writes will soon fail.
+const METADATA_FREE_BYTES_MIN: u64 = 1 << 30;
 const NETWORK_FILE_SYSTEMS: [&str; 6] = ["nfs", "nfs4", "cifs", "fuse", "ceph", "9p"];
 
 /// Runs all disk checks.
@@ -30,14 +30,14 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     for role in &host_config.roles {
         for disk in &role.disks {
             let dir_name = disk.dir.display().to_string();
-            let Some(mount) = mount_of(&mounts, &disk.dir) else {
+            let Some(mount) = find_mount(&mounts, &disk.dir) else {
                 findings.push(Finding::unchecked(
                     TOPIC,
                     format!("cannot determine which disk {dir_name} is on"),
                 ));
                 continue;
             };
-            if let Some(finding) = check_mounted(root, disk, mount) {
+            if let Some(finding) = check_disk_is_mounted(root, disk, mount) {
                 findings.push(finding);
                 continue;
             }
@@ -49,11 +49,11 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
             }
             findings.extend(check_dir(root, role, disk, mount));
             if !checked_mounts.contains(&mount) {
-                findings.extend(check_mount(root, mount));
+                findings.extend(check_file_system(root, mount));
                 checked_mounts.push(mount);
             }
             if role.name == "meta" {
-                findings.extend(check_rotational(root, mount));
+                findings.extend(warn_if_rotational(root, mount));
             }
         }
     }
@@ -69,13 +69,15 @@ pub fn check(root: &HostRoot, host_config: &HostConfig) -> Vec<Finding> {
     findings
 }
 
-/// Detects an unmounted disk, whose directory would end up on the system disk. Includes the
-/// capacity check that a node makes at startup.
-fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
+/// Detects an unmounted disk, whose directory would end up on the system disk. Also repeats the
+/// capacity check that a node runs at startup.
+fn check_disk_is_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let dir_name = disk.dir.display();
-    if let Some((mount_point, source)) = missing_mount(&root.path("/"), &disk.dir, mount) {
+    if let Some((mount_point, declaring_file)) =
+        find_missing_mount(&root.path("/"), &disk.dir, mount)
+    {
         let text = format!(
-            "the disk for {dir_name} is not mounted at {}, where {source} expects it",
+            "the disk for {dir_name} is not mounted at {}, where {declaring_file} expects it",
             mount_point.display()
         );
         return Some(
@@ -86,7 +88,7 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
         .dir
         .ancestors()
         .find_map(|ancestor| filesystem_size_bytes(&root.path(ancestor)).ok())?;
-    let capacity = disk
+    let excess_capacity = disk
         .capacity
         .filter(|capacity| filesystem_bytes > 0 && capacity / 8 * 7 > filesystem_bytes)?;
     if !root.is_absent(disk.dir.join(SUPERBLOCK)) {
@@ -95,12 +97,12 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
     let text = format!(
         "{dir_name} has a configured capacity of {}, but its file system has only {}: the disk is \
          not mounted, or `capacity` is too large",
-        ByteSize(capacity),
+        ByteSize(excess_capacity),
         ByteSize(filesystem_bytes)
     );
     Some(Finding::fatal(TOPIC, text).with_fix(format!(
         "lsblk -o NAME,SIZE,FSTYPE,LABEL,MOUNTPOINTS && mount DISK {}",
-        parent_of(&disk.dir).display()
+        parent_or_self(&disk.dir).display()
     )))
 }
 
@@ -123,12 +125,13 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         })
     });
     match path.metadata() {
-        // If the user `tenfour` does not exist, the processes run as another user.
+        // If the user `tenfour` does not exist, the processes must run as some other user, so
+        // ownership is not checked.
         Err(error)
             if error.kind() == ErrorKind::NotFound
                 && tenfour_uid.is_some()
                 && root
-                    .path(parent_of(&disk.dir))
+                    .path(parent_or_self(&disk.dir))
                     .metadata()
                     .is_ok_and(|parent_metadata| Some(parent_metadata.uid()) != tenfour_uid) =>
         {
@@ -139,7 +142,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         }
         Ok(metadata) if tenfour_uid.is_some_and(|tenfour_uid| tenfour_uid != metadata.uid()) => {
             let text = format!(
-                "{dir_name} is not owned by the user tenfour, which runs the {}",
+                "{dir_name} is not owned by the user tenfour, which runs the {} process",
                 role.name
             );
             findings.push(
@@ -166,7 +169,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
             );
             Finding::warning(TOPIC, text)
         }
-        None if available_bytes < METADATA_BYTES_MIN => {
+        None if available_bytes < METADATA_FREE_BYTES_MIN => {
             let text = format!(
                 "the metadata directory {dir_name} has only {} free: metadata grows by 1 KiB per \
                  object",
@@ -187,12 +190,12 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     findings
 }
 
-fn parent_of(dir: &Path) -> &Path {
+fn parent_or_self(dir: &Path) -> &Path {
     dir.parent().unwrap_or(dir)
 }
 
 /// Checks a file system and its underlying disk.
-fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
+fn check_file_system(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     let (mount_point, mut findings) = (mount.mount_point.display(), Vec::new());
     let has_option = |option: &str| {
         mount
@@ -210,7 +213,7 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         ));
     } else if NETWORK_FILE_SYSTEMS
         .iter()
-        .any(|kind| mount.fs_type == *kind || mount.fs_type.starts_with("fuse."))
+        .any(|fs_type| mount.fs_type == *fs_type || mount.fs_type.starts_with("fuse."))
     {
         findings.push(Finding::warning(
             TOPIC,
@@ -246,42 +249,42 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         ));
         return findings;
     };
-    let name = &disk.name;
-    // `write_cache` is the kernel's view of the disk's cache. If it is write-through, the kernel
-    // sends no flushes (Documentation/ABI/stable/sysfs-block).
-    let kernel_cache = disk
+    let device_name = &disk.name;
+    // `write_cache` is the kernel's view of the disk's cache. If it says "write through", the
+    // kernel sends no flushes (Documentation/ABI/stable/sysfs-block).
+    let kernel_cache_mode = disk
         .device
         .read_text("queue/write_cache")
         .unwrap_or_default();
     let scsi_address = disk.device.list_dir("device/scsi_disk").into_iter().next();
-    let device_cache = scsi_address.and_then(|address| {
+    let device_cache_mode = scsi_address.and_then(|address| {
         disk.device
             .read_text(format!("device/scsi_disk/{address}/cache_type"))
     });
-    if kernel_cache == "write through"
-        && device_cache.is_some_and(|device_cache| device_cache.starts_with("write back"))
+    if kernel_cache_mode == "write through"
+        && device_cache_mode.is_some_and(|mode| mode.starts_with("write back"))
     {
         let text = format!(
-            "{name} has a write cache, but the kernel is set to assume it has none: a power \
+            "{device_name} has a write cache, but the kernel treats it as write-through and sends no flushes: a power \
              failure loses acknowledged writes"
         );
         findings.push(Finding::fatal(TOPIC, text).with_fix(format!(
-            "echo 'write back' > /sys/block/{name}/queue/write_cache"
+            "echo 'write back' > /sys/block/{device_name}/queue/write_cache"
         )));
-    } else if kernel_cache.is_empty() {
+    } else if kernel_cache_mode.is_empty() {
         findings.push(Finding::unchecked(
             TOPIC,
-            format!("cannot read the write cache mode of {name}"),
+            format!("cannot read the write cache mode of {device_name}"),
         ));
     } else {
-        let detail = if kernel_cache == "write back" {
+        let detail = if kernel_cache_mode == "write back" {
             "its write cache is flushed"
         } else {
             "it has no volatile write cache"
         };
         findings.push(Finding::ok(
             TOPIC,
-            format!("acknowledged writes to {name} are durable: {detail}"),
+            format!("acknowledged writes to {device_name} are durable: {detail}"),
         ));
     }
     let sector_bytes = disk
@@ -290,10 +293,12 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         .unwrap_or(512);
     if sector_bytes > BLOCK_BYTES as u64 {
         let text = format!(
-            "{name} has {sector_bytes}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: \
+            "{device_name} has {sector_bytes}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: \
              reformat it with smaller sectors, or use another disk"
         );
-        findings.push(Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{name}")));
+        findings.push(
+            Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{device_name}")),
+        );
     }
     if disk
         .partition
@@ -301,15 +306,15 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         .is_some_and(|offset| offset > 0)
     {
         let text = format!(
-            "the partition of {mount_point} is not aligned to a sector of {name}, so small writes \
-             need a read first: recreate the partition (this erases it)"
+            "the partition of {mount_point} is not aligned to a sector of {device_name}, so small writes \
+             need a read-modify-write: recreate the partition (this erases it)"
         );
         findings.push(Finding::warning(TOPIC, text));
     }
     findings
 }
 
-fn check_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
+fn warn_if_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
     let disk = backing_disk(root, mount)?;
     let text = format!(
         "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), \
@@ -330,8 +335,8 @@ mod tests {
         30 28 8:1 / /mnt/disk-1 rw,noatime - ext4 /dev/sda1 rw\n\
         31 28 8:1 / /mnt/disk-2 rw,noatime - ext4 /dev/sda1 rw,nobarrier\n";
 
-    /// Checks a node with these directories and a metadata replica. All are on `sda1`, except those
-    /// under `/srv`.
+    /// Runs the checks for a host that has a node with the directories `dirs`, and a metadata
+    /// replica. All directories are on `sda1`, except those under `/srv`.
     fn run_checks(files: &[(&str, &str)], dirs: &[&str], capacity: u64) -> Vec<Finding> {
         let disk_files = [
             ("proc/self/mountinfo", MOUNTS),
@@ -352,12 +357,12 @@ mod tests {
                 })
                 .collect()
         };
-        let node = Role {
+        let node_role = Role {
             name: "node",
             disks: to_disks(dirs, Some(capacity)),
             ..Role::default()
         };
-        let meta = Role {
+        let meta_role = Role {
             name: "meta",
             disks: to_disks(&["/mnt/disk-1/meta"], None),
             ..Role::default()
@@ -365,7 +370,7 @@ mod tests {
         check(
             &root,
             &HostConfig {
-                roles: vec![node, meta],
+                roles: vec![node_role, meta_role],
                 ..HostConfig::default()
             },
         )

@@ -55,7 +55,7 @@ impl Finding {
         Self::new(Severity::Well, topic, text)
     }
 
-    /// Turns a fatal finding into a warning, for when there is a fallback.
+    /// Turns a fatal finding into a warning. Used when the cluster has a fallback.
     pub fn downgrade_to_warning(self) -> Self {
         Self {
             verdict: self.verdict.max(Severity::Warning),
@@ -73,8 +73,8 @@ impl Finding {
 /// Returns the first finding whose text starts with `prefix`, or panics.
 #[cfg(test)]
 pub fn find_by_prefix<'a>(findings: &'a [Finding], prefix: &str) -> &'a Finding {
-    let found = findings
+    let first_match = findings
         .iter()
         .find(|finding| finding.text.starts_with(prefix));
-    found.unwrap_or_else(|| panic!("no finding starts with {prefix:?}: {findings:#?}"))
+    first_match.unwrap_or_else(|| panic!("no finding starts with {prefix:?}: {findings:#?}"))
 }

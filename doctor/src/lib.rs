@@ -48,12 +48,12 @@ pub struct DoctorArguments {
     /// there.
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
-    /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C, on this address or on
-    /// port 9301.
+    /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C. Without an address,
+    /// listen on port 9301.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN, conflicts_with = "peer",
           value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,
-    /// Print only the commands that fix the findings, without running them.
+    /// Print only the commands that fix the problems found, without running them.
     #[arg(long, conflicts_with = "serve")]
     fix: bool,
     /// Print JSON.
@@ -67,14 +67,17 @@ pub struct DoctorArguments {
     root: PathBuf,
 }
 
-/// Runs the checks and prints the findings. Fails if one is fatal, or, with `--strict`, a warning.
+/// Runs the checks and prints the findings. Fails if any finding is fatal. With `--strict`,
+/// warnings cause a failure too.
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
     let root = HostRoot::new(&arguments.root);
     let config_result = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
-    let is_explicit =
+    let requires_valid_config =
         arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
     let (host_config, mut findings) = match config_result {
-        Err(error) if !is_explicit => (HostConfig::default(), vec![config_error_finding(&error)]),
+        Err(error) if !requires_valid_config => {
+            (HostConfig::default(), vec![config_error_finding(&error)])
+        }
         config_result => (config_result?, Vec::new()),
     };
     if let Some(cluster) = &host_config.cluster {
@@ -90,24 +93,28 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
     findings.sort_by_key(|finding| finding.verdict);
     let text = match () {
         () if arguments.json => as_json(&findings),
-        () if arguments.fix => as_commands(&findings),
-        () => as_text(&findings),
+        () if arguments.fix => format_fix_script(&findings),
+        () => format_text(&findings),
     };
     println!("{text}");
-    let threshold = if arguments.strict {
+    let failing_severity = if arguments.strict {
         Severity::Warning
     } else {
         Severity::Stops
     };
-    if findings.iter().any(|finding| finding.verdict <= threshold) {
+    if findings
+        .iter()
+        .any(|finding| finding.verdict <= failing_severity)
+    {
         Err(CheckFailed.into())
     } else {
         Ok(())
     }
 }
 
-/// Reports a failure to load the files in /etc/tenfour. A permission error is expected for users
-/// other than the cluster's own; any other error would keep the processes from starting.
+/// Turns a failure to load the files in /etc/tenfour into a finding. A permission error is reported
+/// as unchecked, because it is expected when `doctor` runs as a different user than the servers.
+/// Any other error is fatal, since it would also keep the servers from starting.
 fn config_error_finding(error: &anyhow::Error) -> Finding {
     let mut causes = error
         .chain()
@@ -166,7 +173,7 @@ fn count_with_severity(findings: &[Finding], severity: Severity) -> usize {
         .count()
 }
 
-fn as_text(findings: &[Finding]) -> String {
+fn format_text(findings: &[Finding]) -> String {
     let mut text = String::new();
     for Finding {
         verdict: severity,
@@ -198,7 +205,7 @@ fn as_text(findings: &[Finding]) -> String {
 }
 
 /// Formats the fixes as a shell script, with the findings as comments.
-fn as_commands(findings: &[Finding]) -> String {
+fn format_fix_script(findings: &[Finding]) -> String {
     let problems = findings
         .iter()
         .filter(|finding| finding.verdict <= Severity::Warning);
@@ -240,15 +247,15 @@ mod tests {
     use finding::find_by_prefix;
     use root::fake_host;
 
-    const CONFIGURATION: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = \
+    const NODE_CONFIG_TEXT: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = \
          '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n[cluster]\nid = '00'\nkey_file = 'k'\nmetadata \
          = []\n";
 
-    /// A host with an RDMA card and every kind of misconfiguration.
+    /// Uses a host with an RDMA card and every kind of misconfiguration.
     #[test]
     fn misconfigured_host_is_detected() {
         let misconfigurations = [
-            ("node.toml", CONFIGURATION),
+            ("node.toml", NODE_CONFIG_TEXT),
             ("sys/class/net/eth1/mtu", "1500"),
             ("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA"),
             (
@@ -302,7 +309,7 @@ mod tests {
         );
 
         findings.sort_by_key(|finding| finding.verdict);
-        let text = as_text(&findings);
+        let text = format_text(&findings);
         assert!(
             text.starts_with('✘') && text.contains("    mount /mnt/disk-1\n"),
             "{text}"
@@ -311,7 +318,7 @@ mod tests {
             text.contains(" fatal problems") && !text.contains("no fatal problems"),
             "{text}"
         );
-        let script = as_commands(&findings);
+        let script = format_fix_script(&findings);
         assert!(
             script
                 .lines()
@@ -348,7 +355,7 @@ mod tests {
 
     /// An empty root simulates a host on which nothing can be read.
     #[test]
-    fn unavailable_checks_are_reported() {
+    fn checks_that_cannot_run_are_reported() {
         let (_dir, root) = fake_host(&[]);
         let findings = run_checks(&root, &HostConfig::default(), |_| {
             Err(io::ErrorKind::NotFound.into())
@@ -358,11 +365,11 @@ mod tests {
                 && count_with_severity(&findings, Severity::Stops) == 0,
             "{findings:#?}"
         );
-        assert_eq!(as_commands(&[]), "# nothing to fix");
-        assert!(as_text(&[]).contains("no problems found"));
+        assert_eq!(format_fix_script(&[]), "# nothing to fix");
+        assert!(format_text(&[]).contains("no problems found"));
     }
 
-    /// Must pass on any machine, so it checks only the kernel finding.
+    /// This test must pass on any machine, so it checks only the kernel finding.
     #[test]
     fn checks_run_on_this_machine() {
         let findings = run_checks(

@@ -12,7 +12,7 @@ const CAP_IPC_LOCK: u32 = 14;
 /// systemd's default limits for a service (systemd.exec(5), systemd-system.conf(5)).
 const SYSTEMD_DEFAULT_MEMLOCK: u64 = 8 << 20;
 const SYSTEMD_DEFAULT_NOFILE: u64 = 524_288;
-/// Directories searched for the unit file.
+/// Directories that are searched for tenfour's systemd unit file.
 const UNIT_DIRS: [&str; 3] = [
     "etc/systemd/system",
     "usr/local/lib/systemd/system",
@@ -32,24 +32,24 @@ enum LimitSource {
     /// A running process started by systemd.
     Process,
     /// The systemd unit of a process that is not running yet.
-    Service,
+    UnitFile,
     /// The shell, for a process that is started manually.
     Shell,
 }
 
-/// Runs all limit checks. The memlock limit matters only if there is an RDMA device.
+/// Runs all limit checks. The memlock limit is checked only if the host has an RDMA device.
 pub fn check(
     root: &HostRoot,
     host_config: &HostConfig,
     processes: &[Process],
-    has_device: bool,
+    has_rdma_device: bool,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
     for role in &host_config.roles {
-        match role_limits(root, role, processes) {
+        match read_role_limits(root, role, processes) {
             Some(limits) => {
                 findings.extend(
-                    check_memlock(role, limits, host_config.needs_rdma).filter(|_| has_device),
+                    check_memlock(role, limits, host_config.needs_rdma).filter(|_| has_rdma_device),
                 );
                 findings.push(check_nofile(role, limits));
             }
@@ -59,12 +59,12 @@ pub fn check(
             )),
         }
     }
-    findings.extend(check_huge_pages(root, host_config, has_device));
+    findings.extend(check_huge_pages(root, host_config, has_rdma_device));
     findings.extend(check_memory(root, host_config));
     findings
 }
 
-fn role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
+fn read_role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
     let running_process = processes
         .iter()
         .find(|process| process.role.as_deref() == Some(role.name));
@@ -73,7 +73,7 @@ fn role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Li
         let is_tenfour_unit = process
             .service(root)
             .is_some_and(|service| service.starts_with("tenfour@"));
-        let limits = process_limits(
+        let limits = read_process_limits(
             root,
             &pid,
             if is_tenfour_unit {
@@ -89,10 +89,11 @@ fn role_limits(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Li
         };
         return Some(Limits { memlock, ..limits });
     }
-    service_limits(root, role.name).or_else(|| process_limits(root, "self", LimitSource::Shell))
+    read_service_limits(root, role.name)
+        .or_else(|| read_process_limits(root, "self", LimitSource::Shell))
 }
 
-fn process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Option<Limits> {
+fn read_process_limits(root: &HostRoot, pid: &str, source: LimitSource) -> Option<Limits> {
     let text = root.read_text(format!("proc/{pid}/limits"))?;
     // The columns after the name are soft limit, hard limit and unit.
     let read_limit = |name: &str, column: usize| {
@@ -117,21 +118,22 @@ fn has_ipc_lock(root: &HostRoot, pid: &str) -> bool {
 }
 
 /// Reads the limits from the systemd unit and its drop-in files.
-fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
+fn read_service_limits(root: &HostRoot, role_name: &str) -> Option<Limits> {
     let unit_names = [
         "tenfour@.service".to_owned(),
-        format!("tenfour@{role}.service"),
+        format!("tenfour@{role_name}.service"),
     ];
-    let unit = UNIT_DIRS
+    let unit_text = UNIT_DIRS
         .iter()
         .find_map(|dir| root.read_text(format!("{dir}/{}", unit_names[0])))?;
-    let mut text = unit;
+    let mut text = unit_text;
     for name in &unit_names {
         let dir = format!("etc/systemd/system/{name}.d");
-        for file in root.list_dir(&dir) {
+        for file_name in root.list_dir(&dir) {
             text = format!(
                 "{text}\n{}",
-                root.read_text(format!("{dir}/{file}")).unwrap_or_default()
+                root.read_text(format!("{dir}/{file_name}"))
+                    .unwrap_or_default()
             );
         }
     }
@@ -145,7 +147,7 @@ fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
     Some(Limits {
         memlock: read_limit("LimitMEMLOCK").unwrap_or(SYSTEMD_DEFAULT_MEMLOCK),
         nofile: read_limit("LimitNOFILE").unwrap_or(SYSTEMD_DEFAULT_NOFILE),
-        source: LimitSource::Service,
+        source: LimitSource::UnitFile,
     })
 }
 
@@ -166,16 +168,16 @@ fn parse_limit(text: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << shift)
 }
 
-/// A low limit is only a warning unless RDMA is required, since the process falls back to another
-/// transport.
+/// Checks the locked memory limit. A low limit is only a warning unless RDMA is required, since the
+/// process falls back to another transport.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role {
-        name,
+        name: role_name,
         registered_bytes,
         ..
     } = *role;
     let text = format!(
-        "an RDMA device locks {} of the {name}'s memory, and the process may lock",
+        "an RDMA device locks {} of the {role_name}'s memory, and its memlock limit allows",
         ByteSize(registered_bytes)
     );
     let finding = if limits.memlock >= registered_bytes {
@@ -187,25 +189,27 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
         } else {
             finding.downgrade_to_warning()
         };
-        with_limit_fix(finding, limits.source, "LimitMEMLOCK", "memlock", name)
+        with_limit_fix(finding, limits.source, "LimitMEMLOCK", "memlock", role_name)
     };
     (registered_bytes > 0).then_some(finding)
 }
 
 fn check_nofile(role: &Role, limits: Limits) -> Finding {
     let Role {
-        name,
-        file_descriptors: descriptors,
+        name: role_name,
+        file_descriptor_count: descriptor_count,
         ..
     } = *role;
-    if limits.nofile >= descriptors {
+    if limits.nofile >= descriptor_count {
         return Finding::ok(
             TOPIC,
-            format!("the {name} may open the {descriptors} files that it may need"),
+            format!(
+                "the {role_name}'s open file limit covers the {descriptor_count} files that it may need"
+            ),
         );
     }
     let text = format!(
-        "the {name} is limited to {} open files, but may need {descriptors}",
+        "the {role_name} is limited to {} open files, but may need {descriptor_count}",
         limits.nofile
     );
     with_limit_fix(
@@ -213,7 +217,7 @@ fn check_nofile(role: &Role, limits: Limits) -> Finding {
         limits.source,
         "LimitNOFILE",
         "nofile",
-        name,
+        role_name,
     )
 }
 
@@ -223,12 +227,13 @@ fn with_limit_fix(
     source: LimitSource,
     systemd_option: &str,
     limit_name: &str,
-    role: &str,
+    role_name: &str,
 ) -> Finding {
     let shell_fix = format!(
         "echo 'tenfour - {limit_name} {}' >> /etc/security/limits.d/tenfour.conf",
         match limit_name {
-            // A value above `fs.nr_open` is rejected, which would break every login.
+            // The kernel rejects a limit above `fs.nr_open`, so "unlimited" would break every
+            // login.
             "nofile" => "524288",
             _ => "unlimited",
         }
@@ -243,7 +248,7 @@ fn with_limit_fix(
         ))
         .with_fix("systemctl daemon-reload");
     if source == LimitSource::Process {
-        finding.with_fix(format!("systemctl restart tenfour@{role}"))
+        finding.with_fix(format!("systemctl restart tenfour@{role_name}"))
     } else {
         finding
     }
@@ -252,7 +257,7 @@ fn with_limit_fix(
 fn check_huge_pages(
     root: &HostRoot,
     host_config: &HostConfig,
-    has_device: bool,
+    has_rdma_device: bool,
 ) -> Option<Finding> {
     let registered_bytes: u64 = host_config
         .roles
@@ -260,19 +265,19 @@ fn check_huge_pages(
         .map(|role| role.registered_bytes)
         .sum();
     let free_bytes = root
-        .meminfo("HugePages_Free")?
-        .saturating_mul(root.meminfo("Hugepagesize")?);
+        .read_meminfo("HugePages_Free")?
+        .saturating_mul(root.read_meminfo("Hugepagesize")?);
     if registered_bytes > 0 && free_bytes >= registered_bytes {
         let text = format!(
-            "{} of huge pages are reserved for registered memory",
+            "{} of huge pages are available for RDMA buffers",
             ByteSize(free_bytes)
         );
         return Some(Finding::ok(TOPIC, text));
     }
-    // Registered memory requests huge pages with `madvise`, so `advise` suffices (kernel:
-    // Documentation/admin-guide/mm/transhuge.rst).
-    let file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
-    let Some(mode) = root.read_text(file) else {
+    // RDMA buffers request transparent huge pages with `madvise`, so the mode `advise` is enough
+    // (kernel: Documentation/admin-guide/mm/transhuge.rst).
+    let thp_file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
+    let Some(mode) = root.read_text(thp_file) else {
         return Some(Finding::unchecked(
             TOPIC,
             "this kernel does not report whether shared memory uses huge pages",
@@ -287,7 +292,7 @@ fn check_huge_pages(
             "transparent huge pages are enabled for registered memory",
         ));
     }
-    let hardware = if has_device {
+    let hardware = if has_rdma_device {
         "RDMA cards"
     } else {
         "processors"
@@ -295,17 +300,18 @@ fn check_huge_pages(
     let text = format!(
         "registered memory does not use huge pages, so {hardware} need more address translations"
     );
-    let persist_command = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
+    let persist_command =
+        format!("echo 'w /{thp_file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
     Some(
         Finding::warning(TOPIC, text)
-            .with_fix(format!("echo advise > /{file}"))
+            .with_fix(format!("echo advise > /{thp_file}"))
             .with_fix(persist_command),
     )
 }
 
 fn check_memory(root: &HostRoot, host_config: &HostConfig) -> Option<Finding> {
     let configured_bytes: u64 = host_config.roles.iter().map(|role| role.memory_bytes).sum();
-    let total_bytes = root.meminfo("MemTotal")?;
+    let total_bytes = root.read_meminfo("MemTotal")?;
     if configured_bytes == 0 {
         return None;
     }
@@ -333,7 +339,7 @@ mod tests {
     use crate::processes::list_processes;
     use crate::root::fake_host;
 
-    const LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
+    const PROC_LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\nMax open \
          files            1024                 1024                 files\nMax locked \
          memory         8388608              8388608              bytes\n";
     const MEMINFO: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
@@ -341,7 +347,7 @@ mod tests {
 
     fn run_checks(files: &[(&str, &str)], memory_bytes: u64) -> Vec<Finding> {
         let all_files = [
-            &[("proc/self/limits", LIMITS), ("proc/meminfo", MEMINFO)][..],
+            &[("proc/self/limits", PROC_LIMITS), ("proc/meminfo", MEMINFO)][..],
             files,
         ]
         .concat();
@@ -350,7 +356,7 @@ mod tests {
             name: "node",
             memory_bytes,
             registered_bytes: memory_bytes,
-            file_descriptors: 2000,
+            file_descriptor_count: 2000,
             ..Role::default()
         };
         let host_config = HostConfig {
@@ -362,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn shell_limits_are_too_low() {
+    fn low_shell_limits_are_reported() {
         let findings = run_checks(
             &[(
                 SHMEM_THP_FILE,
@@ -375,7 +381,7 @@ mod tests {
         assert!(
             memlock_finding
                 .text
-                .ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
+                .ends_with("locks 1GiB of the node's memory, and its memlock limit allows 8MiB"),
             "{}",
             memlock_finding.text
         );
@@ -396,26 +402,26 @@ mod tests {
 
     #[test]
     fn process_limits_override_service_and_shell() {
-        let unit = (
+        let unit_file = (
             "etc/systemd/system/tenfour@.service",
             "[Service]\nLimitNOFILE=infinity\nLimitMEMLOCK=infinity\n",
         );
-        let findings = run_checks(&[unit, (SHMEM_THP_FILE, "[advise] never")], 1 << 30);
+        let findings = run_checks(&[unit_file, (SHMEM_THP_FILE, "[advise] never")], 1 << 30);
         assert!(
             findings
                 .iter()
                 .all(|finding| finding.verdict == Severity::Well),
             "{findings:#?}"
         );
-        let lower_limit = (
+        let lower_limit_file = (
             "etc/systemd/system/tenfour@node.service.d/less.conf",
             "[Service]\nLimitMEMLOCK=64M\n",
         );
-        let findings = run_checks(&[unit, lower_limit], 1 << 30);
+        let findings = run_checks(&[unit_file, lower_limit_file], 1 << 30);
         assert!(
             find_by_prefix(&findings, "an RDMA device locks")
                 .text
-                .ends_with("may lock 64MiB")
+                .ends_with("allows 64MiB")
         );
 
         let process_files = [
@@ -425,10 +431,10 @@ mod tests {
                 "proc/7/cgroup",
                 "0::/system.slice/system-tenfour.slice/tenfour@node.service",
             ),
-            ("proc/7/limits", LIMITS),
+            ("proc/7/limits", PROC_LIMITS),
             ("proc/7/status", "CapEff:\t0000000000000000\n"),
         ];
-        let findings = run_checks(&[&[unit][..], &process_files].concat(), 1 << 30);
+        let findings = run_checks(&[&[unit_file][..], &process_files].concat(), 1 << 30);
         assert_eq!(
             find_by_prefix(&findings, "an RDMA device locks").commands[2],
             "systemctl restart tenfour@node"
@@ -451,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_overcommit_is_reported() {
+    fn memory_overcommit_is_reported_and_limit_units_are_parsed() {
         assert_eq!(
             find_by_prefix(
                 &run_checks(&[], 5 << 30),

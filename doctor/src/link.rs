@@ -1,6 +1,6 @@
 //! Checks RDMA devices: drivers, link state, MTU, GIDs and PCIe slots.
 
-use super::devices::{Kind, Port};
+use super::devices::{Kind, RdmaPort};
 use super::finding::Finding;
 use super::roles::HostConfig;
 use super::root::HostRoot;
@@ -11,13 +11,13 @@ const TOPIC: &str = "link";
 /// Smallest MTU that allows 4 KiB RDMA payloads: the kernel's `iboe_get_mtu`
 /// (include/rdma/ib_addr.h) reserves 96 bytes for headers.
 pub const MTU_MIN: u64 = 4096 + 96;
-/// `MTU_MIN` rounded up, as in the manual.
+/// `MTU_MIN` rounded up, as recommended in the manual.
 const MTU_RECOMMENDED: u64 = 4200;
 
-/// Runs all link checks. No finding is fatal if the cluster may fall back to TCP.
-pub fn check(root: &HostRoot, ports: &[Port], host_config: &HostConfig) -> Vec<Finding> {
+/// Runs all link checks. If the cluster may fall back to TCP, no finding is fatal.
+pub fn check(root: &HostRoot, ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
     if ports.is_empty() {
-        return vec![report_no_device(root, host_config.needs_rdma)];
+        return vec![no_device_finding(root, host_config.needs_rdma)];
     }
     let mut findings = Vec::new();
     if !cfg!(feature = "verbs") {
@@ -43,12 +43,12 @@ pub fn check(root: &HostRoot, ports: &[Port], host_config: &HostConfig) -> Vec<F
             );
         }
     }
-    let any_active = ports.iter().any(|port| port.is_active);
+    let has_active_port = ports.iter().any(|port| port.is_active);
     for port in ports {
         if port.is_active {
             findings.extend(check_active_port(root, port));
         } else {
-            findings.push(check_inactive_port(root, port, any_active));
+            findings.push(check_inactive_port(root, port, has_active_port));
         }
         findings.extend(check_pcie_slot(root, port));
     }
@@ -65,7 +65,7 @@ pub fn check(root: &HostRoot, ports: &[Port], host_config: &HostConfig) -> Vec<F
 
 /// Reports that there is no RDMA device. NVIDIA (Mellanox) cards need a driver that some systems do
 /// not load automatically.
-fn report_no_device(root: &HostRoot, needs_rdma: bool) -> Finding {
+fn no_device_finding(root: &HostRoot, needs_rdma: bool) -> Finding {
     let is_nvidia_nic = |address: &String| {
         let read_attribute = |name: &str| {
             root.read_text(format!("sys/bus/pci/devices/{address}/{name}"))
@@ -102,12 +102,12 @@ fn report_no_device(root: &HostRoot, needs_rdma: bool) -> Finding {
     }
 }
 
-fn check_inactive_port(root: &HostRoot, port: &Port, has_active_port: bool) -> Finding {
+fn check_inactive_port(root: &HostRoot, port: &RdmaPort, has_active_port: bool) -> Finding {
     let read_attribute = |name: &str| root.read_text(port.sysfs_path(name)).unwrap_or_default();
     let (state, physical_state) = (read_attribute("state"), read_attribute("phys_state"));
     let (reason, command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
-            "no subnet manager has configured it: run one on a host or switch of the network",
+            "no subnet manager has configured the port: run one on a host or switch in the network",
             Some("systemctl enable --now opensm".to_owned()),
         ),
         (_, Some(interface))
@@ -118,7 +118,9 @@ fn check_inactive_port(root: &HostRoot, port: &Port, has_active_port: bool) -> F
                 Some(format!("ip link set dev {interface} up")),
             )
         }
-        _ if physical_state.contains("LinkUp") => ("the link is up, but the port is not", None),
+        _ if physical_state.contains("LinkUp") => {
+            ("the physical link is up, but the RDMA port is not", None)
+        }
         _ => ("no link partner: check the cable and the switch port", None),
     };
     let text = format!(
@@ -144,12 +146,15 @@ fn is_admin_down(root: &HostRoot, interface: &str) -> bool {
     flags.is_some_and(|flags| flags & 1 == 0)
 }
 
-fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
-    let name = port.name();
+fn check_active_port(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
+    let port_name = port.name();
     let rate = root
         .read_text(port.sysfs_path("rate"))
         .unwrap_or_else(|| "an unknown rate".to_owned());
-    let mut findings = vec![Finding::ok(TOPIC, format!("{name} is active at {rate}"))];
+    let mut findings = vec![Finding::ok(
+        TOPIC,
+        format!("{port_name} is active at {rate}"),
+    )];
     if port.kind == Kind::Roce {
         findings.extend(check_gids(root, port));
     }
@@ -184,8 +189,8 @@ fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
     findings
 }
 
-fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
-    let (name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
+fn check_gids(root: &HostRoot, port: &RdmaPort) -> Vec<Finding> {
+    let (port_name, interface) = (port.name(), port.interface.as_deref().unwrap_or("DEVICE"));
     let mut findings = Vec::new();
     let addresses: Vec<String> = port
         .addresses()
@@ -194,22 +199,22 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
     if !addresses.is_empty() {
         findings.push(Finding::ok(
             TOPIC,
-            format!("{name} uses RoCE v2 on {}", addresses.join(", ")),
+            format!("{port_name} uses RoCE v2 on {}", addresses.join(", ")),
         ));
     } else if port.gids.iter().any(|(_, kind)| kind == "RoCE v2") {
-        let text = format!("{name} has no IP address, so it cannot accept RDMA connections");
+        let text = format!("{port_name} has no IP address, so it cannot accept RDMA connections");
         findings.push(
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     } else {
-        let text = format!("{name} has no RoCE v2 GID, which tenfour and routers require");
+        let text = format!("{port_name} has no RoCE v2 GID, which tenfour and routers require");
         findings.push(
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     }
-    // If this configfs directory was created, it sets the RoCE version of new connections.
+    // If this configfs file exists, it sets the RoCE version of new connections.
     let mode_file = format!(
         "sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode",
         port.device,
@@ -219,25 +224,28 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
         .read_text(&mode_file)
         .is_some_and(|mode| mode.ends_with("v1"))
     {
-        let text = format!("connections from {name} default to RoCE v1, which is not routable");
+        let text =
+            format!("connections from {port_name} default to RoCE v1, which is not routable");
         findings
             .push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode_file}")));
     }
     findings
 }
 
-fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
-    let read_lanes =
-        |prefix: &str| root.read_number(port.device_sysfs_path(&format!("{prefix}_link_width")));
-    let read_speed = |prefix: &str| {
-        let text = root.read_text(port.device_sysfs_path(&format!("{prefix}_link_speed")))?;
+fn check_pcie_slot(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
+    let read_lanes = |attribute_prefix: &str| {
+        root.read_number(port.device_sysfs_path(&format!("{attribute_prefix}_link_width")))
+    };
+    let read_speed = |attribute_prefix: &str| {
+        let text =
+            root.read_text(port.device_sysfs_path(&format!("{attribute_prefix}_link_speed")))?;
         text.split(' ').next()?.parse::<f64>().ok()
     };
     let (current_lanes, max_lanes) = (read_lanes("current")?, read_lanes("max")?);
     let degraded_speed = read_speed("current")
         .zip(read_speed("max"))
         .filter(|(current_speed, max_speed)| current_speed < max_speed);
-    let degraded_link = match degraded_speed {
+    let degraded_link_text = match degraded_speed {
         _ if current_lanes < max_lanes => {
             format!("{current_lanes} of its {max_lanes} PCI Express lanes")
         }
@@ -247,7 +255,7 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
         None => return None,
     };
     let text = format!(
-        "the card of {} uses only {degraded_link}: try another slot, or check its BIOS setting",
+        "the card of {} uses only {degraded_link_text}: try another slot, or check the slot's BIOS settings",
         port.name()
     );
     Some(Finding::warning(TOPIC, text))
@@ -255,8 +263,8 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
 
 /// Checks that nodes and gateways listen on an address of an RDMA device; otherwise they cannot be
 /// reached over RDMA.
-fn check_listen_addresses(ports: &[Port], host_config: &HostConfig) -> Vec<Finding> {
-    let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(Port::addresses).collect();
+fn check_listen_addresses(ports: &[RdmaPort], host_config: &HostConfig) -> Vec<Finding> {
+    let rdma_addresses: Vec<IpAddr> = ports.iter().flat_map(RdmaPort::addresses).collect();
     if rdma_addresses.is_empty() || ports.iter().any(|port| port.kind != Kind::Roce) {
         return Vec::new();
     }
@@ -275,15 +283,16 @@ fn check_listen_addresses(ports: &[Port], host_config: &HostConfig) -> Vec<Findi
             address.is_unspecified() || rdma_addresses.contains(&address)
         };
         let Some((address, is_tcp)) = first_address
-            .filter(|first| !is_rdma_address(*first) && !addresses.any(is_rdma_address))
+            .filter(|candidate| !is_rdma_address(*candidate) && !addresses.any(is_rdma_address))
         else {
             continue;
         };
-        let rdma_addresses: Vec<String> = rdma_addresses.iter().map(ToString::to_string).collect();
-        let (name, rdma_addresses) = (role.name, rdma_addresses.join(", "));
+        let rdma_address_texts: Vec<String> =
+            rdma_addresses.iter().map(ToString::to_string).collect();
+        let (role_name, rdma_address_list) = (role.name, rdma_address_texts.join(", "));
         let text = format!(
-            "the {name} listens on {address}, which is not an address of an RDMA device: \
-             configure it to listen on {rdma_addresses}"
+            "the {role_name} listens on {address}, which is not an address of an RDMA device: \
+             configure it to listen on {rdma_address_list}"
         );
         findings.push(if is_tcp {
             Finding::warning(

@@ -2,13 +2,13 @@
 //! counters.
 
 use super::dcb::TrafficClasses;
-use super::devices::{Kind, Port};
+use super::devices::{Kind, RdmaPort};
 use super::finding::Finding;
 use super::root::HostRoot;
 use std::io;
 
 const TOPIC: &str = "lossless";
-/// The priority that vendors' guides use for RDMA (docs/operations/rdma.md).
+/// The priority that vendors' guides recommend for RDMA traffic (docs/operations/rdma.md).
 const PRIORITY_RECOMMENDED: u8 = 3;
 /// Packet loss counters of mlx5 (kernel: drivers/infiniband/hw/mlx5/counters.c) and Soft-RoCE
 /// (sw/rxe/rxe_hw_counters.c).
@@ -23,7 +23,7 @@ const LOSS_COUNTERS: [&str; 5] = [
 /// Runs all checks. `query_classes` returns an interface's DCB settings.
 pub fn check(
     root: &HostRoot,
-    ports: &[Port],
+    ports: &[RdmaPort],
     traffic_class: u8,
     query_classes: impl Fn(&str) -> io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
@@ -32,13 +32,13 @@ pub fn check(
         findings.extend(check_packet_loss(root, port));
         match &port.interface {
             Some(interface) if !port.is_software => {
-                findings.extend(check_card(
+                findings.extend(check_card_qos(
                     root,
                     interface,
                     traffic_class >> 2,
                     query_classes(interface),
                 ));
-                findings.extend(report_congestion(root, port));
+                findings.extend(congestion_finding(root, port));
             }
             _ => {
                 let text = format!(
@@ -52,20 +52,20 @@ pub fn check(
     findings
 }
 
-fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
+fn check_packet_loss(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter = |name: &&'static str| {
         Some((
             *name,
             root.read_number(port.sysfs_path(&format!("hw_counters/{name}")))?,
         ))
     };
-    let counts: Vec<_> = LOSS_COUNTERS.iter().filter_map(read_counter).collect();
-    let nonzero_counters: Vec<String> = counts
+    let loss_counters: Vec<_> = LOSS_COUNTERS.iter().filter_map(read_counter).collect();
+    let nonzero_counters: Vec<String> = loss_counters
         .iter()
         .filter(|(_, count)| *count > 0)
         .map(|(name, count)| format!("{name} {count}"))
         .collect();
-    if counts.is_empty() {
+    if loss_counters.is_empty() {
         return Some(Finding::unchecked(
             TOPIC,
             format!("{} does not report packet loss counters", port.name()),
@@ -78,7 +78,7 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
         ));
     }
     let text = format!(
-        "{} has lost packets since it was started ({}): if these counters grow, a switch is \
+        "{} has lost packets since its counters were reset ({}): if these counters grow, a switch is \
          dropping this traffic class, or has no PFC for it",
         port.name(),
         nonzero_counters.join(", ")
@@ -86,18 +86,18 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
     Some(Finding::warning(TOPIC, text))
 }
 
-fn check_card(
+fn check_card_qos(
     root: &HostRoot,
     interface: &str,
     dscp: u8,
-    classes: io::Result<TrafficClasses>,
+    classes_result: io::Result<TrafficClasses>,
 ) -> Vec<Finding> {
-    // NVIDIA's driver package provides `mlnx_qos`, and shows the trust mode in sysfs. Otherwise,
-    // adding the first DSCP mapping switches the card to DSCP trust ("net/mlx5e: Add dcbnl dscp to
-    // priority support").
+    // If NVIDIA's driver package is installed, it provides `mlnx_qos` and shows the trust mode in
+    // sysfs. With the in-kernel driver, the card trusts DSCP as soon as at least one DSCP value is
+    // mapped to a priority (kernel commit "net/mlx5e: Add dcbnl dscp to priority support").
     let has_mlnx_qos = root.exists("usr/bin/mlnx_qos");
     let trust_mode = root.read_text(format!("sys/class/net/{interface}/qos/trust"));
-    let classes = match classes {
+    let classes = match classes_result {
         Ok(classes) => classes,
         Err(error) => {
             let text = format!(
@@ -115,7 +115,7 @@ fn check_card(
         .unwrap_or(PRIORITY_RECOMMENDED);
     let mut findings = Vec::new();
     if !trusts_dscp || mapped_priority.is_none_or(|priority| priority == 0) {
-        let reason = match trusts_dscp {
+        let problem = match trusts_dscp {
             false => "ignores the DSCP of packets".to_owned(),
             true => {
                 format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic")
@@ -126,7 +126,7 @@ fn check_card(
             true => format!("mlnx_qos -i {interface} --dscp2prio set,{dscp},{priority}"),
             false => format!("dcb app replace dev {interface} dscp-prio {dscp}:{priority}"),
         };
-        findings.push(Finding::warning(TOPIC, format!("{interface} {reason}")).with_fix(command));
+        findings.push(Finding::warning(TOPIC, format!("{interface} {problem}")).with_fix(command));
     } else {
         findings.push(Finding::ok(
             TOPIC,
@@ -169,8 +169,8 @@ fn check_card(
     findings
 }
 
-/// Checks ECN, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit Congestion
-/// Notification).
+/// Checks the ECN settings, which only NVIDIA's driver package exposes (docs.nvidia.com, Explicit
+/// Congestion Notification).
 fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> {
     let files = ["roce_np", "roce_rp"]
         .map(|ecn_role| format!("sys/class/net/{interface}/ecn/{ecn_role}/enable/{priority}"));
@@ -188,11 +188,13 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
     if disabled_files.peek().is_none() {
         return Some(Finding::ok(
             TOPIC,
-            format!("{interface} has ECN enabled: it slows down when switches mark packets"),
+            format!(
+                "{interface} has ECN enabled: it reduces its send rate when switches signal congestion"
+            ),
         ));
     }
     let text = format!(
-        "{interface} has ECN disabled for priority {priority}, so pause frames spread through the \
+        "{interface} has ECN disabled for priority {priority}, so congestion makes pause frames spread through the \
          network"
     );
     Some(
@@ -202,7 +204,7 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
     )
 }
 
-fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
+fn congestion_finding(root: &HostRoot, port: &RdmaPort) -> Option<Finding> {
     let read_counter =
         |name: &str| root.read_number(port.sysfs_path(&format!("hw_counters/{name}")));
     let (marked_packets, notifications_sent) = (
@@ -210,9 +212,9 @@ fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
         read_counter("np_cnp_sent")?,
     );
     let notifications_handled = read_counter("rp_cnp_handled")?;
-    let name = port.name();
+    let port_name = port.name();
     let text = format!(
-        "{name}: {marked_packets} ECN-marked packets received, {notifications_sent} congestion notifications sent, \
+        "{port_name}: {marked_packets} ECN-marked packets received, {notifications_sent} congestion notifications sent, \
          {notifications_handled} handled"
     );
     Some(Finding::ok(TOPIC, text))

@@ -1,26 +1,25 @@
 //! Checks the PCI path between RDMA cards, memory and GPUs: the IOMMU, Access Control Services
 //! (ACS), and GPU peer memory drivers.
 
-use super::devices::Port;
+use super::devices::RdmaPort;
 use super::finding::Finding;
 use super::root::HostRoot;
 use std::fs;
 
 const TOPIC: &str = "pci";
-/// From the kernel's include/uapi/linux/pci_regs.h: the offset of the extended capabilities, the
-/// ACS capability id, its control register, and the bits that redirect peer-to-peer traffic to the
-/// root complex.
+/// Constants from the kernel's include/uapi/linux/pci_regs.h. `ACS_REDIRECT_BITS` are the bits of
+/// the ACS control register that redirect peer-to-peer traffic to the root complex.
 const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS_CAPABILITY_ID: u32 = 0x0d;
-const ACS_CONTROL: usize = 6;
+const ACS_CONTROL_OFFSET: usize = 6;
 const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
-/// Maximum number of capabilities that fit in the configuration space. Bounds the walk of a cyclic
-/// list.
+/// Maximum number of capabilities that fit in the PCI configuration space. The limit ends the
+/// traversal if the capability list has a cycle.
 const CAPABILITIES_MAX: usize = 960;
 
 /// Runs all PCI checks.
-pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
-    let mut cards: Vec<&Port> = ports.iter().filter(|port| !port.is_software).collect();
+pub fn check(root: &HostRoot, ports: &[RdmaPort]) -> Vec<Finding> {
+    let mut cards: Vec<&RdmaPort> = ports.iter().filter(|port| !port.is_software).collect();
     cards.dedup_by_key(|port| &port.device);
     let mut findings: Vec<Finding> = cards
         .iter()
@@ -35,22 +34,22 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
 
 /// Checks whether the IOMMU translates the card's addresses. An IOMMU group of type `identity` is
 /// in passthrough mode (Documentation/ABI/testing/sysfs-kernel-iommu_groups).
-fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
-    let device = &card.device;
+fn check_iommu(root: &HostRoot, card: &RdmaPort) -> Option<Finding> {
+    let device_name = &card.device;
     let Some(group_type) = root.read_text(card.device_sysfs_path("iommu_group/type")) else {
         return Some(Finding::ok(
             TOPIC,
-            format!("no IOMMU is between {device} and memory"),
+            format!("{device_name} accesses memory without an IOMMU"),
         ));
     };
     if group_type == "identity" {
         return Some(Finding::ok(
             TOPIC,
-            format!("the IOMMU is in passthrough mode for {device}"),
+            format!("the IOMMU is in passthrough mode for {device_name}"),
         ));
     }
     let text = format!(
-        "the IOMMU translates every address for {device} ({group_type}), which reduces throughput: boot \
+        "the IOMMU translates every address for {device_name} ({group_type}), which reduces throughput: boot \
          with `iommu=pt` to enable passthrough for the host's own devices"
     );
     let command = "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
@@ -74,7 +73,7 @@ fn has_gpu(root: &HostRoot) -> bool {
 /// GPUDirect RDMA needs either DMA-BUF, which NVIDIA's open kernel modules support, or a peer
 /// memory module (docs.nvidia.com, GPUDirect RDMA).
 fn check_peer_memory(root: &HostRoot) -> Finding {
-    let version = root
+    let driver_version = root
         .read_text("proc/driver/nvidia/version")
         .unwrap_or_default();
     let module = ["nvidia_peermem", "nv_peer_mem"]
@@ -85,7 +84,7 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
             TOPIC,
             format!("RDMA cards can access GPU memory ({module})"),
         ),
-        None if version.contains("Open Kernel Module")
+        None if driver_version.contains("Open Kernel Module")
             && root.kernel_version() >= Some((5, 12)) =>
         {
             Finding::ok(TOPIC, "RDMA cards can access GPU memory (DMA-BUF)")
@@ -100,18 +99,18 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
     }
 }
 
-/// Finds bridges that route transfers between a card and a GPU through the CPU.
+/// Finds PCI bridges that route transfers between an RDMA card and a GPU through the CPU.
 fn check_acs(root: &HostRoot) -> Finding {
     let (mut redirecting_bridges, mut is_unreadable) = (Vec::new(), false);
     for address in root.list_dir("sys/bus/pci/devices") {
         if !device_attribute(root, &address, "class").starts_with("0x0604") {
             continue;
         }
-        let registers = fs::read(root.path(format!("sys/bus/pci/devices/{address}/config")))
+        let config_space = fs::read(root.path(format!("sys/bus/pci/devices/{address}/config")))
             .unwrap_or_default();
         // Non-root users can read only the first 64 bytes.
-        is_unreadable |= registers.len() < EXTENDED_CAPABILITIES_OFFSET;
-        if acs_control(&registers).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
+        is_unreadable |= config_space.len() < EXTENDED_CAPABILITIES_OFFSET;
+        if read_acs_control(&config_space).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
             redirecting_bridges.push(address);
         }
     }
@@ -128,7 +127,7 @@ fn check_acs(root: &HostRoot) -> Finding {
             let text = format!(
                 "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): \
                  disable ACS at each boot, unless devices are passed through to virtual machines \
-                 here",
+                 on this host",
                 redirecting_bridges.len()
             );
             let disable_command =
@@ -141,13 +140,15 @@ fn check_acs(root: &HostRoot) -> Finding {
     }
 }
 
-fn acs_control(registers: &[u8]) -> Option<u16> {
+fn read_acs_control(config_space: &[u8]) -> Option<u16> {
     let mut offset = EXTENDED_CAPABILITIES_OFFSET;
     for _ in 0..CAPABILITIES_MAX {
-        let header = u32::from_le_bytes(*registers.get(offset..)?.first_chunk()?);
+        let header = u32::from_le_bytes(*config_space.get(offset..)?.first_chunk()?);
         if header & 0xffff == ACS_CAPABILITY_ID {
             return Some(u16::from_le_bytes(
-                *registers.get(offset + ACS_CONTROL..)?.first_chunk()?,
+                *config_space
+                    .get(offset + ACS_CONTROL_OFFSET..)?
+                    .first_chunk()?,
             ));
         }
         offset = (header >> 20) as usize;
@@ -173,13 +174,13 @@ mod tests {
 
     fn run_checks(files: &[(&str, &str)], acs_control_bits: u8) -> Vec<Finding> {
         let (_dir, root) = fake_host(&[HEALTHY_CARD_FILES, files].concat());
-        let mut registers = vec![0; 4096];
+        let mut config_space = vec![0; 4096];
         // An unrelated capability, followed by ACS at 0x148.
-        registers[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
-        registers[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS_CAPABILITY_ID).to_le_bytes());
-        registers[0x14e] = acs_control_bits;
+        config_space[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
+        config_space[0x148..0x14c].copy_from_slice(&(1 << 16 | ACS_CAPABILITY_ID).to_le_bytes());
+        config_space[0x14e] = acs_control_bits;
         if root.exists(BRIDGE_DIR) {
-            fs::write(root.path(format!("{BRIDGE_DIR}/config")), registers).unwrap();
+            fs::write(root.path(format!("{BRIDGE_DIR}/config")), config_space).unwrap();
         }
         check(&root, &ports(&root))
     }
@@ -204,19 +205,22 @@ mod tests {
 
     #[test]
     fn gpudirect_obstacles_are_reported() {
-        let bridge = (&*format!("{BRIDGE_DIR}/class"), "0x060400");
-        let findings = run_checks(&[&GPU_FILES[..], &[bridge]].concat(), 0x1d);
-        let redirected = find_by_prefix(&findings, "1 PCI bridges");
+        let bridge_file = (&*format!("{BRIDGE_DIR}/class"), "0x060400");
+        let findings = run_checks(&[&GPU_FILES[..], &[bridge_file]].concat(), 0x1d);
+        let acs_finding = find_by_prefix(&findings, "1 PCI bridges");
         assert_eq!(
-            redirected.commands,
+            acs_finding.commands,
             ["setpci -s 0000:16:00.0 ECAP_ACS+0x6.w=0000"]
         );
         assert_eq!(
             find_by_prefix(&findings, "RDMA cards cannot access").commands[0],
             "modprobe nvidia-peermem"
         );
-        let module = ("sys/module/nvidia_peermem/refcnt", "0");
-        let findings = run_checks(&[&GPU_FILES[..], &[bridge, module]].concat(), 0x01);
+        let module_file = ("sys/module/nvidia_peermem/refcnt", "0");
+        let findings = run_checks(
+            &[&GPU_FILES[..], &[bridge_file, module_file]].concat(),
+            0x01,
+        );
         assert!(
             findings
                 .iter()

@@ -1,7 +1,7 @@
 //! Checks that each process can bind its configured listen addresses.
 
 use super::finding::Finding;
-use super::processes::{Process, socket_owner};
+use super::processes::{Process, find_socket_owner};
 use super::roles::{HostConfig, ListenEndpoint, Role};
 use super::root::HostRoot;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -47,7 +47,7 @@ fn check_endpoint(
     local_addresses: &[IpAddr],
     processes: &[Process],
 ) -> Finding {
-    let (name, address, port) = (role.name, &endpoint.address, endpoint.port());
+    let (role_name, address, port) = (role.name, &endpoint.address, endpoint.port());
     let ip = match address {
         HostPort::Ip(address) => Some(address.ip()),
         HostPort::Name(_) => None,
@@ -56,7 +56,7 @@ fn check_endpoint(
         |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_addresses.contains(ip);
     if let Some(ip) = ip.filter(|ip| !local_addresses.is_empty() && !is_local(ip)) {
         let text = format!(
-            "the {name} is configured to listen on {address}, but {ip} is not an address of this \
+            "the {role_name} is configured to listen on {address}, but {ip} is not an address of this \
              host"
         );
         return Finding::fatal(TOPIC, text)
@@ -73,20 +73,20 @@ fn check_endpoint(
         .filter(|_| endpoint.is_tcp)
         .find(is_conflicting)
     else {
-        return Finding::ok(TOPIC, format!("{address} is free for the {name}"));
+        return Finding::ok(TOPIC, format!("{address} is free for the {role_name}"));
     };
-    match socket_owner(root, processes, &conflicting_listener.inode) {
+    match find_socket_owner(root, processes, &conflicting_listener.inode) {
         None => {
             let text = format!(
-                "{address}, the {name}'s listen address, is in use; only root can see by which \
+                "{address}, the {role_name}'s listen address, is in use; only root can see by which \
                  process"
             );
             Finding::unchecked(TOPIC, text).with_fix(format!("ss -ltnp 'sport = :{port}'"))
         }
-        Some(process) if process.role.as_deref() == Some(name) => Finding::ok(
+        Some(process) if process.role.as_deref() == Some(role_name) => Finding::ok(
             TOPIC,
             format!(
-                "the {name} is listening on {address} (process {})",
+                "the {role_name} is listening on {address} (process {})",
                 process.pid
             ),
         ),
@@ -96,7 +96,7 @@ fn check_endpoint(
                 None => process.name.clone(),
             };
             let text = format!(
-                "{address}, the {name}'s listen address, is in use by {owner} (process {})",
+                "{address}, the {role_name}'s listen address, is in use by {owner} (process {})",
                 process.pid
             );
             Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
@@ -110,9 +110,10 @@ fn check_endpoint(
 }
 
 fn read_listeners(root: &HostRoot) -> Vec<Listener> {
-    let text =
+    let socket_tables =
         ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.read_text(file).unwrap_or_default());
-    text.iter()
+    socket_tables
+        .iter()
         .flat_map(|text| text.lines().skip(1))
         .filter_map(parse_listener)
         .collect()
@@ -150,29 +151,29 @@ fn parse_hex_address(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// Returns this host's IP addresses, or none if they cannot be read.
+/// Returns this host's IP addresses, or an empty list if they cannot be read.
 fn read_local_addresses(root: &HostRoot) -> Vec<IpAddr> {
     // A local address is a line `|-- 10.0.0.4` followed by `/32 host LOCAL`.
     let routes = root.read_text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
-    let is_local = |pair: &&[&str]| {
+    let is_local_route = |pair: &&[&str]| {
         pair.get(1)
             .is_some_and(|next_line| next_line.starts_with("/32 host LOCAL"))
     };
-    let ipv4 = lines
+    let ipv4_addresses = lines
         .windows(2)
-        .filter(is_local)
+        .filter(is_local_route)
         .filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
     let interfaces = root.read_text("proc/net/if_inet6").unwrap_or_default();
-    let ipv6 = interfaces.lines().filter_map(|line| {
+    let ipv6_addresses = interfaces.lines().filter_map(|line| {
         let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
         Some(IpAddr::V6(Ipv6Addr::from(digits)))
     });
-    let ipv4: Vec<IpAddr> = ipv4.collect();
-    if ipv4.is_empty() {
-        ipv4
+    let ipv4_addresses: Vec<IpAddr> = ipv4_addresses.collect();
+    if ipv4_addresses.is_empty() {
+        ipv4_addresses
     } else {
-        ipv4.into_iter().chain(ipv6).collect()
+        ipv4_addresses.into_iter().chain(ipv6_addresses).collect()
     }
 }
 
@@ -192,7 +193,7 @@ mod tests {
     const FIB_TRIE: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- \
          10.0.0.4\n        /32 host LOCAL\n";
 
-    fn run_check(name: &'static str, address: &str) -> Finding {
+    fn run_check(role_name: &'static str, address: &str) -> Finding {
         let (_dir, root) = fake_host(&[
             ("proc/net/tcp", PROC_NET_TCP),
             ("proc/net/fib_trie", FIB_TRIE),
@@ -216,7 +217,7 @@ mod tests {
             is_rdma: false,
         };
         let role = Role {
-            name,
+            name: role_name,
             endpoints: vec![endpoint],
             ..Role::default()
         };
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_are_free_or_taken_by_the_right_process() {
+    fn port_conflicts_are_reported_with_their_owner() {
         let nginx_finding = run_check("gateway", "10.0.0.4:9000");
         assert!(
             nginx_finding
@@ -254,11 +255,11 @@ mod tests {
         );
         assert!(
             run_check("meta", "10.0.0.4:9472").text.contains("is free"),
-            "an established connection is not a listener"
+            "an established connection must not count as a listener"
         );
         assert!(
             run_check("meta", "127.0.0.2:9101").text.contains("is free"),
-            "all of 127.0.0.0/8 is local"
+            "every address in 127.0.0.0/8 should count as local"
         );
         let non_local_finding = run_check("meta", "10.0.0.5:9101");
         assert!(

@@ -14,7 +14,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// Returns the systemd system service that the process belongs to, if any.
+    /// Returns the systemd system service (not a user service) that the process belongs to, if any.
     pub fn service(&self, root: &HostRoot) -> Option<String> {
         let cgroup_text = root.read_text(format!("proc/{}/cgroup", self.pid))?;
         let cgroups = cgroup_text
@@ -53,16 +53,16 @@ pub fn list_processes(root: &HostRoot) -> Vec<Process> {
 }
 
 /// Returns the process that has the socket with this inode open.
-pub fn socket_owner(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
-    let socket = format!("socket:[{inode}]");
+pub fn find_socket_owner(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
+    let socket_link_target = format!("socket:[{inode}]");
     let owns_socket = |process: &&Process| {
-        let files = fs::read_dir(root.path(format!("proc/{}/fd", process.pid)))
+        let fd_entries = fs::read_dir(root.path(format!("proc/{}/fd", process.pid)))
             .into_iter()
             .flatten()
             .flatten();
-        files
-            .filter_map(|file| fs::read_link(file.path()).ok())
-            .any(|link_target| link_target.as_os_str() == &*socket)
+        fd_entries
+            .filter_map(|fd_entry| fs::read_link(fd_entry.path()).ok())
+            .any(|link_target| link_target.as_os_str() == &*socket_link_target)
     };
     processes.iter().find(owns_socket).cloned()
 }

@@ -4,7 +4,7 @@
 use anyhow::Result;
 use std::path::{Path, PathBuf};
 use tenfour_daemon::config::{
-    self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHost,
+    self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHostError,
     SharedConfig, default_config_path,
 };
 use tenfour_daemon::process::node::DESCRIPTORS_PER_DISK;
@@ -19,7 +19,7 @@ pub struct HostConfig {
     pub roles: Vec<Role>,
     /// The cluster's addresses and key.
     pub cluster: Option<ClusterSection>,
-    /// Whether any process fails to start without an RDMA device.
+    /// Whether any of the processes needs an RDMA device in order to start.
     pub needs_rdma: bool,
 }
 
@@ -36,16 +36,16 @@ pub struct Role {
     /// The part of `memory_bytes` that an RDMA device locks.
     pub registered_bytes: u64,
     /// Number of file descriptors that the process may need.
-    pub file_descriptors: u64,
+    pub file_descriptor_count: u64,
 }
 
 /// A listen address of a process.
 #[derive(Clone, Debug)]
 pub struct ListenEndpoint {
     pub address: HostPort,
-    /// Whether it accepts TCP connections.
+    /// Whether the endpoint accepts TCP connections.
     pub is_tcp: bool,
-    /// Whether it can accept RDMA connections.
+    /// Whether the endpoint can accept RDMA connections.
     pub is_rdma: bool,
 }
 
@@ -60,7 +60,7 @@ impl ListenEndpoint {
 
     /// Parses a fabric endpoint, for shard traffic or RDMA clients. Returns `None` for a Unix
     /// socket.
-    fn from_fabric(text: &str, fabric: &str) -> Option<Self> {
+    fn parse_fabric_endpoint(text: &str, fabric: &str) -> Option<Self> {
         let (provider, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
             _ => (fabric, text),
@@ -84,36 +84,36 @@ impl ListenEndpoint {
 /// A data directory and its configured capacity.
 pub struct Disk {
     pub dir: PathBuf,
-    /// In bytes; set only for a node's disks.
+    /// Set only for a node's disks.
     pub capacity: Option<u64>,
 }
 
 impl HostConfig {
-    /// Reads `file`, or by default the files in `/etc/tenfour`. Skips roles that this host does not
-    /// run.
-    pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
+    /// Reads `config_path`, or by default the files in `/etc/tenfour`. Skips roles that this host
+    /// does not run.
+    pub fn read(config_path: Option<&Path>, host_name: Option<&str>) -> Result<Self> {
         let mut host_config = Self::default();
-        host_config.add_role::<MetaFile>(file, host)?;
-        host_config.add_role::<NodeFile>(file, host)?;
-        host_config.add_role::<GatewayFile>(file, host)?;
+        host_config.add_role::<MetaFile>(config_path, host_name)?;
+        host_config.add_role::<NodeFile>(config_path, host_name)?;
+        host_config.add_role::<GatewayFile>(config_path, host_name)?;
         Ok(host_config)
     }
 
     fn add_role<T: ProcessFile + Requirements>(
         &mut self,
-        file: Option<&Path>,
-        host: Option<&str>,
+        config_path: Option<&Path>,
+        host_name: Option<&str>,
     ) -> Result<()> {
-        let path = match file {
-            Some(file) if configures_role::<T>(file)? => file.to_owned(),
+        let path = match config_path {
+            Some(config_path) if configures_role::<T>(config_path)? => config_path.to_owned(),
             Some(_) => return Ok(()),
             None => match default_config_path(T::ROLE) {
-                Ok(file) => file,
+                Ok(default_path) => default_path,
                 Err(_) => return Ok(()),
             },
         };
-        let process_config: T = match config::read_process_config(&path, host) {
-            Err(error) if error.is::<RoleNotOnHost>() => return Ok(()),
+        let process_config: T = match config::read_process_config(&path, host_name) {
+            Err(error) if error.is::<RoleNotOnHostError>() => return Ok(()),
             process_config => process_config?,
         };
         self.needs_rdma |= process_config.needs_rdma();
@@ -135,10 +135,10 @@ impl HostConfig {
     }
 }
 
-/// Returns whether `file` can configure this kind of process. A shared file can configure all
-/// kinds.
-fn configures_role<T: ProcessFile>(file: &Path) -> Result<bool> {
-    let table = config::read_table(file)?;
+/// Returns whether the file at `config_path` can configure this kind of process. A shared file can
+/// configure all kinds.
+fn configures_role<T: ProcessFile>(config_path: &Path) -> Result<bool> {
+    let table = config::read_table(config_path)?;
     let file_role = match () {
         () if SharedConfig::is_shared(&table) => T::ROLE,
         () if table.contains_key("peers") => "meta",
@@ -174,7 +174,8 @@ impl Requirements for MetaFile {
         Role {
             endpoints: vec![ListenEndpoint::tcp(&self.listen)],
             disks: vec![disk(&self.folder, None)],
-            file_descriptors: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS) as u64,
+            file_descriptor_count: (meta::required_descriptors(self) + CONNECTION_DESCRIPTORS)
+                as u64,
             ..Role::default()
         }
     }
@@ -190,17 +191,17 @@ impl Requirements for MetaFile {
 
 impl Requirements for NodeFile {
     fn to_role(&self) -> Role {
-        let repair = RepairConfig {
+        let repair_config = RepairConfig {
             memory_bytes: self.repair_memory.as_usize(),
             ..RepairConfig::default()
         };
         let memory_bytes =
-            self.staging.0 + repair.memory_bytes_for_disks(self.targets.len()) as u64;
+            self.staging.0 + repair_config.memory_bytes_for_disks(self.targets.len()) as u64;
         Role {
             endpoints: self
                 .listen
                 .iter()
-                .filter_map(|text| ListenEndpoint::from_fabric(text, &self.fabric))
+                .filter_map(|text| ListenEndpoint::parse_fabric_endpoint(text, &self.fabric))
                 .collect(),
             disks: self
                 .targets
@@ -209,8 +210,8 @@ impl Requirements for NodeFile {
                 .collect(),
             memory_bytes,
             registered_bytes: memory_bytes,
-            file_descriptors: (self.targets.len() * DESCRIPTORS_PER_DISK + CONNECTION_DESCRIPTORS)
-                as u64,
+            file_descriptor_count: (self.targets.len() * DESCRIPTORS_PER_DISK
+                + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -226,7 +227,7 @@ impl Requirements for NodeFile {
 
 impl Requirements for GatewayFile {
     fn to_role(&self) -> Role {
-        let client_memory = if self.rdma_listen.is_empty() {
+        let client_memory_bytes = if self.rdma_listen.is_empty() {
             0
         } else {
             self.rdma_memory.0
@@ -234,15 +235,15 @@ impl Requirements for GatewayFile {
         let rdma_endpoints = self
             .rdma_listen
             .iter()
-            .filter_map(|text| ListenEndpoint::from_fabric(text, "auto"));
+            .filter_map(|text| ListenEndpoint::parse_fabric_endpoint(text, "auto"));
         Role {
             endpoints: [ListenEndpoint::tcp(&self.listen)]
                 .into_iter()
                 .chain(rdma_endpoints)
                 .collect(),
-            memory_bytes: self.pool.0 + self.cache.0 + client_memory,
-            registered_bytes: self.pool.0 + client_memory,
-            file_descriptors: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
+            memory_bytes: self.pool.0 + self.cache.0 + client_memory_bytes,
+            registered_bytes: self.pool.0 + client_memory_bytes,
+            file_descriptor_count: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -288,11 +289,11 @@ gateway = true
     #[test]
     fn shared_file_yields_roles_per_host() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("cluster.toml");
-        std::fs::write(&file, FILE).unwrap();
-        let storage_config = HostConfig::read(Some(&file), Some("storage-2")).unwrap();
+        let config_path = dir.path().join("cluster.toml");
+        std::fs::write(&config_path, FILE).unwrap();
+        let storage_config = HostConfig::read(Some(&config_path), Some("storage-2")).unwrap();
         let [meta, node] = &storage_config.roles[..] else {
-            panic!("{} roles", storage_config.roles.len())
+            panic!("expected 2 roles, found {}", storage_config.roles.len())
         };
         assert_eq!(
             (meta.name, node.name, storage_config.traffic_class()),
@@ -312,25 +313,29 @@ gateway = true
         assert_eq!(
             node.registered_bytes,
             (1 << 30) + 2 * (32 << 20),
-            "includes repair memory for each disk"
+            "the registered memory should include repair memory for each disk"
         );
-        assert!(node.file_descriptors > 1300);
-        let edge_config = HostConfig::read(Some(&file), Some("edge")).unwrap();
+        assert!(node.file_descriptor_count > 1300);
+        let edge_config = HostConfig::read(Some(&config_path), Some("edge")).unwrap();
         let endpoints = &edge_config.roles[0].endpoints;
         assert!(
             edge_config.needs_rdma && endpoints.len() == 2 && !endpoints[1].is_tcp,
             "{endpoints:?}"
         );
-        assert!(HostConfig::read(Some(&file), Some("nobody")).is_err());
+        assert!(HostConfig::read(Some(&config_path), Some("nobody")).is_err());
     }
 
     #[test]
     fn single_process_file_yields_one_role() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("g.toml");
-        let cluster = "[cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
-        std::fs::write(&file, format!("listen = '10.0.0.7:9000'\n{cluster}")).unwrap();
-        let host_config = HostConfig::read(Some(&file), None).unwrap();
+        let config_path = dir.path().join("g.toml");
+        let cluster_section = "[cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
+        std::fs::write(
+            &config_path,
+            format!("listen = '10.0.0.7:9000'\n{cluster_section}"),
+        )
+        .unwrap();
+        let host_config = HostConfig::read(Some(&config_path), None).unwrap();
         let names: Vec<_> = host_config.roles.iter().map(|role| role.name).collect();
         assert_eq!(
             (names, host_config.traffic_class()),

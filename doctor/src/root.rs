@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 pub struct HostRoot(PathBuf);
 
 impl HostRoot {
-    /// `dir` is `/`, or a directory that mocks it.
+    /// `dir` is `/`, or in tests a directory that stands in for it.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self(dir.into())
     }
@@ -45,8 +45,8 @@ impl HostRoot {
         self.path(path).exists()
     }
 
-    /// Returns whether the path definitely does not exist. False if that cannot be determined, as
-    /// for a non-root user without permission.
+    /// Returns whether the path definitely does not exist. Returns `false` if the lookup fails, for
+    /// example for lack of permission.
     pub fn is_absent(&self, path: impl AsRef<Path>) -> bool {
         self.path(path).try_exists().is_ok_and(|exists| !exists)
     }
@@ -58,8 +58,9 @@ impl HostRoot {
         Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
     }
 
-    /// Returns a value from `/proc/meminfo`, in bytes or as a page count.
-    pub fn meminfo(&self, name: &str) -> Option<u64> {
+    /// Returns a value from `/proc/meminfo`: in bytes if it is given in kB, and otherwise unchanged
+    /// (a page count).
+    pub fn read_meminfo(&self, name: &str) -> Option<u64> {
         let text = self.read_text("proc/meminfo")?;
         let line = text
             .lines()
@@ -103,7 +104,10 @@ mod tests {
         ]);
         assert_eq!(root.kernel_version(), Some((6, 12)));
         assert_eq!(
-            (root.meminfo("MemTotal"), root.meminfo("HugePages_Free")),
+            (
+                root.read_meminfo("MemTotal"),
+                root.read_meminfo("HugePages_Free")
+            ),
             (Some(16 << 20), Some(12))
         );
         assert_eq!(

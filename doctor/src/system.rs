@@ -18,14 +18,14 @@ const TIME_SERVICES: [&str; 6] = [
 const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
 pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
-    let mut findings = vec![check_version(root)];
+    let mut findings = vec![check_kernel_version(root)];
     findings.extend(check_io_uring(root));
     findings.extend(check_clock_source(root));
     findings.push(check_time_service(root, processes));
     findings
 }
 
-fn check_version(root: &HostRoot) -> Finding {
+fn check_kernel_version(root: &HostRoot) -> Finding {
     match root.kernel_version() {
         // `IORING_OP_READ` requires Linux 5.6 (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
@@ -35,11 +35,11 @@ fn check_version(root: &HostRoot) -> Finding {
             );
             Finding::warning(KERNEL_TOPIC, text)
         }
-        // See client/python/README.md for the reason.
+        // client/python/README.md explains why programs that fork need Linux 5.12.
         Some((major, minor)) if (major, minor) < (5, 12) => {
             let text = format!(
                 "Linux {major}.{minor} is supported, but RDMA clients in programs that fork need \
-                 5.12"
+                 Linux 5.12 or later"
             );
             Finding::warning(KERNEL_TOPIC, text)
         }
@@ -55,7 +55,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
         return None;
     }
     let text = "nodes read sequentially, because io_uring is disabled";
-    let with_fix = |finding: Finding, command: &str| {
+    let with_sysctl_fix = |finding: Finding, command: &str| {
         finding.with_fix(command).with_fix(format!(
             "echo \"{}\" > /etc/sysctl.d/90-tenfour.conf",
             command.trim_start_matches("sysctl -w ")
@@ -78,13 +78,13 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
                 if tenfour_gid.is_some() && tenfour_gid == io_uring_gid {
                     return Some(Finding::ok(KERNEL_TOPIC, "io_uring is available to nodes"));
                 }
-                let text = format!("{text} for all groups but one");
-                with_fix(
+                let text = format!("{text} except for one group, which is not `tenfour`");
+                with_sysctl_fix(
                     Finding::warning(KERNEL_TOPIC, text),
                     "sysctl -w kernel.io_uring_group=$(id -g tenfour)",
                 )
             }
-            Some(_) => with_fix(
+            Some(_) => with_sysctl_fix(
                 Finding::warning(KERNEL_TOPIC, text),
                 "sysctl -w kernel.io_uring_disabled=0",
             ),
@@ -92,7 +92,8 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     )
 }
 
-/// With a slow clock source, each clock read costs a system call, or a microsecond on a slow bus.
+/// Warns about a slow clock source. With such a source, each clock read costs a system call, or
+/// about a microsecond of bus access.
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let current_source = root.read_text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&current_source.as_str()) {
@@ -234,11 +235,11 @@ mod tests {
 
     #[test]
     fn io_uring_group_must_be_tenfour() {
-        let check_with_group = |group: &str| {
+        let check_with_group = |gid: &str| {
             run_checks(&[
                 ("proc/sys/kernel/osrelease", "6.12.3"),
                 ("proc/sys/kernel/io_uring_disabled", "1"),
-                ("proc/sys/kernel/io_uring_group", group),
+                ("proc/sys/kernel/io_uring_group", gid),
                 ("etc/group", "root:x:0:\ntenfour:x:998:\n"),
             ])
         };

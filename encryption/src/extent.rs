@@ -1,19 +1,20 @@
 //! Encryption of an extent, the part of an object that is stored in one stripe. An extent is split
-//! into separately authenticated 64 KiB chunks, called packages, so that a range can be read on its
-//! own.
+//! into separately authenticated 64 KiB chunks, called packages, so that a range can be read
+//! without decrypting the whole extent.
 //!
-//! Extents in a manifest count plaintext bytes. The stored form is longer by [`TRAILER_BYTES`] per
-//! package: see [`stored_bytes`].
+//! A manifest records an extent's length in plaintext bytes. The stored form is longer by
+//! [`TRAILER_BYTES`] per package: see [`stored_bytes`].
 //!
 //! A package decrypts only at the position where it was encrypted. Its key is derived from the
-//! object's key, the stripe id and the offset, and its number and a last-package flag are
-//! authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from another
-//! stripe.
+//! object's key, the stripe id and the extent's offset. The package number and a last-package flag
+//! are authenticated. Packages therefore cannot be moved, swapped, dropped, or replayed from
+//! another stripe.
 //!
-//! Invariant: no nonce is reused with the same key. Each key belongs to one offset of one stripe,
-//! which is written once. Even if a stripe id were issued twice (replicas restored from old copies
-//! of their directories, or a machine resumed twice), the nonces would differ, because they start
-//! at a random value each time an extent is encrypted.
+//! Invariant: no nonce is reused with the same key. Each derived key belongs to one offset of one
+//! stripe, and a stripe is written only once. A stripe id could still be issued twice, if metadata
+//! replicas are restored from old copies of their directories or a machine snapshot is resumed
+//! twice. Even then the nonces differ, because they start at a random value each time an extent is
+//! encrypted.
 
 use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -50,7 +51,7 @@ pub struct PackageRange {
     pub first_package: u32,
     /// Byte range of the packages, relative to the start of the stored extent.
     pub stored_range: Range<usize>,
-    /// Plaintext bytes of the first package that precede the range.
+    /// Number of plaintext bytes in the first package that precede the requested range.
     pub skip_bytes: usize,
 }
 
@@ -58,8 +59,8 @@ pub struct PackageRange {
 /// plaintext.
 pub fn covering_packages(range: Range<usize>, extent_len: usize) -> PackageRange {
     let first_package = range.start / PACKAGE_PLAINTEXT_BYTES;
-    let end = range.end.div_ceil(PACKAGE_PLAINTEXT_BYTES) * PACKAGE_BYTES;
-    let stored_range = first_package * PACKAGE_BYTES..end.min(stored_bytes(extent_len));
+    let stored_end = range.end.div_ceil(PACKAGE_PLAINTEXT_BYTES) * PACKAGE_BYTES;
+    let stored_range = first_package * PACKAGE_BYTES..stored_end.min(stored_bytes(extent_len));
     PackageRange {
         first_package: first_package as u32,
         stored_range,
@@ -98,11 +99,11 @@ impl Sealer {
         self.seal_into(plaintext, is_last, output.split_at_mut(start).1);
     }
 
-    /// Like `seal`, but writes to `output`, which must be [`TRAILER_BYTES`] longer than
-    /// `plaintext`. Plaintext is never written there.
+    /// Like `seal`, but writes into `output`, which must be [`TRAILER_BYTES`] longer than
+    /// `plaintext`. `output` never holds plaintext, even temporarily.
     ///
     /// # Panics
-    /// If `output` has another length, or the package exceeds 64 GiB.
+    /// If `output` has the wrong length, or the package exceeds 64 GiB.
     #[allow(clippy::expect_used)] // A package is at most 64 KiB.
     pub fn seal_into(&mut self, plaintext: &[u8], is_last: bool, output: &mut [u8]) {
         let mut nonce = self.base_nonce;
@@ -126,7 +127,7 @@ impl Sealer {
         result.expect("a package is within AES-GCM's length limit");
     }
 
-    /// Encrypts a whole, short extent, and returns its stored form.
+    /// Encrypts a whole extent in memory, and returns its stored form. Intended for short extents.
     pub fn seal_all(mut self, plaintext: &[u8]) -> Vec<u8> {
         let mut output = Vec::with_capacity(stored_bytes(plaintext.len()));
         let mut packages = plaintext.chunks(PACKAGE_PLAINTEXT_BYTES).peekable();
@@ -138,12 +139,12 @@ impl Sealer {
 }
 
 /// Decrypts the packages of an extent.
-pub struct Opener {
+pub struct ExtentDecryptor {
     key: LessSafeKey,
     package_count: u32,
 }
 
-impl Opener {
+impl ExtentDecryptor {
     pub(crate) fn new(key: &DataKey, extent: &Extent) -> Self {
         let package_count = (extent.bytes as usize).div_ceil(PACKAGE_PLAINTEXT_BYTES) as u32;
         Self {
@@ -152,14 +153,15 @@ impl Opener {
         }
     }
 
-    /// Decrypts package `number` into the start of `plaintext`, and returns the plaintext length. A
-    /// buffer of [`PACKAGE_PLAINTEXT_BYTES`] is always large enough.
+    /// Decrypts a package into the start of `plaintext`, and returns the plaintext length. A buffer
+    /// of [`PACKAGE_PLAINTEXT_BYTES`] is always large enough.
     ///
     /// # Errors
-    /// If authentication fails, in which case the output is zeroed, or if `plaintext` is too short.
+    /// If `plaintext` is too short, or if authentication fails. After an authentication failure,
+    /// the output is zeroed.
     pub fn open(
         &self,
-        number: u32,
+        package_number: u32,
         package: &[u8],
         plaintext: &mut [u8],
     ) -> Result<usize, DecryptError> {
@@ -168,20 +170,23 @@ impl Opener {
             .checked_sub(TRAILER_BYTES)
             .ok_or(DecryptError)?;
         let plaintext = plaintext.get_mut(..plaintext_len).ok_or(DecryptError)?;
-        self.open_exact(number, package, plaintext)
+        self.open_exact(package_number, package, plaintext)
             .inspect_err(|DecryptError| plaintext.fill(0))?;
         Ok(plaintext_len)
     }
 
     fn open_exact(
         &self,
-        number: u32,
+        package_number: u32,
         package: &[u8],
         plaintext: &mut [u8],
     ) -> Result<(), DecryptError> {
         let (ciphertext, trailer) = package.split_at(plaintext.len());
         let (tag, nonce) = trailer.split_at(TAG_BYTES);
-        let associated_data = Aad::from(aad(number, number + 1 == self.package_count));
+        let associated_data = Aad::from(aad(
+            package_number,
+            package_number + 1 == self.package_count,
+        ));
         let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
         if is_planted(Bug::AuthTagIgnored) {
             // In counter mode, encrypting also decrypts, but without checking the tag.
@@ -212,20 +217,20 @@ impl DataKey {
     }
 
     /// Returns a decryptor for `extent`, whose length counts plaintext bytes.
-    pub fn opener(&self, extent: &Extent) -> Opener {
-        Opener::new(self, extent)
+    pub fn extent_decryptor(&self, extent: &Extent) -> ExtentDecryptor {
+        ExtentDecryptor::new(self, extent)
     }
 }
 
 /// Derives the key for the extent at `offset` in `stripe`.
 #[allow(clippy::expect_used)] // The lengths are constants.
 fn derive_extent_key(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
-    let id = if is_planted(Bug::StripeNotAuthenticated) {
+    let stripe_id_bytes = if is_planted(Bug::StripeNotAuthenticated) {
         [0; _]
     } else {
         stripe.to_bytes()
     };
-    let info = [&id[..], &offset.to_be_bytes()];
+    let info = [&stripe_id_bytes[..], &offset.to_be_bytes()];
     let secret = Salt::new(HKDF_SHA256, HKDF_SALT).extract(key.bytes());
     let key_material = secret
         .expand(&info, &AES_256_GCM)
@@ -234,14 +239,14 @@ fn derive_extent_key(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKe
 }
 
 /// Returns a package's additional authenticated data.
-fn aad(number: u32, is_last: bool) -> [u8; 5] {
-    let number = if is_planted(Bug::NumberNotAuthenticated) {
+fn aad(package_number: u32, is_last: bool) -> [u8; 5] {
+    let package_number = if is_planted(Bug::PackageNumberNotAuthenticated) {
         0
     } else {
-        number
+        package_number
     };
-    let is_last = is_last && !is_planted(Bug::EndNotAuthenticated);
-    let [a, b, c, d] = number.to_be_bytes();
+    let is_last = is_last && !is_planted(Bug::LastPackageFlagNotAuthenticated);
+    let [a, b, c, d] = package_number.to_be_bytes();
     [a, b, c, d, u8::from(is_last)]
 }
 
@@ -258,8 +263,8 @@ mod tests {
     };
     const OFFSET: u32 = 777;
 
-    fn test_plaintext(bytes: usize) -> Vec<u8> {
-        (0..bytes)
+    fn test_plaintext(len: usize) -> Vec<u8> {
+        (0..len)
             .map(|index| (index.wrapping_mul(2_654_435_761) >> 11) as u8)
             .collect()
     }
@@ -271,20 +276,22 @@ mod tests {
         range: Range<usize>,
         extent_len: usize,
     ) -> Result<Vec<u8>, DecryptError> {
-        let opener = key.opener(&Extent {
+        let decryptor = key.extent_decryptor(&Extent {
             stripe: STRIPE,
             offset: OFFSET,
             bytes: extent_len as u32,
         });
         let PackageRange {
-            first_package: first,
+            first_package: first_package_number,
             stored_range,
-            skip_bytes: skipped,
+            skip_bytes: skipped_bytes,
         } = covering_packages(range.clone(), extent_len);
         let mut plaintext = Vec::new();
-        for (number, package) in (first..).zip(ciphertext[stored_range].chunks(PACKAGE_BYTES)) {
+        for (number, package) in
+            (first_package_number..).zip(ciphertext[stored_range].chunks(PACKAGE_BYTES))
+        {
             let mut buffer = vec![0; PACKAGE_PLAINTEXT_BYTES];
-            let result = opener.open(number, package, &mut buffer);
+            let result = decryptor.open(number, package, &mut buffer);
             assert!(
                 result.is_ok() || buffer.iter().all(|byte| *byte == 0),
                 "the output must be zeroed on failure"
@@ -295,18 +302,18 @@ mod tests {
             plaintext.len() < range.len() + 2 * PACKAGE_PLAINTEXT_BYTES,
             "more packages were read than necessary"
         );
-        Ok(plaintext[skipped..skipped + range.len()].to_vec())
+        Ok(plaintext[skipped_bytes..skipped_bytes + range.len()].to_vec())
     }
 
-    /// Generates lengths near package boundaries, and arbitrary ones.
+    /// Generates arbitrary lengths, with a bias towards package boundaries.
     fn lengths() -> impl Strategy<Value = usize> {
         let near_boundary = (1..4_usize, 0..5_usize)
-            .prop_map(|(packages, delta)| packages * PACKAGE_PLAINTEXT_BYTES + delta - 2);
+            .prop_map(|(package_count, delta)| package_count * PACKAGE_PLAINTEXT_BYTES + delta - 2);
         prop_oneof![near_boundary, 1..100_usize, 1..4 * PACKAGE_PLAINTEXT_BYTES]
     }
 
     #[test]
-    fn lengths_at_package_boundaries() {
+    fn stored_and_plaintext_lengths_convert_at_package_boundaries() {
         for (plaintext_len, stored_len) in [
             (0, 0),
             (1, 1 + TRAILER_BYTES),
@@ -327,7 +334,7 @@ mod tests {
         assert_eq!(
             plaintext_bytes(PACKAGE_BYTES + 3),
             PACKAGE_PLAINTEXT_BYTES,
-            "too little space for a one-byte package"
+            "3 extra bytes are too few for another package, so they must not add plaintext capacity"
         );
     }
 
@@ -337,14 +344,15 @@ mod tests {
             DataKey::random(),
             test_plaintext(2 * PACKAGE_PLAINTEXT_BYTES),
         );
-        let [first, second] = [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plaintext));
+        let [first_ciphertext, second_ciphertext] =
+            [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plaintext));
         let nonces = |ciphertext: &[u8]| {
             ciphertext
                 .chunks(PACKAGE_BYTES)
                 .map(|package| package[PACKAGE_BYTES - NONCE_LEN..].to_vec())
                 .collect()
         };
-        let all_nonces: [Vec<Vec<u8>>; 2] = [nonces(&first), nonces(&second)];
+        let all_nonces: [Vec<Vec<u8>>; 2] = [nonces(&first_ciphertext), nonces(&second_ciphertext)];
         let distinct_nonces: std::collections::BTreeSet<&Vec<u8>> =
             all_nonces.iter().flatten().collect();
         assert_eq!(
@@ -353,13 +361,13 @@ mod tests {
             "nonces must differ even if a stripe id is reused"
         );
         assert!(
-            first
+            first_ciphertext
                 .chunks(16)
-                .zip(second.chunks(16))
+                .zip(second_ciphertext.chunks(16))
                 .all(|(first, second)| first != second)
         );
         assert!(
-            first
+            first_ciphertext
                 .chunks(16)
                 .zip(plaintext.chunks(16))
                 .all(|(first, plaintext_block)| first != plaintext_block)

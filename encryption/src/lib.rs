@@ -3,7 +3,8 @@
 //! Data is encrypted before it is erasure-coded, so nodes, scrub and repair never see plaintext.
 //!
 //! Start at [`extent`], which encrypts the part of an object that is stored in one stripe.
-//! [`data_key`] has the per-object keys, and [`wrap`] the keys that encrypt them.
+//! [`data_key`] defines the per-object keys, and [`wrap`] defines the keys that encrypt the data
+//! keys.
 
 pub mod data_key;
 pub mod extent;
@@ -11,8 +12,8 @@ pub mod wrap;
 
 pub use data_key::DataKey;
 pub use extent::{
-    Opener, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, Sealer, TRAILER_BYTES, covering_packages,
-    plaintext_bytes, stored_bytes,
+    ExtentDecryptor, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, Sealer, TRAILER_BYTES,
+    covering_packages, plaintext_bytes, stored_bytes,
 };
 pub use wrap::WrappingKey;
 

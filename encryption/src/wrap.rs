@@ -1,9 +1,9 @@
-//! Key-encryption keys: a keyring's key, the key that seals a keyring, and the key that a client
-//! sends with each request (SSE-C).
+//! Key-encryption keys. These are the keys in the cluster's keyring, the master key that encrypts
+//! the keyring, and the key that an SSE-C client sends with each request.
 //!
-//! Invariant: no AES-GCM key is used twice. Each wrap derives a fresh key from a random 192-bit
-//! salt, so one key can wrap any number of others. Random 96-bit nonces alone would limit it to 2³²
-//! wraps, which a busy cluster reaches within days.
+//! Invariant: no AES-GCM key is used twice. Each wrap operation derives a fresh key from a random
+//! 192-bit salt, so one key can wrap any number of other keys. With only random 96-bit nonces, a
+//! key would be limited to 2³² wrap operations, which a busy cluster reaches within days.
 
 use crate::data_key::KEY_BYTES;
 use crate::{DataKey, DecryptError};
@@ -13,7 +13,7 @@ use std::fmt;
 use zeroize::Zeroizing;
 
 /// Size of a wrapped key: salt, encrypted key and tag.
-pub const WRAPPED_BYTES: usize = SALT_BYTES + KEY_BYTES + TAG_BYTES;
+pub const WRAPPED_KEY_BYTES: usize = SALT_BYTES + KEY_BYTES + TAG_BYTES;
 
 const SALT_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
@@ -48,7 +48,7 @@ impl WrappingKey {
     /// If the operating system's random number generator fails.
     #[allow(clippy::expect_used)] // The Linux RNG does not fail after boot, and a key is far below AES-GCM's length limit.
     pub fn wrap(&self, key: &DataKey, context: &[u8]) -> Vec<u8> {
-        let mut wrapped_key = vec![0; WRAPPED_BYTES];
+        let mut wrapped_key = vec![0; WRAPPED_KEY_BYTES];
         let (salt, ciphertext_and_tag) = wrapped_key.split_at_mut(SALT_BYTES);
         let (ciphertext, tag) = ciphertext_and_tag.split_at_mut(KEY_BYTES);
         getrandom::fill(salt).expect("failed to get random bytes from the operating system");
@@ -101,7 +101,7 @@ mod tests {
     fn only_the_same_key_and_context_unwrap() {
         let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
         let wrapped_key = wrapping_key.wrap(&key, b"here");
-        assert_eq!(wrapped_key.len(), WRAPPED_BYTES);
+        assert_eq!(wrapped_key.len(), WRAPPED_KEY_BYTES);
         assert_eq!(
             wrapping_key.unwrap(&wrapped_key, b"here").unwrap().bytes(),
             key.bytes()
@@ -129,9 +129,16 @@ mod tests {
     #[test]
     fn wrapping_is_randomized_and_debug_hides_keys() {
         let (wrapping_key, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
-        let (first, second) = (wrapping_key.wrap(&key, b""), wrapping_key.wrap(&key, b""));
-        assert_ne!(first[..SALT_BYTES], second[..SALT_BYTES]);
-        assert_ne!(first[SALT_BYTES..], second[SALT_BYTES..]);
+        let (first_wrapped_key, second_wrapped_key) =
+            (wrapping_key.wrap(&key, b""), wrapping_key.wrap(&key, b""));
+        assert_ne!(
+            first_wrapped_key[..SALT_BYTES],
+            second_wrapped_key[..SALT_BYTES]
+        );
+        assert_ne!(
+            first_wrapped_key[SALT_BYTES..],
+            second_wrapped_key[SALT_BYTES..]
+        );
         let debug_output = format!("{wrapping_key:?} {key:?}");
         assert_eq!(debug_output, "WrappingKey(…) DataKey(…)");
     }

@@ -1,5 +1,5 @@
-//! Tests that modified, moved, dropped or replayed packages are rejected, and that each forgery is
-//! accepted when the corresponding bug is deliberately injected (feature `planted-bugs`).
+//! Tests that modified, moved, dropped or replayed packages are rejected. With the `planted-bugs`
+//! feature, also checks that each forgery is accepted when the corresponding bug is injected.
 
 use tenfour_encryption::{DataKey, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES};
 use tenfour_types::bugs::Bug;
@@ -15,21 +15,21 @@ const PACKAGE_COUNT: usize = 3;
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Forgery {
     /// One bit is flipped.
-    Flipped,
+    FlippedBit,
     /// A package is replaced by the one at the same position in an earlier stripe of the same
     /// object or upload.
-    Replayed,
+    ReplayedPackage,
     /// Two packages are swapped.
-    Swapped,
+    SwappedPackages,
     /// The last package is dropped, and the extent's length is reduced to match.
     Truncated,
 }
 
 const FORGERIES: [(Forgery, Bug); 4] = [
-    (Forgery::Flipped, Bug::AuthTagIgnored),
-    (Forgery::Replayed, Bug::StripeNotAuthenticated),
-    (Forgery::Swapped, Bug::NumberNotAuthenticated),
-    (Forgery::Truncated, Bug::EndNotAuthenticated),
+    (Forgery::FlippedBit, Bug::AuthTagIgnored),
+    (Forgery::ReplayedPackage, Bug::StripeNotAuthenticated),
+    (Forgery::SwappedPackages, Bug::PackageNumberNotAuthenticated),
+    (Forgery::Truncated, Bug::LastPackageFlagNotAuthenticated),
 ];
 
 /// Whether the extent still decrypts after the forgery.
@@ -41,8 +41,8 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
     let mut ciphertext = key.sealer(STRIPE, 0).seal_all(&plaintext);
     match forgery {
         None => {}
-        Some(Forgery::Flipped) => ciphertext[PACKAGE_BYTES + 5] ^= 1,
-        Some(Forgery::Replayed) => {
+        Some(Forgery::FlippedBit) => ciphertext[PACKAGE_BYTES + 5] ^= 1,
+        Some(Forgery::ReplayedPackage) => {
             let earlier_ciphertext = key
                 .sealer(
                     StripeId {
@@ -54,24 +54,28 @@ fn is_accepted(forgery: Option<Forgery>) -> bool {
                 .seal_all(&plaintext);
             ciphertext[..PACKAGE_BYTES].copy_from_slice(&earlier_ciphertext[..PACKAGE_BYTES]);
         }
-        Some(Forgery::Swapped) => ciphertext[..2 * PACKAGE_BYTES].rotate_left(PACKAGE_BYTES),
+        Some(Forgery::SwappedPackages) => {
+            ciphertext[..2 * PACKAGE_BYTES].rotate_left(PACKAGE_BYTES);
+        }
         Some(Forgery::Truncated) => ciphertext.truncate(2 * PACKAGE_BYTES),
     }
     let bytes = (ciphertext.len() / PACKAGE_BYTES * PACKAGE_PLAINTEXT_BYTES) as u32;
-    let opener = key.opener(&Extent {
+    let decryptor = key.extent_decryptor(&Extent {
         stripe: STRIPE,
         offset: 0,
         bytes,
     });
-    let decrypts = |(number, package)| {
-        opener
+    let package_decrypts = |(number, package)| {
+        decryptor
             .open(number, package, &mut vec![0; PACKAGE_PLAINTEXT_BYTES])
             .is_ok()
     };
-    (0..).zip(ciphertext.chunks(PACKAGE_BYTES)).all(decrypts)
+    (0..)
+        .zip(ciphertext.chunks(PACKAGE_BYTES))
+        .all(package_decrypts)
 }
 
-/// A single test, because planted bugs are process-wide.
+/// All cases are in one test, because an injected bug affects the whole process.
 #[test]
 fn forgeries_are_rejected_unless_their_bug_is_planted() {
     assert!(is_accepted(None));

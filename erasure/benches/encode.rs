@@ -1,8 +1,12 @@
 //! Compares the encoders, as `tenfour bench encode` does, without building the rest of tenfour.
 //!
-//! Run with `cargo bench -p tenfour-erasure --features bench --bench
-//! encode`. Set `ISAL` to the path of the ISA-L library to include it, `SHARDS` to a list of shard sizes in bytes, `ROUNDS` to the number of rounds, and `MS`
-//! to the duration of each measurement.
+//! Run with `cargo bench -p tenfour-erasure --features bench --bench encode`. Environment
+//! variables:
+//!
+//! - `ISAL`: path of the ISA-L library, to include it in the comparison
+//! - `SHARDS`: comma-separated shard sizes in bytes
+//! - `ROUNDS`: number of rounds
+//! - `MS`: duration of each measurement in milliseconds
 
 use std::env;
 use std::time::Duration;
@@ -21,10 +25,13 @@ fn main() {
         isa_l: env::var_os("ISAL").map(Into::into),
         ..Options::default()
     };
-    if let Ok(lengths) = env::var("SHARDS") {
-        options.shard_bytes = lengths
+    if let Ok(sizes) = env::var("SHARDS") {
+        options.shard_bytes = sizes
             .split(',')
-            .map(|length| length.parse().expect("bytes"))
+            .map(|size| {
+                size.parse()
+                    .expect("SHARDS should be a comma-separated list of sizes in bytes")
+            })
             .collect();
     }
     options.rounds = env_number("ROUNDS").unwrap_or(options.rounds);

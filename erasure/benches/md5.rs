@@ -15,7 +15,7 @@ const ROUNDS: usize = 9;
 const MEASURE_DURATION: Duration = Duration::from_millis(8);
 /// Bytes per stream in each update, as in the gateway.
 const UPDATE_BYTES: usize = 64 << 10;
-/// Memory for cold streams; larger than the last-level cache.
+/// Total size of the streams in the cache-cold runs; larger than the last-level cache.
 const COLD_BYTES: usize = 192 << 20;
 const STREAM_COUNTS: [usize; 5] = [1, 2, 4, 8, 16];
 
@@ -59,42 +59,44 @@ fn main() {
         .iter()
         .for_each(|kernel| print!("{:>16}", kernel.name()));
     println!("   (GB/s of all streams, ratio to md-5)");
-    for count in STREAM_COUNTS {
-        let stride = COLD_BYTES / count;
+    for stream_count in STREAM_COUNTS {
+        let stride = COLD_BYTES / stream_count;
         for (residency, stream_bytes) in [("warm", UPDATE_BYTES), ("cold", stride)] {
-            let streams: Vec<&[u8]> = (0..count)
+            let streams: Vec<&[u8]> = (0..stream_count)
                 .map(|stream| &memory[stream * stride..stream * stride + stream_bytes])
                 .collect();
             let mut samples = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
-                let mut reference = vec![Reference::new(); count];
+                let mut reference_hashers = vec![Reference::new(); stream_count];
                 samples[0].push(measure(&streams, |chunks| {
-                    reference
+                    reference_hashers
                         .iter_mut()
                         .zip(chunks)
                         .for_each(|(md5, chunk)| md5.update(chunk));
                 }));
-                black_box(&reference);
-                let mut sequential = vec![Md5::new(); count];
+                black_box(&reference_hashers);
+                let mut sequential_hashers = vec![Md5::new(); stream_count];
                 samples[1].push(measure(&streams, |chunks| {
-                    sequential
+                    sequential_hashers
                         .iter_mut()
                         .zip(chunks)
                         .for_each(|(md5, chunk)| md5.update(chunk));
                 }));
                 for (kernel, samples) in kernels.iter().zip(&mut samples[2..]) {
-                    let mut parallel = sequential.clone();
+                    let mut parallel_hashers = sequential_hashers.clone();
                     samples.push(measure(&streams, |chunks| {
-                        let mut jobs: Vec<_> =
-                            parallel.iter_mut().zip(chunks.iter().copied()).collect();
+                        let mut jobs: Vec<_> = parallel_hashers
+                            .iter_mut()
+                            .zip(chunks.iter().copied())
+                            .collect();
                         kernel.update(&mut jobs);
                     }));
-                    black_box(&parallel);
+                    black_box(&parallel_hashers);
                 }
             }
             let medians: Vec<f64> = samples.into_iter().map(median).collect();
             print!(
-                "{count:<8}{residency:>8}{:>12.2}{:>12.2}",
+                "{stream_count:<8}{residency:>8}{:>12.2}{:>12.2}",
                 medians[0], medians[1]
             );
             medians[2..]

@@ -1,8 +1,8 @@
 //! Block checksums: one CRC-64/NVME per `CRC_BLOCK_BYTES` of a shard's payload.
 //!
-//! CRC-64/NVME is the checksum that S3 clients send by default, and the block CRCs combine into the
-//! object's without a second pass over the data. It detects accidental corruption only; BLAKE3 over
-//! these checksums protects against tampering.
+//! CRC-64/NVME is the checksum that S3 clients send by default. The block CRCs can be combined into
+//! the object's CRC without a second pass over the data. A CRC detects accidental corruption only;
+//! a BLAKE3 digest over the block CRCs protects against tampering.
 //!
 //! Invariant: a [`BlockSums`] never allocates and never holds more than `CRC_BLOCKS_MAX` values.
 
@@ -22,18 +22,19 @@ pub fn crc64(bytes: &[u8]) -> u64 {
     crc_fast::checksum(Crc64Nvme, bytes)
 }
 
-/// The CRC of `a ++ b` from the CRC of `a`, the CRC of `b` and the length of `b` in bytes.
+/// Returns the CRC of two concatenated byte strings. `a` is the CRC of the first string. `b` is the
+/// CRC of the second string, and `b_bytes` is its length.
 #[must_use]
 pub const fn crc64_combine(a: u64, b: u64, b_bytes: u64) -> u64 {
     if b_bytes == 0 {
         a ^ b
     } else {
-        multiply(a, shift_for(b_bytes)) ^ b
+        multiply_polynomials(a, shift_factor(b_bytes)) ^ b
     }
 }
 
-/// The product modulo the polynomial. Bit 63 is the coefficient of `x^0`.
-const fn multiply(a: u64, mut b: u64) -> u64 {
+/// Multiplies two polynomials modulo the CRC polynomial. Bit 63 is the coefficient of `x^0`.
+const fn multiply_polynomials(a: u64, mut b: u64) -> u64 {
     let mut product = 0;
     let mut bit = 64;
     while bit > 0 {
@@ -44,9 +45,9 @@ const fn multiply(a: u64, mut b: u64) -> u64 {
     product
 }
 
-/// `x^(8 · digit · 16^place)`, indexed by place and digit, so that a shift takes one multiplication
-/// per hexadecimal digit of the length.
-static POWERS: [[u64; 16]; 16] = {
+/// Table of `x^(8 · digit · 16^place)`, indexed by place and digit. With this table, `shift_factor`
+/// needs one multiplication per hexadecimal digit of the length.
+static SHIFT_FACTORS: [[u64; 16]; 16] = {
     let mut powers = [[1 << 63; 16]; 16];
     // `x^(8 · 16^place)`, starting with x^8.
     let mut base = 1 << (63 - 8);
@@ -54,27 +55,28 @@ static POWERS: [[u64; 16]; 16] = {
     while place < powers.len() {
         let mut digit = 1;
         while digit < 16 {
-            powers[place][digit] = multiply(powers[place][digit - 1], base);
+            powers[place][digit] = multiply_polynomials(powers[place][digit - 1], base);
             digit += 1;
         }
-        base = multiply(powers[place][15], base);
+        base = multiply_polynomials(powers[place][15], base);
         place += 1;
     }
     powers
 };
 
-/// Returns `x^(8 · bytes)`, the factor that shifts a CRC over `bytes` following bytes.
-const fn shift_for(bytes: u64) -> u64 {
-    let mut shift = POWERS[0][(bytes & 15) as usize];
+/// Returns `x^(8 · bytes)`. Multiplying a CRC by this factor shifts it past `bytes` further bytes
+/// of data, as needed to combine two CRCs.
+const fn shift_factor(bytes: u64) -> u64 {
+    let mut factor = SHIFT_FACTORS[0][(bytes & 15) as usize];
     let mut place = 1;
     while place < 16 && bytes >> (4 * place) > 0 {
         let digit = bytes >> (4 * place) & 15;
         if digit > 0 {
-            shift = multiply(shift, POWERS[place][digit as usize]);
+            factor = multiply_polynomials(factor, SHIFT_FACTORS[place][digit as usize]);
         }
         place += 1;
     }
-    shift
+    factor
 }
 
 /// Computes the block CRCs of a shard's payload. Blocks beyond `CRC_BLOCKS_MAX` (in a payload
@@ -89,9 +91,9 @@ pub fn block_sums(bytes: &[u8]) -> BlockSums {
 }
 
 /// Verifies `bytes`, which start at block `first_block` of a payload, against that payload's block
-/// checksums. A partial block is checked as if it were complete, so pass whole blocks
-/// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)); only the payload's last block may
-/// be shorter.
+/// checksums. `bytes` must consist of whole blocks
+/// ([`geometry::whole_blocks`](crate::geometry::whole_blocks)), because a partial block fails the
+/// check. Only the payload's last block may be shorter.
 pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(), BadBlock> {
     for (position, block) in bytes.chunks(CRC_BLOCK_BYTES).enumerate() {
         let block_index = first_block.saturating_add(position);
@@ -102,21 +104,21 @@ pub fn verify_blocks(bytes: &[u8], first_block: usize, sums: &[u64]) -> Result<(
     Ok(())
 }
 
-/// Combines block CRCs into the CRC of the whole payload. Returns `None` if their number does not
-/// match `payload_bytes`.
+/// Combines block CRCs into the CRC of the whole payload. Returns `None` if `sums` does not have
+/// exactly one CRC per block of `payload_bytes`.
 #[must_use]
 pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     if sums.len() != payload_bytes.div_ceil(CRC_BLOCK_BYTES) {
         return None;
     }
-    const BLOCK_SHIFT: u64 = shift_for(CRC_BLOCK_BYTES as u64);
-    let (full_block_sums, partial_block_sum) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
+    const BLOCK_SHIFT: u64 = shift_factor(CRC_BLOCK_BYTES as u64);
+    let (full_block_sums, partial_block_sums) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
     let crc = full_block_sums
         .iter()
-        .fold(0, |crc, sum| multiply(crc, BLOCK_SHIFT) ^ sum);
+        .fold(0, |crc, sum| multiply_polynomials(crc, BLOCK_SHIFT) ^ sum);
     let partial_block_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
     Some(
-        partial_block_sum
+        partial_block_sums
             .first()
             .map_or(crc, |sum| crc64_combine(crc, *sum, partial_block_bytes)),
     )
@@ -157,7 +159,7 @@ impl BlockSums {
         }
     }
 
-    /// Whether the checksums of a payload of this length fit.
+    /// Whether a `BlockSums` can hold all block checksums of a payload of this length.
     #[must_use]
     pub const fn fits(payload_bytes: usize) -> bool {
         payload_bytes.div_ceil(CRC_BLOCK_BYTES) <= CRC_BLOCKS_MAX
@@ -247,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn matches_catalogue_check_value() {
+    fn crc_matches_published_check_value() {
         assert_eq!(crc64(b"123456789"), 0xae8b_1486_0a79_9888);
         assert_eq!(crc64_by_definition(b"123456789"), 0xae8b_1486_0a79_9888);
         assert_eq!(crc64(b""), 0);
@@ -281,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_the_bad_block() {
+    fn verification_reports_index_of_corrupt_block() {
         let mut payload = vec![7_u8; 3 * CRC_BLOCK_BYTES + 640];
         let sums = block_sums(&payload);
         assert_eq!(sums.len(), 4);

@@ -4,7 +4,8 @@
 //! kernels are.
 //!
 //! Invariant: [`PARITY_MATRIX`] is the matrix that `reed-solomon-erasure` and klauspost/reedsolomon
-//! use for 10+4. It is part of the on-disk format, and a test compares it with the former.
+//! use for 10+4. The matrix is part of the on-disk format, and a test compares it with that of
+//! `reed-solomon-erasure`.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
@@ -40,37 +41,39 @@ const fn multiply_naive(a: u8, b: u8) -> u8 {
 
 /// Exponential and logarithm tables for the generator 2.
 ///
-/// They occupy a dozen cache lines. A full product table would save a step, but every stripe would
-/// evict it from the L1 cache, and planning a reconstruction needs hundreds of lookups.
-static POWERS: Powers = powers();
+/// These tables occupy only a dozen cache lines. A full product table would save a step per
+/// multiplication. However, encoding a stripe would evict such a table from the L1 cache, so the
+/// hundreds of lookups that plan a reconstruction would miss.
+static POWER_TABLES: PowerTables = build_power_tables();
 
-struct Powers {
-    /// Stored twice, so that the sum of two exponents needs no reduction.
-    values: [u8; 2 * ORDER],
+struct PowerTables {
+    /// The powers of the generator. The sequence is stored twice, so that the sum of two exponents
+    /// can be used as an index without reduction.
+    values: [u8; 2 * MULTIPLICATIVE_ORDER],
     exponents: [u8; 256],
 }
 
-/// Number of non-zero elements.
-const ORDER: usize = 255;
+/// Number of non-zero elements of the field.
+const MULTIPLICATIVE_ORDER: usize = 255;
 
-const fn powers() -> Powers {
-    let mut powers = Powers {
-        values: [0; 2 * ORDER],
+const fn build_power_tables() -> PowerTables {
+    let mut tables = PowerTables {
+        values: [0; 2 * MULTIPLICATIVE_ORDER],
         exponents: [0; 256],
     };
     let (mut value, mut exponent) = (1, 0);
-    while exponent < ORDER {
-        powers.values[exponent] = value;
-        powers.values[exponent + ORDER] = value;
-        powers.exponents[value as usize] = exponent as u8;
+    while exponent < MULTIPLICATIVE_ORDER {
+        tables.values[exponent] = value;
+        tables.values[exponent + MULTIPLICATIVE_ORDER] = value;
+        tables.exponents[value as usize] = exponent as u8;
         value = multiply_naive(value, 2);
         exponent += 1;
     }
-    powers
+    tables
 }
 
 fn exponent(a: u8) -> usize {
-    usize::from(POWERS.exponents[usize::from(a)])
+    usize::from(POWER_TABLES.exponents[usize::from(a)])
 }
 
 /// `a · b`.
@@ -78,16 +81,16 @@ pub(crate) fn multiply(a: u8, b: u8) -> u8 {
     if a == 0 || b == 0 {
         0
     } else {
-        POWERS.values[exponent(a) + exponent(b)]
+        POWER_TABLES.values[exponent(a) + exponent(b)]
     }
 }
 
-/// `1 / a` (0 for 0).
+/// Returns `1 / a`, or 0 if `a` is 0.
 pub(crate) fn invert(a: u8) -> u8 {
     if a == 0 {
         0
     } else {
-        POWERS.values[ORDER - exponent(a)]
+        POWER_TABLES.values[MULTIPLICATIVE_ORDER - exponent(a)]
     }
 }
 
@@ -134,7 +137,8 @@ const fn bit_matrix(constant: u8) -> u64 {
     matrix
 }
 
-/// Multiplication by a constant as two tables of 16: products of the low and of the high nibble.
+/// Returns two 16-entry lookup tables for multiplying by `constant`: the products with every low
+/// nibble, and with every high nibble.
 const fn nibble_tables(constant: u8) -> [[u8; 16]; 2] {
     let mut tables = [[0; 16]; 2];
     let mut nibble = 0;
@@ -171,24 +175,24 @@ mod tests {
                     low[usize::from(x & 15)] ^ high[usize::from(x >> 4)],
                     product
                 );
-                let affine = (0..8).fold(0, |bits, row| {
+                let affine_product = (0..8).fold(0, |bits, row| {
                     bits | ((matrix[row] & x).count_ones() as u8 & 1) << row
                 });
-                assert_eq!(affine, product, "{constant} · {x}");
+                assert_eq!(affine_product, product, "{constant} · {x}");
             }
         }
     }
 
     #[test]
     fn matrix_matches_reed_solomon_erasure() {
-        let code =
+        let reference_codec =
             reed_solomon_erasure::galois_8::ReedSolomon::new(DATA_SHARDS, PARITY_SHARDS).unwrap();
         for column in 0..DATA_SHARDS {
             let data: Vec<[u8; 1]> = (0..DATA_SHARDS)
                 .map(|shard| [u8::from(shard == column)])
                 .collect();
             let mut parity = vec![[0_u8; 1]; PARITY_SHARDS];
-            code.encode_sep(&data, &mut parity).unwrap();
+            reference_codec.encode_sep(&data, &mut parity).unwrap();
             for (row, [product]) in PARITY_MATRIX.iter().zip(parity) {
                 assert_eq!(row[column], product);
             }

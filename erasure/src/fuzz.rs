@@ -1,18 +1,18 @@
-//! Fuzz target for arbitrary losses, lengths and alignments. A regular test replays it over
-//! `fuzz/corpus`.
+//! Fuzz target for reconstruction with arbitrary losses, lengths and alignments. `cargo test` also
+//! runs it on the inputs in `fuzz/corpus`.
 //!
 //! The input selects the lost and the requested shards, the shard length, and the buffers'
 //! misalignment. Every codec on this machine must either reconstruct the data, or return the same
-//! error as the reference without writing anything. None may write outside its buffers.
+//! error as the reference without writing anything. No codec may write outside its buffers.
 
 use crate::{BlockSums, Codec, CodecError, all, block_sums, crc64, crc64_of_blocks, verify_blocks};
 
-/// Limit on the shard length in units, so that a case takes microseconds.
-const UNITS_MAX: usize = 20;
+/// Limit on the shard length, in multiples of `UNIT_BYTES`, so that a case takes only microseconds.
+const SHARD_UNITS_MAX: usize = 20;
 const UNIT_BYTES: usize = 64;
 /// Canary byte that fills output buffers and their surroundings.
 const CANARY: u8 = 0xa5;
-/// Input bytes that select the case. The rest fills the shards.
+/// Number of input bytes that select the test case. The remaining bytes seed the shards' contents.
 const HEADER_BYTES: usize = 12;
 
 struct Case {
@@ -22,17 +22,17 @@ struct Case {
     shard_bytes: usize,
     /// A shard that is longer than the others: its index and its extra bytes.
     oversized_shard: Option<(usize, usize)>,
-    input_skew: usize,
-    output_skew: usize,
+    input_misalignment: usize,
+    output_misalignment: usize,
 }
 
 /// Encodes a stripe, drops shards and reconstructs them. Returns whether reconstruction succeeded.
 pub fn reconstruct(bytes: &[u8]) -> bool {
-    let Some((header, fill)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
+    let Some((header, seed_bytes)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return false;
     };
     let case = Case::read(header);
-    let stripe = build_stripe(&case, fill);
+    let stripe = build_stripe(&case, seed_bytes);
     let codecs = all();
     let Some((reference, other_codecs)) = codecs.split_last() else {
         return false;
@@ -67,11 +67,11 @@ impl Case {
             request_1,
             request_2,
             request_3,
-            units,
+            shard_units,
             unaligned_selector,
             oversize_selector,
-            input_skew,
-            output_skew,
+            input_misalignment,
+            output_misalignment,
         ] = header.map(usize::from);
         let has_unaligned_length = unaligned_selector >= 250;
         Self {
@@ -87,7 +87,7 @@ impl Case {
             .take(request_count % 6)
             .map(|index| index % 16)
             .collect(),
-            shard_bytes: units % UNITS_MAX * UNIT_BYTES
+            shard_bytes: shard_units % SHARD_UNITS_MAX * UNIT_BYTES
                 + if has_unaligned_length {
                     unaligned_selector % UNIT_BYTES
                 } else {
@@ -95,8 +95,8 @@ impl Case {
                 },
             oversized_shard: (oversize_selector >= 240)
                 .then_some((oversize_selector % 14, UNIT_BYTES)),
-            input_skew: input_skew % UNIT_BYTES,
-            output_skew: output_skew % UNIT_BYTES,
+            input_misalignment: input_misalignment % UNIT_BYTES,
+            output_misalignment: output_misalignment % UNIT_BYTES,
         }
     }
 
@@ -113,13 +113,13 @@ impl Case {
     }
 }
 
-/// Builds a stripe, and checks that all codecs agree on its parity. For invalid lengths the parity
-/// is not computed.
-fn build_stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
+/// Builds a stripe, and checks that all codecs agree on its parity. If the shard length is invalid,
+/// the parity is not computed.
+fn build_stripe(case: &Case, seed_bytes: &[u8]) -> [Vec<u8>; 14] {
     let shard_bytes = case.shard_bytes;
     let byte_at = |index: usize, offset: usize| {
-        let seed_byte = fill
-            .get((index * 31 + offset) % fill.len().max(1))
+        let seed_byte = seed_bytes
+            .get((index * 31 + offset) % seed_bytes.len().max(1))
             .copied()
             .unwrap_or(index as u8);
         seed_byte
@@ -137,8 +137,11 @@ fn build_stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
         .map(|codec| (codec.name(), encode(&*codec, data)))
         .collect();
     if let Some((_, first_result)) = results.first() {
-        results.iter().for_each(|(name, other)| {
-            assert_eq!(other, first_result, "{name} encodes differently");
+        results.iter().for_each(|(name, result)| {
+            assert_eq!(
+                result, first_result,
+                "codec {name} computed different parity than the first codec"
+            );
         });
         assert_eq!(
             first_result.is_ok(),
@@ -148,7 +151,7 @@ fn build_stripe(case: &Case, fill: &[u8]) -> [Vec<u8>; 14] {
             parity
                 .iter_mut()
                 .zip(first_parity)
-                .for_each(|(parity, computed)| parity.clone_from(computed));
+                .for_each(|(parity, computed_shard)| parity.clone_from(computed_shard));
         }
     }
     shards
@@ -175,39 +178,40 @@ fn encode(codec: &dyn Codec, data: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, CodecErro
     Ok(parity)
 }
 
-/// Returns the rebuilt shards in request order. Inputs and outputs are placed in larger buffers,
-/// offset by the case's skews.
+/// Runs the case with one codec, and returns the rebuilt shards in request order. Inputs and
+/// outputs are placed in larger buffers, at the case's misalignments.
 fn run_case(
     codec: &dyn Codec,
     case: &Case,
     stripe: &[Vec<u8>; 14],
 ) -> Result<Vec<Vec<u8>>, CodecError> {
-    let skewed_buffer = |index: usize| {
-        let mut buffer = vec![CANARY; case.input_skew];
+    let misaligned_buffer = |index: usize| {
+        let mut buffer = vec![CANARY; case.input_misalignment];
         buffer.extend(stripe.get(index).into_iter().flatten());
-        buffer.resize(case.input_skew + case.shard_len(index), 0);
+        buffer.resize(case.input_misalignment + case.shard_len(index), 0);
         buffer
     };
-    let inputs: Vec<Vec<u8>> = (0..14).map(skewed_buffer).collect();
-    let present: [Option<&[u8]>; 14] = std::array::from_fn(|index| {
+    let inputs: Vec<Vec<u8>> = (0..14).map(misaligned_buffer).collect();
+    let present_shards: [Option<&[u8]>; 14] = std::array::from_fn(|index| {
         inputs
             .get(index)
             .filter(|_| case.is_present(index))
-            .and_then(|input| input.get(case.input_skew..))
+            .and_then(|input| input.get(case.input_misalignment..))
     });
-    let new_buffer =
-        |index: &usize| vec![CANARY; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
+    let new_buffer = |index: &usize| {
+        vec![CANARY; case.output_misalignment + case.shard_len(*index) + UNIT_BYTES]
+    };
     let mut buffers: Vec<Vec<u8>> = case.requested_indices.iter().map(new_buffer).collect();
-    let mut rebuild: Vec<(usize, &mut [u8])> = Vec::new();
+    let mut rebuild_buffers: Vec<(usize, &mut [u8])> = Vec::new();
     for (index, buffer) in case.requested_indices.iter().zip(&mut buffers) {
-        let (_, output) = buffer.split_at_mut(case.output_skew);
+        let (_, output) = buffer.split_at_mut(case.output_misalignment);
         let (output, _) = output.split_at_mut(case.shard_len(*index));
-        rebuild.push((*index, output));
+        rebuild_buffers.push((*index, output));
     }
-    let result = codec.reconstruct(&present, &mut rebuild);
+    let result = codec.reconstruct(&present_shards, &mut rebuild_buffers);
     let mut rebuilt_shards = Vec::new();
     for (index, buffer) in case.requested_indices.iter().zip(&buffers) {
-        let (leading_canary, rest) = buffer.split_at(case.output_skew);
+        let (leading_canary, rest) = buffer.split_at(case.output_misalignment);
         let (shard, trailing_canary) = rest.split_at(case.shard_len(*index));
         let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == CANARY);
         assert!(
@@ -234,17 +238,19 @@ mod tests {
     use super::replay::replay;
     use super::*;
 
-    /// Builds an input that loses and requests the shards in `lost`, each `units` units long.
-    fn case(lost: &[u8], units: u8, skew: u8) -> Vec<u8> {
-        let present_mask = lost
+    /// Builds a fuzz input in which the shards in `lost_indices` are both missing and requested.
+    /// Each shard is `units` times `UNIT_BYTES` long.
+    fn case(lost_indices: &[u8], units: u8, misalignment: u8) -> Vec<u8> {
+        let present_mask = lost_indices
             .iter()
-            .fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
-        let requested_index = |position: usize| lost.get(position).copied().unwrap_or_default();
-        let [low, high] = present_mask.to_le_bytes();
+            .fold((1_u16 << 14) - 1, |mask, index| mask & !(1 << index));
+        let requested_index =
+            |position: usize| lost_indices.get(position).copied().unwrap_or_default();
+        let [mask_low, mask_high] = present_mask.to_le_bytes();
         let header = [
-            low,
-            high,
-            lost.len() as u8,
+            mask_low,
+            mask_high,
+            lost_indices.len() as u8,
             requested_index(0),
             requested_index(1),
             requested_index(2),
@@ -252,8 +258,8 @@ mod tests {
             units,
             0,
             0,
-            skew,
-            skew * 3,
+            misalignment,
+            misalignment * 3,
         ];
         [&header[..], b"some bytes that fill the shards"].concat()
     }
@@ -275,7 +281,13 @@ mod tests {
     #[test]
     fn too_many_losses_and_invalid_requests_are_rejected() {
         assert!(!reconstruct(&case(&[0, 1, 2, 3, 4], 3, 0)));
-        assert!(!reconstruct(&case(&[3, 3], 3, 0)), "asked twice");
-        assert!(!reconstruct(&case(&[0], 0, 0)), "the shard length is zero");
+        assert!(
+            !reconstruct(&case(&[3, 3], 3, 0)),
+            "requesting a shard twice must fail"
+        );
+        assert!(
+            !reconstruct(&case(&[0], 0, 0)),
+            "a shard length of zero must fail"
+        );
     }
 }

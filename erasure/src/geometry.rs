@@ -1,9 +1,12 @@
 //! Maps an object's bytes to positions in a stripe's data shards.
 //!
-//! This is pure arithmetic, and owns no memory. Data shard `i` holds the stripe's bytes from
-//! `i * shard_bytes` on, and the end is padded with zeros, so a range touches as few shards as
-//! possible. (Interleaving the shards in 64 KiB units would improve the encoder's cache hit rate,
-//! but spread a 1 MiB range over ten nodes, which took 1.5 times the CPU to read.)
+//! This module only does arithmetic, and owns no buffers. Data shard `i` holds `shard_bytes`
+//! contiguous bytes of the stripe, starting at offset `i * shard_bytes`. The end of the stripe is
+//! padded with zeros. A byte range therefore touches as few shards as possible.
+//!
+//! Interleaving the shards in 64 KiB units would improve the encoder's cache hit rate. However, it
+//! would spread a 1 MiB range over ten nodes. In measurements, reading such a range took 1.5 times
+//! the CPU time.
 //!
 //! Invariant: every returned range lies within its stripe or shard.
 
@@ -45,8 +48,8 @@ impl StripeGeometry {
             })
     }
 
-    /// Returns the range of the stripe's data that data shard `shard` holds; empty for a shard that
-    /// is all padding.
+    /// Returns the range of the stripe's data that is stored in the data shard with index `shard`.
+    /// The range is empty if that shard is all padding.
     #[must_use]
     pub const fn shard_data(&self, shard: usize) -> Range<usize> {
         let start = shard.saturating_mul(self.shard_bytes);
@@ -66,14 +69,15 @@ impl StripeGeometry {
         let end = range.end.min(self.data_bytes);
         let start = range.start.min(end);
         let first_shard = start / self.shard_bytes;
-        let shards = if start == end {
+        let shard_indices = if start == end {
             0..0
         } else {
             first_shard..end.div_ceil(self.shard_bytes)
         };
-        shards.map(move |shard| {
-            let data = geometry.shard_data(shard);
-            let range_in_shard = start.max(data.start) - data.start..end.min(data.end) - data.start;
+        shard_indices.map(move |shard| {
+            let shard_data_range = geometry.shard_data(shard);
+            let range_in_shard = start.max(shard_data_range.start) - shard_data_range.start
+                ..end.min(shard_data_range.end) - shard_data_range.start;
             ShardRange {
                 shard,
                 within: range_in_shard,
@@ -124,8 +128,8 @@ mod tests {
         assert_eq!(full_stripe.shard_bytes, SHARD_BYTES_MAX);
         assert_eq!(full_stripe.touched(0..usize::MAX).count(), DATA_SHARDS);
         assert_eq!(full_stripe.touched(5..5).count(), 0);
-        let one_byte = StripeGeometry::new(1).unwrap();
-        let ranges: Vec<_> = one_byte.touched(0..usize::MAX).collect();
+        let one_byte_stripe = StripeGeometry::new(1).unwrap();
+        let ranges: Vec<_> = one_byte_stripe.touched(0..usize::MAX).collect();
         assert_eq!(
             ranges,
             [ShardRange {
@@ -133,7 +137,7 @@ mod tests {
                 within: 0..1
             }]
         );
-        assert_eq!(one_byte.shard_data(usize::MAX), 1..1);
+        assert_eq!(one_byte_stripe.shard_data(usize::MAX), 1..1);
         assert!(whole_blocks(usize::MAX..usize::MAX, 640).is_empty());
     }
 

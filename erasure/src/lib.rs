@@ -8,11 +8,11 @@
 //! the SIMD code, and [`geometry`] the layout of data in a stripe. [`encode_shortened`] and
 //! [`reconstruct_shortened`] handle stripes with fewer data shards.
 //!
-//! The crate also checksums the same data: block CRCs, computed in the encoding pass, and
+//! The crate also computes checksums of the data: block CRCs, in the encoding pass, and
 //! multi-stream MD5.
 //!
-//! It deliberately has no I/O, GPU code, knowledge of nodes, buffer management or threads: callers
-//! supply the memory, and each call runs on one core.
+//! The crate deliberately has no I/O, GPU code, knowledge of nodes, buffer management or threads:
+//! callers supply the memory, and each call runs on one core.
 //!
 //! Invariant: no length, alignment or set of lost shards causes a panic. Invalid calls return a
 //! [`CodecError`] without writing any output, except when the input turns out to be corrupt

@@ -1,8 +1,9 @@
 //! MD5 of one stream, or of many streams in parallel. S3 clients expect the MD5 as the ETag.
 //!
-//! MD5 of a single stream is inherently 40 times slower than the encoder, but 16 streams take
-//! hardly longer than one, so callers with several streams should update them together
-//! ([`Md5Lanes::update`]). MD5 provides no security here; BLAKE3 protects against tampering.
+//! MD5 of a single stream is inherently slow: it takes 40 times as long as erasure coding the same
+//! data. However, hashing 16 streams takes hardly longer than hashing one. Callers with several
+//! streams should therefore update them together ([`Md5Lanes::update`]). MD5 provides no security
+//! here; BLAKE3 protects against tampering.
 //!
 //! Threads and queues are left to the caller. Invariant: the digest is that of RFC 1321, however
 //! the input is split or interleaved with other streams.
@@ -35,24 +36,28 @@ impl Md5 {
 
     /// Hashes the next bytes of the stream.
     pub fn update(&mut self, bytes: &[u8]) {
-        let rest = self.fill_tail(bytes);
+        let rest = self.fill_partial_block(bytes);
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
         kernel::compress(&mut self.chain, blocks);
         self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
-        self.buffer_tail(rest);
+        self.start_partial_block(rest);
     }
 
-    /// Hashes the next bytes, and also extends a CRC-64/NVME over them: takes the CRC of the
-    /// preceding bytes and returns the new CRC. Costs little more than the MD5 alone.
+    /// Hashes the next bytes, and also continues a CRC-64/NVME over them. `previous_crc` is the CRC
+    /// of the preceding bytes, and the result is the new CRC. Costs little more than the MD5 alone.
     #[must_use]
     pub fn update_summed(&mut self, bytes: &[u8], previous_crc: u64) -> u64 {
-        let rest = self.fill_tail(bytes);
-        let (buffered, rest) = bytes.split_at(bytes.len() - rest.len());
+        let rest = self.fill_partial_block(bytes);
+        let (partial_block_fill, rest) = bytes.split_at(bytes.len() - rest.len());
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
-        let crc = crc64_combine(previous_crc, crc64(buffered), buffered.len() as u64);
+        let crc = crc64_combine(
+            previous_crc,
+            crc64(partial_block_fill),
+            partial_block_fill.len() as u64,
+        );
         let crc = kernel::compress_with_crc(&mut self.chain, blocks, crc);
         self.total_bytes = self.total_bytes.wrapping_add(blocks.len() as u64);
-        self.buffer_tail(rest);
+        self.start_partial_block(rest);
         crc64_combine(crc, crc64(rest), rest.len() as u64)
     }
 
@@ -63,7 +68,7 @@ impl Md5 {
         let mut padding = [0; 2 * BLOCK_BYTES];
         padding[0] = 0x80;
         // Padding: one 0x80 byte, zeros, and the length in the last 8 bytes of a block.
-        let unreduced_padding_bytes = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.tail_bytes();
+        let unreduced_padding_bytes = BLOCK_BYTES + (BLOCK_BYTES - 8) - self.partial_block_len();
         let padding_bytes = if unreduced_padding_bytes > BLOCK_BYTES {
             unreduced_padding_bytes - BLOCK_BYTES
         } else {
@@ -78,28 +83,30 @@ impl Md5 {
         digest
     }
 
-    const fn tail_bytes(&self) -> usize {
+    const fn partial_block_len(&self) -> usize {
         (self.total_bytes % BLOCK_BYTES as u64) as usize
     }
 
-    /// Fills the partial block, if there is one, and returns the remaining bytes. Afterwards either
-    /// no bytes remain, or there is no partial block.
-    fn fill_tail<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
-        let buffered_len = self.tail_bytes();
+    /// Appends bytes to the buffered partial block, if there is one, and hashes that block once it
+    /// is full. Returns the unconsumed bytes. If any are returned, no partial block is buffered.
+    fn fill_partial_block<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
+        let buffered_len = self.partial_block_len();
         if buffered_len == 0 {
             return bytes;
         }
-        let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered_len));
-        self.tail[buffered_len..buffered_len + head.len()].copy_from_slice(head);
-        self.total_bytes = self.total_bytes.wrapping_add(head.len() as u64);
-        if self.tail_bytes() == 0 && !head.is_empty() {
+        let (consumed_bytes, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered_len));
+        self.tail[buffered_len..buffered_len + consumed_bytes.len()]
+            .copy_from_slice(consumed_bytes);
+        self.total_bytes = self.total_bytes.wrapping_add(consumed_bytes.len() as u64);
+        if self.partial_block_len() == 0 && !consumed_bytes.is_empty() {
             kernel::compress(&mut self.chain, &self.tail);
         }
         rest
     }
 
-    /// Buffers less than a block. If `rest` is not empty, there must be no partial block.
-    fn buffer_tail(&mut self, rest: &[u8]) {
+    /// Buffers `rest`, which must be shorter than a block. If `rest` is not empty, no partial block
+    /// may be buffered yet.
+    fn start_partial_block(&mut self, rest: &[u8]) {
         if !rest.is_empty() {
             self.tail[..rest.len()].copy_from_slice(rest);
             self.total_bytes = self.total_bytes.wrapping_add(rest.len() as u64);
@@ -135,8 +142,9 @@ impl Md5Lanes {
         })
     }
 
-    /// Compares the kernel with sequential hashing at run time. The kernel may never have been
-    /// tested on this processor, and wrong digests would cause valid uploads to be rejected.
+    /// Whether the kernel gives the same digests as sequential hashing. This is checked at run
+    /// time, because the kernel may never have been tested on this processor, and wrong digests
+    /// would cause valid uploads to be rejected.
     fn passes_self_test(&self) -> bool {
         let bytes: Vec<u8> = (0..=u8::MAX)
             .cycle()
@@ -153,11 +161,14 @@ impl Md5Lanes {
                 .zip(inputs.iter().copied())
                 .collect::<Vec<_>>(),
         );
-        streams.into_iter().zip(inputs).all(|(parallel, input)| {
-            let mut sequential = Md5::new();
-            sequential.update(input);
-            parallel.finish() == sequential.finish()
-        })
+        streams
+            .into_iter()
+            .zip(inputs)
+            .all(|(parallel_md5, input)| {
+                let mut sequential_md5 = Md5::new();
+                sequential_md5.update(input);
+                parallel_md5.finish() == sequential_md5.finish()
+            })
     }
 
     /// Returns all kernels that this machine can run, fastest first.
@@ -196,50 +207,54 @@ impl Md5Lanes {
     /// faster. Works best with at most [`Md5Lanes::lanes`] streams and inputs of equal length.
     pub fn update(&self, streams: &mut [(&mut Md5, &[u8])]) {
         for (md5, bytes) in streams.iter_mut() {
-            *bytes = md5.fill_tail(bytes);
+            *bytes = md5.fill_partial_block(bytes);
         }
         while self.advance_streams(streams) {}
         for (md5, bytes) in streams {
-            md5.buffer_tail(bytes);
+            md5.start_partial_block(bytes);
         }
     }
 
-    /// Selects up to one stream per lane, and advances each by the block count of the shortest
-    /// input. Returns false if no stream has a whole block.
+    /// Selects up to one stream per lane, and hashes the same number of blocks of each: as many as
+    /// the shortest selected input has. Returns false if no stream has a whole block left.
     fn advance_streams(&self, streams: &mut [(&mut Md5, &[u8])]) -> bool {
         let whole_block_bytes = |bytes: &[u8]| bytes.len() / BLOCK_BYTES * BLOCK_BYTES;
         let has_block = |stream: &&mut (&mut Md5, &[u8])| stream.1.len() >= BLOCK_BYTES;
-        let mut selected: Vec<_> = streams
+        let mut selected_streams: Vec<_> = streams
             .iter_mut()
             .filter(has_block)
             .take(self.lanes())
             .collect();
-        let count = selected.len();
-        match selected.as_mut_slice() {
+        let stream_count = selected_streams.len();
+        match selected_streams.as_mut_slice() {
             [] => false,
-            // With so few streams, sequential scalar hashing is faster.
-            [(md5, bytes), others @ ..] if others.len() + 1 < self.kernel.least() => {
+            // With too few streams for the SIMD kernel to pay off, hash the first stream on its
+            // own.
+            [(md5, bytes), other_streams @ ..] if other_streams.len() + 1 < self.kernel.least() => {
                 let (blocks, rest) = bytes.split_at(whole_block_bytes(bytes));
                 md5.update(blocks);
                 *bytes = rest;
                 true
             }
-            selected => {
-                let common_bytes = selected
+            selected_streams => {
+                let common_bytes = selected_streams
                     .iter()
                     .map(|(_, bytes)| whole_block_bytes(bytes))
                     .min()
                     .unwrap_or_default();
                 let mut chains = [Chain::default(); LANES_MAX];
                 let mut inputs: [&[u8]; LANES_MAX] = [&[]; LANES_MAX];
-                for ((chain, input), (md5, bytes)) in
-                    chains.iter_mut().zip(&mut inputs).zip(&mut *selected)
+                for ((chain, input), (md5, bytes)) in chains
+                    .iter_mut()
+                    .zip(&mut inputs)
+                    .zip(&mut *selected_streams)
                 {
                     (*input, *bytes) = bytes.split_at(common_bytes);
                     *chain = md5.chain;
                 }
-                self.kernel.advance(&mut chains[..count], &inputs[..count]);
-                for (chain, (md5, _)) in chains.into_iter().zip(selected) {
+                self.kernel
+                    .advance(&mut chains[..stream_count], &inputs[..stream_count]);
+                for (chain, (md5, _)) in chains.into_iter().zip(selected_streams) {
                     md5.chain = chain;
                     md5.total_bytes = md5.total_bytes.wrapping_add(common_bytes as u64);
                 }
@@ -267,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn rfc_1321_test_suite() {
+    fn digests_match_rfc_1321_test_vectors() {
         let md5_hex = |text: &str| {
             let mut md5 = Md5::new();
             md5.update(text.as_bytes());
@@ -306,23 +321,23 @@ mod tests {
 
     #[test]
     fn all_kernels_handle_any_stream_count() {
-        for lanes in Md5Lanes::all() {
-            for count in 0..=2 * LANES_MAX + 1 {
-                let inputs: Vec<Vec<u8>> = (0..count)
+        for kernel in Md5Lanes::all() {
+            for stream_count in 0..=2 * LANES_MAX + 1 {
+                let inputs: Vec<Vec<u8>> = (0..stream_count)
                     .map(|stream| test_bytes(64 * 7, stream as u64))
                     .collect();
-                let mut streams = vec![Md5::new(); count];
+                let mut streams = vec![Md5::new(); stream_count];
                 let mut jobs: Vec<_> = streams
                     .iter_mut()
                     .zip(inputs.iter().map(Vec::as_slice))
                     .collect();
-                lanes.update(&mut jobs);
+                kernel.update(&mut jobs);
                 for (md5, input) in streams.into_iter().zip(&inputs) {
                     assert_eq!(
                         md5.finish(),
                         reference(input),
-                        "{} with {count}",
-                        lanes.name()
+                        "kernel {} computed a wrong digest with {stream_count} streams",
+                        kernel.name()
                     );
                 }
             }

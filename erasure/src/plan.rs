@@ -1,7 +1,8 @@
 //! Computes the coefficients with which lost shards are reconstructed.
 //!
-//! Only lost *data* shards need a matrix inversion, of at most 4×4. That takes well under a
-//! microsecond, less than locking a cache of the 1,471 cases, so plans are not cached.
+//! Only lost *data* shards need a matrix inversion, of at most 4×4. Plans are not cached, because
+//! the inversion takes well under a microsecond. Locking a cache of the 1,471 loss patterns would
+//! take longer.
 //!
 //! Invariant: a plan exists whenever at least 10 shards are present (the code is MDS). All loss
 //! patterns are tested.
@@ -12,11 +13,13 @@ use crate::field::{PARITY_MATRIX, invert, multiply};
 
 type SquareMatrix = [[u8; PARITY_SHARDS]; PARITY_SHARDS];
 
-/// The linear map of a reconstruction, in two forms, with one row per requested shard.
+/// The coefficients of a reconstruction, in two equivalent forms. Each form has one row per
+/// requested shard.
 ///
-/// Let `T[q]` be parity `q` computed with the lost data as zeros, plus the stored parity `q` if it
-/// is present. Then requested shard `n` is the sum of `combine[n][q] · T[q]` (the syndrome form),
-/// and also the sum of `rows[n][s]` times shard `sources[s]`.
+/// - Matrix form: requested shard `n` is the sum over `s` of `rows[n][s]` times shard `sources[s]`.
+/// - Syndrome form: requested shard `n` is the sum over `q` of `combine[n][q] · T[q]`. To get the
+///   syndrome `T[q]`, compute parity `q` with zeros in place of the lost data, and add the stored
+///   parity `q` if that shard is present.
 #[derive(Debug)]
 pub struct Plan {
     /// Coefficients of the syndrome form.
@@ -33,15 +36,20 @@ impl Plan {
     #[must_use]
     pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (data_present, parity_present) = present.split_at(DATA_SHARDS);
-        let lost_data = collect_indexes((0..DATA_SHARDS).filter(|shard| !data_present[*shard]));
-        let lost_data = &lost_data.0[..lost_data.1];
-        let parity_rows = collect_indexes(
+        let lost_data_and_count =
+            collect_indexes((0..DATA_SHARDS).filter(|shard| !data_present[*shard]));
+        let lost_data = &lost_data_and_count.0[..lost_data_and_count.1];
+        let parity_rows_and_count = collect_indexes(
             (0..PARITY_SHARDS)
                 .filter(|row| parity_present[*row])
                 .take(lost_data.len()),
         );
-        let parity_rows = &parity_rows.0[..parity_rows.1];
-        debug_assert_eq!(parity_rows.len(), lost_data.len(), "10 shards are present");
+        let parity_rows = &parity_rows_and_count.0[..parity_rows_and_count.1];
+        debug_assert_eq!(
+            parity_rows.len(),
+            lost_data.len(),
+            "a reconstruction needs at least 10 present shards"
+        );
 
         let inverse = invert_matrix(lost_data, parity_rows);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
@@ -59,34 +67,37 @@ impl Plan {
         }
     }
 
-    /// Returns the data and stored parity inputs for the syndrome form. Lost shards are filled in
-    /// with present ones, which cancel out, so no buffer of zeros is needed.
+    /// Returns the data and stored parity inputs for the syndrome form. To avoid a buffer of zeros,
+    /// each lost shard is replaced by a present shard, its *filler*, which cancels out of the
+    /// result.
     ///
-    /// Suppose that `f` replaces lost data shard `n`. That adds `f` times column `n` of the parity
-    /// matrix to `T`. The combination that solves for `n` turns this into `f`, and all others into
-    /// zero, so adding `f` at the end cancels it. The same holds for a requested parity shard,
-    /// which affects only its own `T`. So the `n`th requested shard is `stored_parity[n]` plus the
-    /// sum of `combine[n][q] · T[q]`, provided that `stored_parity[n]` is its filler.
+    /// Suppose that filler `f` replaces lost data shard `n`. This adds `f` times column `n` of the
+    /// parity matrix to the syndromes `T`. The result for shard `n` is then off by exactly `f`, and
+    /// all other results are unaffected. Adding `f` to that one result cancels the error. The same
+    /// holds for a requested parity shard, whose filler affects only its own syndrome.
+    ///
+    /// The kernel computes the `n`th requested shard as `stored_parity[n]` plus the sum of
+    /// `combine[n][q] · T[q]`. That shard's filler must therefore be `stored_parity[n]`.
     pub(crate) fn syndrome_inputs<'a>(
         &self,
-        present: &[Option<&'a [u8]>; TOTAL_SHARDS],
-        requested: &[usize],
+        present_shards: &[Option<&'a [u8]>; TOTAL_SHARDS],
+        requested_indices: &[usize],
     ) -> ([&'a [u8]; DATA_SHARDS], [&'a [u8]; PARITY_SHARDS]) {
-        let filler = present[self.sources[0]].unwrap_or_default();
+        let filler = present_shards[self.sources[0]].unwrap_or_default();
         let mut stored_parity: [&[u8]; PARITY_SHARDS] =
-            std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(filler));
-        // Iterate, because one requested parity shard may take its filler from another requested
-        // parity shard.
+            std::array::from_fn(|row| present_shards[DATA_SHARDS + row].unwrap_or(filler));
+        // The filler of one requested parity shard may be copied from that of another. Repeat the
+        // pass, so that such chains are resolved.
         for _ in 0..PARITY_SHARDS {
-            for (position, shard_index) in requested.iter().enumerate() {
+            for (position, shard_index) in requested_indices.iter().enumerate() {
                 if let Some(row) = shard_index.checked_sub(DATA_SHARDS) {
                     stored_parity[row] = stored_parity[position];
                 }
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] =
-            std::array::from_fn(|shard| present[shard].unwrap_or(filler));
-        for (position, shard_index) in requested.iter().enumerate() {
+            std::array::from_fn(|shard| present_shards[shard].unwrap_or(filler));
+        for (position, shard_index) in requested_indices.iter().enumerate() {
             if let Some(slot) = data.get_mut(*shard_index) {
                 *slot = stored_parity[position];
             }
@@ -95,31 +106,38 @@ impl Plan {
     }
 }
 
-/// Number of terms in a correction.
+/// Number of terms in the correction that a [`Partners`] plan adds to each partner shard.
 pub(crate) const TERMS: usize = 5;
 
-/// A plan for four lost shards in four different pairs (`2k` and `2k + 1`), which computes each as
-/// its partner plus a correction.
+/// A faster plan for four lost shards that belong to four different pairs. A pair is the shards
+/// `2k` and `2k + 1`, and a lost shard's *partner* is the other shard of its pair. Each lost shard
+/// is computed as its partner plus a correction.
 ///
-/// Let `a` be the sum of a pair and `m` its second shard (or its surviving one), and number the
-/// pairs from 7 down to 1. Every stripe satisfies `Σ weight · a = 0` and
-/// `Σ weight · (m + 2k · a) = 0`, with two weights per pair that are linear over GF(2) in the
-/// pair's number ([`weights`]). The correction of a lost shard is its pair's `a`. Solving for these
-/// four leaves only five known terms: `a` of the three intact pairs, and the two sums of
-/// `weight · m` over all seven.
+/// Number the pairs from 7 (shards 0 and 1) down to 1 (shards 12 and 13). For the pair of shards
+/// `2k` and `2k + 1`, let `a` be the sum of its two shards. Let `m` be its second shard, or its
+/// surviving shard if one is lost. Each pair has two weights, which are linear over GF(2) in the
+/// pair's number. For each of the two weights, every stripe satisfies `Σ weight · a = 0` and `Σ
+/// weight · (m + 2k · a) = 0`, summed over all pairs.
 ///
-/// Those sums need no table of weights. Given a basis of three pair numbers, each pair adds its `m`
-/// to the sums of the basis numbers that make up its own. The third sum, multiplied by two
-/// constants, is then added to the first and the second.
+/// The correction of a lost shard is its pair's `a`. Solving these equations expresses the four
+/// corrections in five known terms: the `a` of each of the three intact pairs, and the two sums of
+/// `weight · m` over all seven pairs.
+///
+/// Those two sums can be computed without a table of weights. Choose three pair numbers as a basis,
+/// so that every pair number is an XOR of basis numbers. Keep one partial sum per basis number.
+/// Each pair adds its `m` to the partial sums of the basis numbers that make up its own number.
+/// Finally, the third partial sum is multiplied by two constants, and the products are added to the
+/// first and the second partial sum.
 #[derive(Debug)]
 pub(crate) struct Partners {
     /// The second shards of the intact pairs, then their first shards, then the partners of the
     /// lost shards.
     pub sources: [usize; DATA_SHARDS],
-    /// For each partner, the position of its lost shard in `requested`.
+    /// For each partner, the position of its lost shard in the list of requested shards.
     pub output_indexes: [usize; PARITY_SHARDS],
-    /// Whether the numbers of the intact pairs XOR to 0. If so, the basis is two of those numbers
-    /// and the first partner's number; otherwise it is all three.
+    /// Whether the three intact pairs are collinear, meaning that their numbers XOR to 0. If so,
+    /// the basis consists of two of those numbers and the pair number of the first partner.
+    /// Otherwise, the basis consists of the three intact pairs' numbers.
     pub on_a_line: bool,
     /// The weights of the third basis number, expressed as a combination of the weights of the
     /// first two.
@@ -129,32 +147,34 @@ pub(crate) struct Partners {
 }
 
 impl Plan {
-    /// Returns the partner form, if the four requested shards are in different pairs.
-    pub(crate) fn partners(&self, requested: &[usize]) -> Option<Partners> {
+    /// Returns a [`Partners`] plan if four shards are requested and they belong to four different
+    /// pairs.
+    pub(crate) fn partner_plan(&self, requested_indices: &[usize]) -> Option<Partners> {
         let is_intact = |pair_number: &usize| {
-            !requested
+            !requested_indices
                 .iter()
-                .any(|shard| PAIRS - shard / 2 == *pair_number)
+                .any(|shard| PAIR_COUNT - shard / 2 == *pair_number)
         };
-        let (intact_pairs, 3) = collect_indexes((1..=PAIRS).filter(is_intact)) else {
+        let (intact_pairs, 3) = collect_indexes((1..=PAIR_COUNT).filter(is_intact)) else {
             return None;
         };
         let [a, b, c, _] = intact_pairs;
         let is_collinear = a ^ b == c;
         let lost_pairs = if is_collinear {
-            let first_pair = PAIRS - requested.first()? / 2;
+            let first_pair = PAIR_COUNT - requested_indices.first()? / 2;
             [first_pair, first_pair ^ a, first_pair ^ b, first_pair ^ c]
         } else {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
         let mut output_indexes = [0; PARITY_SHARDS];
         for (output_index, pair_number) in output_indexes.iter_mut().zip(lost_pairs) {
-            *output_index = requested
+            *output_index = requested_indices
                 .iter()
-                .position(|shard| PAIRS - shard / 2 == pair_number)?;
+                .position(|shard| PAIR_COUNT - shard / 2 == pair_number)?;
         }
-        let [first_a, first_b, first_c] = [a, b, c].map(|pair_number| 2 * (PAIRS - pair_number));
-        let [w, x, y, z] = output_indexes.map(|output_index| requested[output_index] ^ 1);
+        let [first_a, first_b, first_c] =
+            [a, b, c].map(|pair_number| 2 * (PAIR_COUNT - pair_number));
+        let [w, x, y, z] = output_indexes.map(|output_index| requested_indices[output_index] ^ 1);
         let sources = [
             first_a + 1,
             first_b + 1,
@@ -183,7 +203,7 @@ impl Plan {
                 b ^ coefficient_of(first_b + 1),
             ]
         });
-        let third = decompose(
+        let third_basis_coefficients = solve_linear_combination(
             weights(a),
             weights(b),
             weights(if is_collinear { lost_pairs[0] } else { c }),
@@ -192,61 +212,64 @@ impl Plan {
             sources,
             output_indexes,
             on_a_line: is_collinear,
-            third,
+            third: third_basis_coefficients,
             rows,
         })
     }
 }
 
-const PAIRS: usize = TOTAL_SHARDS / 2;
+const PAIR_COUNT: usize = TOTAL_SHARDS / 2;
 
 /// Returns the two weights of the pair with this number.
 fn weights(pair_number: usize) -> [u8; 2] {
     const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
-    let bits = BIT_WEIGHTS
+    let set_bits = BIT_WEIGHTS
         .iter()
         .enumerate()
         .filter(|(bit, _)| pair_number >> bit & 1 == 1);
-    bits.fold([0, 0], |sum, (_, weights)| {
-        [sum[0] ^ weights[0], sum[1] ^ weights[1]]
+    set_bits.fold([0, 0], |sum, (_, bit_weights)| {
+        [sum[0] ^ bit_weights[0], sum[1] ^ bit_weights[1]]
     })
 }
 
-/// Returns the coefficients that express `c` as a combination of `a` and `b`. The weights of
-/// different pairs are linearly independent.
-fn decompose(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
-    let cross = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
-    let scale = invert(cross(a, b));
-    [multiply(scale, cross(c, b)), multiply(scale, cross(a, c))]
+/// Returns the coefficients that express `c` as a linear combination of `a` and `b`. A solution
+/// always exists, because the weights of different pairs are linearly independent.
+fn solve_linear_combination(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
+    let determinant = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
+    let scale = invert(determinant(a, b));
+    [
+        multiply(scale, determinant(c, b)),
+        multiply(scale, determinant(a, c)),
+    ]
 }
 
 /// Collects up to four indices, and returns them with their count.
-fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
+fn collect_indexes(indexes: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
     let mut array = [0; PARITY_SHARDS];
     let mut length = 0;
-    for (slot, number) in array.iter_mut().zip(numbers) {
-        *slot = number;
+    for (slot, index) in array.iter_mut().zip(indexes) {
+        *slot = index;
         length += 1;
     }
     (array, length)
 }
 
-/// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard is its
-/// row of the inverse times the syndromes. A lost parity shard is the parity of the surviving data
-/// plus the parity of the lost data.
+/// Returns the syndrome coefficients that reconstruct shard `shard_index`. A lost data shard equals
+/// its row of `inverse` times the syndromes. A lost parity shard equals the parity of the surviving
+/// data plus the parity of the lost data.
 fn syndrome_coefficients(
     shard_index: usize,
-    lost: &[usize],
-    parity: &[usize],
+    lost_data: &[usize],
+    parity_rows: &[usize],
     inverse: &SquareMatrix,
 ) -> [u8; PARITY_SHARDS] {
     let mut coefficients = [0; PARITY_SHARDS];
-    for (position, shard) in lost.iter().enumerate() {
+    for (position, shard) in lost_data.iter().enumerate() {
         let coefficient = match shard_index.checked_sub(DATA_SHARDS) {
             None => u8::from(*shard == shard_index),
             Some(row) => PARITY_MATRIX[row][*shard],
         };
-        for (column, row) in parity.iter().enumerate() {
+        for (column, row) in parity_rows.iter().enumerate() {
             coefficients[*row] ^= multiply(coefficient, inverse[position][column]);
         }
     }
@@ -269,31 +292,31 @@ fn to_source_coefficients(
     })
 }
 
-/// Inverts the submatrix of the parity matrix with rows `parity` and columns `lost`, by
+/// Inverts the submatrix of the parity matrix with rows `parity_rows` and columns `lost_data`, by
 /// Gauss-Jordan elimination. No pivot is zero, because every square submatrix of an MDS code's
 /// parity matrix is nonsingular.
-fn invert_matrix(lost: &[usize], parity: &[usize]) -> SquareMatrix {
-    let size = lost.len();
-    let mut left: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-    let mut right: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-    for (row, parity_row) in parity.iter().enumerate() {
-        for (column, shard) in lost.iter().enumerate() {
-            left[row][column] = PARITY_MATRIX[*parity_row][*shard];
+fn invert_matrix(lost_data: &[usize], parity_rows: &[usize]) -> SquareMatrix {
+    let size = lost_data.len();
+    let mut submatrix: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
+    let mut inverse: SquareMatrix = [[0; PARITY_SHARDS]; PARITY_SHARDS];
+    for (row, parity_row) in parity_rows.iter().enumerate() {
+        for (column, shard) in lost_data.iter().enumerate() {
+            submatrix[row][column] = PARITY_MATRIX[*parity_row][*shard];
         }
-        right[row][row] = 1;
+        inverse[row][row] = 1;
     }
     for pivot in 0..size {
-        let scale = invert(left[pivot][pivot]);
+        let scale = invert(submatrix[pivot][pivot]);
         debug_assert_ne!(scale, 0, "leading minors of an MDS matrix are nonzero");
-        left[pivot] = left[pivot].map(|value| multiply(value, scale));
-        right[pivot] = right[pivot].map(|value| multiply(value, scale));
+        submatrix[pivot] = submatrix[pivot].map(|value| multiply(value, scale));
+        inverse[pivot] = inverse[pivot].map(|value| multiply(value, scale));
         for row in (0..size).filter(|row| *row != pivot) {
-            let factor = left[row][pivot];
+            let factor = submatrix[row][pivot];
             for column in 0..size {
-                left[row][column] ^= multiply(factor, left[pivot][column]);
-                right[row][column] ^= multiply(factor, right[pivot][column]);
+                submatrix[row][column] ^= multiply(factor, submatrix[pivot][column]);
+                inverse[row][column] ^= multiply(factor, inverse[pivot][column]);
             }
         }
     }
-    right
+    inverse
 }

@@ -35,37 +35,43 @@ fn lost_indices(mask: u32) -> Vec<usize> {
     (0..14).filter(|shard| mask >> shard & 1 == 1).collect()
 }
 
-/// Drops the shards in `mask`, rebuilds `requested` into buffers misaligned by `skew` bytes, and
-/// verifies them.
-fn check_rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], skew: usize) {
+/// Drops the shards in `lost_mask`, rebuilds `requested_indices` into buffers that are misaligned
+/// by `misalignment` bytes, and verifies the result.
+fn check_rebuild(
+    codec: &dyn Codec,
+    stripe: &Stripe,
+    lost_mask: u32,
+    requested_indices: &[usize],
+    misalignment: usize,
+) {
     let shard_bytes = stripe[0].len();
-    let present =
-        std::array::from_fn(|shard| (mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
-    let mut buffers: Vec<Vec<u8>> = requested
+    let present_shards =
+        std::array::from_fn(|shard| (lost_mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
+    let mut buffers: Vec<Vec<u8>> = requested_indices
         .iter()
-        .map(|_| vec![0xa5; shard_bytes + skew + 1])
+        .map(|_| vec![0xa5; shard_bytes + misalignment + 1])
         .collect();
-    let mut outputs: Vec<(usize, &mut [u8])> = requested
+    let mut outputs: Vec<(usize, &mut [u8])> = requested_indices
         .iter()
         .copied()
         .zip(
             buffers
                 .iter_mut()
-                .map(|buffer| &mut buffer[skew..skew + shard_bytes]),
+                .map(|buffer| &mut buffer[misalignment..misalignment + shard_bytes]),
         )
         .collect();
-    codec.reconstruct(&present, &mut outputs).unwrap();
-    for (shard, buffer) in requested.iter().zip(&buffers) {
+    codec.reconstruct(&present_shards, &mut outputs).unwrap();
+    for (shard, buffer) in requested_indices.iter().zip(&buffers) {
         let name = codec.name();
         assert_eq!(
-            buffer[skew..skew + shard_bytes],
+            buffer[misalignment..misalignment + shard_bytes],
             stripe[*shard],
-            "{name} lost {mask:014b} shard {shard}"
+            "{name} rebuilt shard {shard} incorrectly (loss mask {lost_mask:014b})"
         );
         assert!(
-            buffer[..skew]
+            buffer[..misalignment]
                 .iter()
-                .chain(&buffer[skew + shard_bytes..])
+                .chain(&buffer[misalignment + shard_bytes..])
                 .all(|byte| *byte == 0xa5),
             "{name} wrote outside its output buffer"
         );
@@ -146,12 +152,13 @@ fn every_codec_rebuilds_every_loss_pattern_of_every_shape() {
     assert_eq!(pattern_count, 4912);
 }
 
-/// The reference crate can reconstruct the original data from our parity.
+/// `reed-solomon-erasure` can reconstruct the original data from the parity that this crate
+/// computes.
 #[test]
 fn reference_crate_reconstructs_from_our_parity() {
-    let original = random_stripe(64 * 5, 3);
+    let original_stripe = random_stripe(64 * 5, 3);
     for codec in all() {
-        let mut our_stripe = original.clone();
+        let mut our_stripe = original_stripe.clone();
         our_stripe[10..].iter_mut().for_each(|shard| shard.fill(0));
         let (data, parity) = our_stripe.split_at_mut(10);
         let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
@@ -170,7 +177,7 @@ fn reference_crate_reconstructs_from_our_parity() {
             assert!(
                 shards
                     .iter()
-                    .zip(&original)
+                    .zip(&original_stripe)
                     .all(|(reconstructed, shard)| reconstructed.as_ref() == Some(shard))
             );
         }
@@ -182,27 +189,33 @@ fn rebuilds_a_subset_of_lost_shards() {
     let stripe = random_stripe(64 * 9, 11);
     for codec in all() {
         for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
-            let lost = lost_indices(mask);
-            check_rebuild(&*codec, &stripe, mask, &[lost[mask as usize % 4]], 0);
-            check_rebuild(&*codec, &stripe, mask, &[lost[3], lost[0]], 0);
-            check_rebuild(&*codec, &stripe, mask, &[lost[2], lost[3], lost[1]], 0);
+            let lost_shards = lost_indices(mask);
+            check_rebuild(&*codec, &stripe, mask, &[lost_shards[mask as usize % 4]], 0);
+            check_rebuild(&*codec, &stripe, mask, &[lost_shards[3], lost_shards[0]], 0);
+            check_rebuild(
+                &*codec,
+                &stripe,
+                mask,
+                &[lost_shards[2], lost_shards[3], lost_shards[1]],
+                0,
+            );
             check_rebuild(&*codec, &stripe, mask, &[], 0);
         }
     }
 }
 
-/// Returns the shards with their checksums, omitting the shards in `mask`.
+/// Returns the shards with their checksums, omitting the shards in `lost_mask`.
 fn sources<'a>(
     stripe: &'a Stripe,
     checksums: &'a [BlockSums; 14],
-    mask: u32,
+    lost_mask: u32,
 ) -> [Option<Source<'a>>; 14] {
     std::array::from_fn(|shard| {
         let source = Source {
             bytes: &stripe[shard],
             sums: &checksums[shard],
         };
-        (mask >> shard & 1 == 0).then_some(source)
+        (lost_mask >> shard & 1 == 0).then_some(source)
     })
 }
 
@@ -216,7 +229,7 @@ fn verified_reconstruction_handles_all_loss_patterns() {
                 let mut buffers =
                     [const { Vec::new() }; 4].map(|_: Vec<u8>| vec![0x77; shard_bytes]);
                 let stale_sums = || BlockSums::try_from(&[1, 2, 3][..]).unwrap();
-                let mut rebuild: Vec<Rebuilt<'_>> = lost_indices(mask)
+                let mut shards_to_rebuild: Vec<Rebuilt<'_>> = lost_indices(mask)
                     .into_iter()
                     .zip(&mut buffers)
                     .map(|(index, bytes)| Rebuilt {
@@ -226,19 +239,22 @@ fn verified_reconstruction_handles_all_loss_patterns() {
                     })
                     .collect();
                 codec
-                    .reconstruct_verified(&sources(&stripe, &checksums, mask), &mut rebuild)
+                    .reconstruct_verified(
+                        &sources(&stripe, &checksums, mask),
+                        &mut shards_to_rebuild,
+                    )
                     .unwrap();
-                for shard in rebuild {
+                for shard in shards_to_rebuild {
                     assert_eq!(
                         shard.bytes,
                         stripe[shard.index],
-                        "{} {mask:014b}",
+                        "{} rebuilt wrong data (loss mask {mask:014b})",
                         codec.name()
                     );
                     assert_eq!(
                         shard.sums,
                         checksums[shard.index],
-                        "{} {mask:014b}",
+                        "{} computed wrong checksums (loss mask {mask:014b})",
                         codec.name()
                     );
                 }
@@ -251,27 +267,28 @@ fn verified_reconstruction_handles_all_loss_patterns() {
 #[test]
 fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
-    let original = random_stripe(shard_bytes, 23);
-    let checksums = original.each_ref().map(|shard| block_sums(shard));
+    let original_stripe = random_stripe(shard_bytes, 23);
+    let checksums = original_stripe.each_ref().map(|shard| block_sums(shard));
     for codec in all() {
         for (bad_index, offset) in (0..14).flat_map(|bad_index| {
             [0, 16383, 16384, shard_bytes - 1].map(|offset| (bad_index, offset))
         }) {
-            let mut damaged_stripe = original.clone();
+            let mut damaged_stripe = original_stripe.clone();
             damaged_stripe[bad_index][offset] ^= 0x10;
             let lost_index = (bad_index + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
             let mut mask = 1 << lost_index;
             let mut bad_blocks = Vec::new();
             loop {
-                let mut rebuild = [Rebuilt {
+                let mut shards_to_rebuild = [Rebuilt {
                     index: lost_index,
                     bytes: &mut buffer,
                     sums: BlockSums::new(),
                 }];
-                match codec
-                    .reconstruct_verified(&sources(&damaged_stripe, &checksums, mask), &mut rebuild)
-                {
+                match codec.reconstruct_verified(
+                    &sources(&damaged_stripe, &checksums, mask),
+                    &mut shards_to_rebuild,
+                ) {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
                         bad_blocks.push((index, block));
@@ -287,8 +304,8 @@ fn verified_reconstruction_reports_the_bad_shard() {
             }
             assert_eq!(
                 buffer,
-                original[lost_index],
-                "{} shard {bad_index}",
+                original_stripe[lost_index],
+                "{} rebuilt wrong data with shard {bad_index} corrupted",
                 codec.name()
             );
             assert!(
@@ -304,13 +321,15 @@ fn verified_reconstruction_reports_the_bad_shard() {
             let mask = other_lost_indices
                 .iter()
                 .fold(1 << lost_index, |mask, shard| mask | 1 << shard);
-            let mut rebuild = [Rebuilt {
+            let mut shards_to_rebuild = [Rebuilt {
                 index: lost_index,
                 bytes: &mut buffer,
                 sums: BlockSums::new(),
             }];
-            let result = codec
-                .reconstruct_verified(&sources(&damaged_stripe, &checksums, mask), &mut rebuild);
+            let result = codec.reconstruct_verified(
+                &sources(&damaged_stripe, &checksums, mask),
+                &mut shards_to_rebuild,
+            );
             assert_eq!(
                 result,
                 Err(CodecError::BadShard {
@@ -323,17 +342,17 @@ fn verified_reconstruction_reports_the_bad_shard() {
         }
         // A shard with too few checksums also counts as bad.
         let mut buffer = vec![0; shard_bytes];
-        let mut rebuild = [Rebuilt {
+        let mut shards_to_rebuild = [Rebuilt {
             index: 0,
             bytes: &mut buffer,
             sums: BlockSums::new(),
         }];
-        let mut present = sources(&original, &checksums, 0b11_1000_0000_0001);
-        present[4] = Some(Source {
-            bytes: &original[4],
+        let mut present_shards = sources(&original_stripe, &checksums, 0b11_1000_0000_0001);
+        present_shards[4] = Some(Source {
+            bytes: &original_stripe[4],
             sums: &checksums[4][..2],
         });
-        let result = codec.reconstruct_verified(&present, &mut rebuild);
+        let result = codec.reconstruct_verified(&present_shards, &mut shards_to_rebuild);
         assert_eq!(
             result,
             Err(CodecError::BadShard { index: 4, block: 2 }),
@@ -345,7 +364,7 @@ fn verified_reconstruction_reports_the_bad_shard() {
 
 #[test]
 fn update_adjusts_parity_for_changed_shard() {
-    for (shard_bytes, skew) in [(64, 0), (64 * 9, 1), (64 * 131, 37)] {
+    for (shard_bytes, misalignment) in [(64, 0), (64 * 9, 1), (64 * 131, 37)] {
         let (old_stripe, other_stripe) = (
             random_stripe(shard_bytes, 29),
             random_stripe(shard_bytes, 31),
@@ -359,22 +378,29 @@ fn update_adjusts_parity_for_changed_shard() {
                     .encode(&mut new_stripe[..])
                     .unwrap();
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|row| {
-                    [&vec![0x3c; skew], &old_stripe[10 + row][..], &[0x3c; 3]].concat()
+                    [
+                        &vec![0x3c; misalignment],
+                        &old_stripe[10 + row][..],
+                        &[0x3c; 3],
+                    ]
+                    .concat()
                 });
                 let mut outputs = parity
                     .each_mut()
-                    .map(|shard| &mut shard[skew..skew + shard_bytes]);
+                    .map(|shard| &mut shard[misalignment..misalignment + shard_bytes]);
                 codec
                     .update(index, &old_stripe[index], &new_stripe[index], &mut outputs)
                     .unwrap();
                 for (row, shard) in parity.iter().enumerate() {
                     let name = codec.name();
                     assert_eq!(
-                        shard[skew..skew + shard_bytes],
+                        shard[misalignment..misalignment + shard_bytes],
                         new_stripe[10 + row],
-                        "{name} {index} {row}"
+                        "{name} computed wrong parity {row} after updating shard {index}"
                     );
-                    let mut padding = shard[..skew].iter().chain(&shard[skew + shard_bytes..]);
+                    let mut padding = shard[..misalignment]
+                        .iter()
+                        .chain(&shard[misalignment + shard_bytes..]);
                     assert!(
                         padding.all(|byte| *byte == 0x3c),
                         "{name} wrote outside its output buffer"
@@ -385,7 +411,7 @@ fn update_adjusts_parity_for_changed_shard() {
     }
 }
 
-/// Encoding is linear, so the 80 single-bit inputs determine it completely.
+/// Encoding is linear, so its results for the 80 single-bit inputs determine all other results.
 #[test]
 fn encodes_all_80_basis_vectors() {
     for codec in all() {
@@ -416,19 +442,27 @@ fn encodes_all_80_basis_vectors() {
     }
 }
 
-/// Encodes with each shard offset by its skew from a 64-byte boundary, and verifies the result.
-fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_checksums: bool) {
+/// Encodes with each shard offset from a 64-byte boundary by its entry in `misalignments`, and
+/// verifies the result.
+fn check_encode(
+    codec: &dyn Codec,
+    stripe: &Stripe,
+    misalignments: [usize; 14],
+    with_checksums: bool,
+) {
     let shard_bytes = stripe[0].len();
-    let mut buffers = skews.map(|skew| vec![0x5a; shard_bytes + skew + 63 + 9]);
-    let skews: [usize; 14] =
-        std::array::from_fn(|shard| buffers[shard].as_ptr().align_offset(64) + skews[shard]);
-    for (shard, skew) in skews.iter().enumerate().take(10) {
-        buffers[shard][*skew..skew + shard_bytes].copy_from_slice(&stripe[shard]);
+    let mut buffers =
+        misalignments.map(|misalignment| vec![0x5a; shard_bytes + misalignment + 63 + 9]);
+    let start_offsets: [usize; 14] = std::array::from_fn(|shard| {
+        buffers[shard].as_ptr().align_offset(64) + misalignments[shard]
+    });
+    for (shard, start_offset) in start_offsets.iter().enumerate().take(10) {
+        buffers[shard][*start_offset..start_offset + shard_bytes].copy_from_slice(&stripe[shard]);
     }
     let mut slices = buffers
         .iter_mut()
-        .zip(skews)
-        .map(|(buffer, skew)| &mut buffer[skew..skew + shard_bytes]);
+        .zip(start_offsets)
+        .map(|(buffer, start_offset)| &mut buffer[start_offset..start_offset + shard_bytes]);
     let data: [&[u8]; 10] = std::array::from_fn(|_| &*slices.next().unwrap());
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| slices.next().unwrap());
     let mut checksums: [BlockSums; 14] =
@@ -436,15 +470,15 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_che
     codec
         .encode(&data, &mut parity, with_checksums.then_some(&mut checksums))
         .unwrap();
-    for (shard, skew) in skews.iter().enumerate() {
+    for (shard, start_offset) in start_offsets.iter().enumerate() {
         assert_eq!(
-            buffers[shard][*skew..skew + shard_bytes],
+            buffers[shard][*start_offset..start_offset + shard_bytes],
             stripe[shard],
-            "{} shard {shard}",
+            "{}: shard {shard} is wrong after encoding",
             codec.name()
         );
         assert!(
-            buffers[shard][skew + shard_bytes..]
+            buffers[shard][start_offset + shard_bytes..]
                 .iter()
                 .all(|byte| *byte == 0x5a)
         );
@@ -452,7 +486,7 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_che
             assert_eq!(
                 checksums[shard],
                 block_sums(&stripe[shard]),
-                "{} sums of shard {shard}",
+                "{} computed wrong checksums for shard {shard}",
                 codec.name()
             );
         }
@@ -528,7 +562,7 @@ proptest! {
 
 #[test]
 fn invalid_calls_return_specific_errors() {
-    let original = random_stripe(128, 1);
+    let original_stripe = random_stripe(128, 1);
     let mut output = [0; 128];
     for codec in all() {
         let mut parity = [[0; 128]; 4];
@@ -553,38 +587,39 @@ fn invalid_calls_return_specific_errors() {
             found_bytes,
         };
         assert_eq!(encode([&[0; 64]; 10]), Err(unequal_error(10, 128, 64)));
-        let mut data = data_shards(&original);
+        let mut data = data_shards(&original_stripe);
         data[7] = &data[7][..64];
         assert_eq!(encode(data), Err(unequal_error(7, 64, 128)));
 
-        let present: [Option<&[u8]>; 14] =
-            std::array::from_fn(|shard| (shard > 3).then_some(&original[shard][..]));
+        let present_shards: [Option<&[u8]>; 14] =
+            std::array::from_fn(|shard| (shard > 3).then_some(&original_stripe[shard][..]));
         let mut second_output = [0; 128];
-        let mut rebuild =
-            |present, requested| codec.reconstruct(&present, &mut [(requested, &mut output[..])]);
-        let mut nine_present = present;
+        let mut reconstruct = |present, requested_index| {
+            codec.reconstruct(&present, &mut [(requested_index, &mut output[..])])
+        };
+        let mut nine_present = present_shards;
         nine_present[5] = None;
         assert_eq!(
-            rebuild(nine_present, 1),
+            reconstruct(nine_present, 1),
             Err(CodecError::TooFewShards { present: 9 })
         );
         assert!(CodecError::TooFewShards { present: 9 }.is_retryable());
         assert_eq!(
-            rebuild([None; 14], 1),
+            reconstruct([None; 14], 1),
             Err(CodecError::TooFewShards { present: 0 })
         );
         assert_eq!(
-            rebuild(present, 14),
+            reconstruct(present_shards, 14),
             Err(CodecError::NoSuchShard { index: 14 })
         );
         assert_eq!(
-            rebuild(present, 4),
+            reconstruct(present_shards, 4),
             Err(CodecError::NotMissing { index: 4 })
         );
         assert!(!CodecError::NotMissing { index: 4 }.is_retryable());
         let mut duplicate_outputs = [(2, &mut output[..]), (2, &mut second_output[..])];
         assert_eq!(
-            codec.reconstruct(&present, &mut duplicate_outputs),
+            codec.reconstruct(&present_shards, &mut duplicate_outputs),
             Err(CodecError::AskedTwice { index: 2 })
         );
 

@@ -1,5 +1,5 @@
-//! Implements [`Backend`] for the gateway, on top of its pipelines and metadata client, and
-//! converts their errors.
+//! Implements [`Backend`] with the gateway's PUT and GET pipelines and its metadata client, and
+//! converts their errors to [`OpError`].
 
 use crate::Gateway;
 use crate::commit::{CommitError, QueryError};
@@ -15,7 +15,7 @@ use tenfour_ops::transfer::{
     Authorize, AuthorizedBucket, Destination, OpenObject, PutResult, ReadError, ReadRange, Source,
     WriteError,
 };
-use tenfour_ops::{AdminHandles, Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
+use tenfour_ops::{AdminHandles, Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
@@ -34,10 +34,10 @@ impl Backend for Gateway {
     }
 
     fn admin_handles(&self) -> Option<AdminHandles<'_>> {
-        let (metadata, gateway) = (self.metadata(), self.shared.name.as_str());
+        let (metadata, gateway_name) = (self.metadata(), self.shared.name.as_str());
         Some(AdminHandles {
             metadata,
-            gateway_name: gateway,
+            gateway_name,
             counters: self.counters(),
         })
     }
@@ -62,7 +62,7 @@ impl Backend for Gateway {
         Ok(self.metadata().refresh_config().await?)
     }
 
-    async fn admit_completion(
+    async fn check_quota_for_completion(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
@@ -122,23 +122,23 @@ impl Backend for Gateway {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        command: &MakeCommand<'_>,
+        make_command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
-        Ok(Gateway::commit(self, authorizer, key, command).await?)
+        Ok(Gateway::commit(self, authorizer, key, make_command).await?)
     }
 
     async fn query(
         &self,
         authorizer: &dyn Authorize,
-        group: IndexGroup<'_>,
-        query: &MakeQuery<'_>,
+        group: GroupSelector<'_>,
+        build_query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
         let make_query = |bucket: &AuthorizedBucket| {
             let group = match group {
-                IndexGroup::ForKey(key) => self.metadata().group_of(bucket.id, key),
-                IndexGroup::Id(group) => group,
+                GroupSelector::ForKey(key) => self.metadata().group_of(bucket.id, key),
+                GroupSelector::Id(group) => group,
             };
-            (group, query(bucket))
+            (group, build_query(bucket))
         };
         Ok(self.index_query(authorizer, make_query).await?)
     }

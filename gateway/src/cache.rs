@@ -1,17 +1,17 @@
 //! An in-memory cache of recently and repeatedly read data, so that hot objects cause no load on
 //! the nodes.
 //!
-//! The key is a range of a stripe, identified by the stripe's id and a digest of its immutable
-//! content. Every GET first reads its manifest linearizably, which determines the object's current
-//! stripes, so entries are never stale and need no invalidation.
+//! The cache key is a byte range of a stripe, plus the stripe's id and a digest of its immutable
+//! content. Every GET first finds the object's current stripes by a linearizable read of the
+//! object's manifest. Entries are therefore never stale and need no invalidation.
 //!
 //! Large extents are cached in [`Pages`]. A page is verified just before it is sent, so the data is
 //! fetched from main memory once for both passes.
 //!
 //! Two mechanisms make the cache scan-resistant: a range is admitted only on its second read
 //! ([`Doorkeeper`]), and entries with hits are evicted last (`quick_cache`). The cache uses
-//! ordinary rather than RDMA-registered memory, so that it never takes buffers from requests. A hit
-//! is copied once to the client, like any other read.
+//! ordinary rather than RDMA-registered memory, so that it never competes with requests for
+//! buffers. Cached data is copied once on its way to the client, as in any other read.
 //!
 //! Invariants:
 //!
@@ -35,12 +35,12 @@ use tenfour_types::{Digest, StripeId};
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 /// Approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
-/// Capacity per hash table shard, large enough for several entries. There are at most
-/// [`SHARDS_MAX`] shards.
+/// Capacity of each partition of the hash table, large enough for several entries. There are at
+/// most [`TABLE_PARTITIONS_MAX`] partitions.
 const BYTES_PER_SHARD: usize = 64 * PAGE_BYTES;
-const SHARDS_MAX: usize = 64;
+const TABLE_PARTITIONS_MAX: usize = 64;
 /// One sixteenth of the capacity is reserved for evicted entries that are still being sent.
-const EVICTED_IN_USE_DIVISOR: usize = 16;
+const IN_FLIGHT_RESERVE_DIVISOR: usize = 16;
 /// The doorkeeper remembers one recently read range per this much capacity, and at least
 /// [`DOORKEEPER_ENTRIES_MIN`].
 const BYTES_PER_DOORKEEPER_ENTRY: usize = 64 << 10;
@@ -49,12 +49,13 @@ const DOORKEEPER_ENTRIES_MIN: usize = 1 << 16;
 /// A fixed-key hasher is safe here, because clients cannot choose stripe ids.
 type RangeHasher = BuildHasherDefault<DefaultHasher>;
 
-/// A range of a stripe's data. It includes a digest, so that it stays unique even if a metadata
-/// restore causes a stripe id to be reused.
+/// A byte range of a stripe's data, used as the cache key. The digest keeps the key unique even if
+/// a stripe id is reused after a metadata restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct StripeRange {
     pub(crate) stripe: StripeId,
-    /// Digest of a parity shard, which depends on all the data.
+    /// Digest of one parity shard. It identifies the stripe's content, because parity depends on
+    /// all of the data.
     pub(crate) digest: Digest,
     pub(crate) start: u32,
     pub(crate) end: u32,
@@ -115,9 +116,9 @@ impl Weighter<StripeRange, Entry> for ByteWeighter {
 impl Cache {
     /// A capacity of 0 disables the cache.
     pub(crate) fn new(capacity_bytes: usize, counters: Arc<Counters>) -> Self {
-        let table_bytes = capacity_bytes - capacity_bytes / EVICTED_IN_USE_DIVISOR;
+        let table_bytes = capacity_bytes - capacity_bytes / IN_FLIGHT_RESERVE_DIVISOR;
         let options = OptionsBuilder::new()
-            .shards((table_bytes / BYTES_PER_SHARD).clamp(1, SHARDS_MAX))
+            .shards((table_bytes / BYTES_PER_SHARD).clamp(1, TABLE_PARTITIONS_MAX))
             .estimated_items_capacity(table_bytes / CRC_BLOCK_BYTES)
             .weight_capacity(table_bytes as u64)
             .build();
@@ -203,22 +204,24 @@ impl Cache {
                     .fetch_add(relative_range.len() as u64, Ordering::Relaxed);
                 return Some(entry.bytes.slice(relative_range));
             }
-            increment(&self.counters.cache_damaged);
+            increment(&self.counters.corrupt_cache_entries);
             tracing::warn!(
                 stripe = %range.stripe,
-                "cache entry is corrupted in memory; reading from the nodes instead"
+                "a read cache entry failed its checksum (memory corruption); reading from the nodes instead"
             );
             table.remove(&range);
         }
         None
     }
 
-    /// Caches data that has just been read and verified, if the range was read before.
+    /// Caches data that has just been read and verified, but only if the same range was also read
+    /// recently.
     fn offer(&self, range: StripeRange, parts: &[impl AsRef<[u8]>]) {
         let Some(table) = &self.table else { return };
         increment(&self.counters.cache_misses);
         let len = (range.end - range.start) as usize;
-        // If a range is read concurrently, only the first few readers copy it.
+        // The `contains_key` check avoids most duplicate copies when several requests read the same
+        // range at once.
         if len > PAGE_BYTES
             || !self.doorkeeper.check_and_insert(&range)
             || table.contains_key(&range)
@@ -234,16 +237,16 @@ impl Cache {
             .store(table.weight(), Ordering::Relaxed);
     }
 
-    /// Copies `parts` into a new entry, and verifies the copy. Returns `None` if there is no space
-    /// or the copy does not match.
+    /// Copies `chunks` into a new entry, and verifies the copy. Returns `None` if the cache is full
+    /// or the copy's checksum does not match.
     fn copy_to_entry(&self, len: usize, parts: &[impl AsRef<[u8]>]) -> Option<Entry> {
         let weight = (len + ENTRY_OVERHEAD_BYTES) as u64;
         let charge = MemoryCharge {
             used_bytes: self.used_bytes.clone(),
             weight,
         };
-        let used_before = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
-        if used_before + weight > self.capacity_bytes {
+        let previous_used_bytes = self.used_bytes.fetch_add(weight, Ordering::Relaxed);
+        if previous_used_bytes + weight > self.capacity_bytes {
             return None;
         }
         let mut buffer = Vec::with_capacity(len);
@@ -301,8 +304,8 @@ impl Drop for MemoryCharge {
     }
 }
 
-/// A direct-mapped filter of recently read ranges. A range is remembered until another range takes
-/// its slot, typically for tens of thousands of reads.
+/// An admission filter: a direct-mapped table of recently read ranges. A range is remembered until
+/// another range takes its slot, which typically takes tens of thousands of reads.
 struct Doorkeeper {
     hasher: RangeHasher,
     slots: Box<[AtomicU32]>,
@@ -358,7 +361,7 @@ mod tests {
             .collect()
     }
 
-    /// Reads as a GET does, from the cache or else from simulated nodes. Returns whether it was a
+    /// Reads as a GET does, from the cache or else from simulated nodes. Returns true on a cache
     /// hit.
     fn read_through(cache: &Cache, stripe_counter: u64, length: usize) -> bool {
         let (range, bytes) = (
@@ -490,10 +493,13 @@ mod tests {
         assert_eq!(
             cache.get(range, intact_prefix),
             Some(bytes.slice(..16_384)),
-            "other blocks are intact"
+            "blocks before the corruption must still be served"
         );
         assert_eq!(cache.get(range, range), None);
-        assert_eq!(cache.counters.cache_damaged.load(Ordering::Relaxed), 1);
+        assert_eq!(
+            cache.counters.corrupt_cache_entries.load(Ordering::Relaxed),
+            1
+        );
         assert_eq!(
             cache.get(range, intact_prefix),
             None,
@@ -529,23 +535,26 @@ mod tests {
         let hits = hot_objects
             .filter(|object| read_through(&cache, *object, 4 * KIB))
             .count();
-        assert!(hits > 180, "only {hits} of 200 are still cached");
+        assert!(
+            hits > 180,
+            "only {hits} of 200 hot objects are still cached"
+        );
     }
 
     #[test]
-    fn evicted_entries_count_while_in_use() {
+    fn evicted_entries_use_capacity_until_released() {
         let cache = cache(4 << 20);
-        let mut in_flight = Vec::new();
+        let mut held_entries = Vec::new();
         for object in 0..64 {
             read_through(&cache, object, 256 * KIB);
             read_through(&cache, object, 256 * KIB);
             let full_range = stripe_range(object, 0..256 * KIB);
-            in_flight.extend(cache.get(full_range, full_range));
+            held_entries.extend(cache.get(full_range, full_range));
             assert!(cache.used_bytes.load(Ordering::Relaxed) <= 4 << 20);
         }
-        let entries_in_use = in_flight.len();
+        let entries_in_use = held_entries.len();
         assert!((8..=16).contains(&entries_in_use), "{entries_in_use}");
-        in_flight.clear();
+        held_entries.clear();
         assert!(
             !read_through(&cache, 100, 256 * KIB)
                 && !read_through(&cache, 100, 256 * KIB)

@@ -1,11 +1,15 @@
-//! Sends commands and queries to a metadata group, ensuring that each is authorized against a
-//! configuration (buckets and users) at least as new as the response.
+//! Sends commands and queries to a metadata group. Each request is authorized against a version of
+//! the configuration (buckets and users) that is at least as new as the version the group had when
+//! it responded.
 //!
 //! Once sent, a command runs in its own task, so its outcome is processed even if the client
-//! disconnects. Tickets track the commands and stripes that are in flight under the gateway's
-//! lease. Invariant: a ticket is marked as decided only after the reply has been seen. A command
-//! with an unknown outcome stays open, and holds back the lease's watermark, until
-//! `PendingCommand::resolve_outcome` has determined the result.
+//! disconnects. Each command and stripe that is in flight under the gateway's lease has a ticket, a
+//! handle that records its outcome.
+//!
+//! Invariant: a ticket is marked as decided only after the reply has arrived. If a command's
+//! outcome is unknown, its ticket stays open until `PendingCommand::resolve_outcome` has determined
+//! the result. Until then, the lease's watermark (the id below which all commands are decided)
+//! cannot advance past the command.
 
 use crate::failpoints;
 use crate::gateway::Gateway;
@@ -25,8 +29,8 @@ use tenfour_types::{
 use thiserror::Error;
 use tokio::time::sleep;
 
-/// Maximum number of attempts. Each retry requires a concurrent change to buckets or users, or
-/// other writers using up a bucket's quota.
+/// Maximum number of attempts of a command or query. A retry happens only if buckets or users
+/// changed concurrently, or other writers used up a bucket's quota.
 const ATTEMPTS_MAX: usize = 8;
 /// Delay before the [`failpoints::COMMITTING`] failpoint fires, so that the commit can reach the
 /// metadata service.
@@ -45,7 +49,7 @@ pub enum CommitError {
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// No reply arrived; the command was applied either completely or not at all.
-    #[error("the outcome is unknown: timed out waiting for the metadata service")]
+    #[error("the outcome of the commit is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
 
@@ -116,55 +120,55 @@ impl Gateway {
         .map(|(_, output)| output)
     }
 
-    /// Like `commit`, for a command that references stripes already written for the bucket's group.
-    /// Fails if the bucket was recreated, so that its id is no longer `expected_bucket`.
+    /// Like `commit`, for a command that references stripes which are already written. Fails if the
+    /// bucket's id is no longer `expected_bucket_id`, which means that the bucket was recreated.
     pub(crate) async fn commit_stripes<F>(
         &self,
         authorizer: &dyn Authorize,
         mut authorization: Authorization,
         key: &ObjectKey,
-        expected_bucket: Option<BucketId>,
-        mut stripes: Vec<StripeTicket>,
+        expected_bucket_id: Option<BucketId>,
+        mut stripe_tickets: Vec<StripeTicket>,
         make_command: F,
     ) -> Result<(CommandId, IndexDone), CommitError>
     where
         F: Fn(&AuthorizedBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         for _ in 0..ATTEMPTS_MAX {
-            if expected_bucket.is_some_and(|bucket| bucket != authorization.bucket.id) {
+            if expected_bucket_id.is_some_and(|bucket_id| bucket_id != authorization.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
             let ticket = self.lease().allocate_command();
-            let id = ticket.id();
-            let command = make_command(&authorization.bucket, id);
+            let command_id = ticket.id();
+            let command = make_command(&authorization.bucket, command_id);
             let group = self.metadata().group_of(authorization.bucket.id, key);
             let envelope = Envelope {
-                id,
+                id: command_id,
                 config: authorization.config_version,
                 command,
             };
-            let object_id = (authorization.bucket.id, key.clone());
+            let bucket_and_key = (authorization.bucket.id, key.clone());
             let pending_command = PendingCommand {
                 gateway: self.clone(),
                 group,
-                object_id,
+                bucket_and_key,
                 ticket,
-                stripes,
+                stripes: stripe_tickets,
             };
             match pending_command.execute(envelope).await {
-                (Ok(output), _) => return Ok((id, output)),
+                (Ok(output), _) => return Ok((command_id, output)),
                 (
                     Err(CommitError::Rejected(IndexRejection::StaleConfig { current })),
-                    returned_stripes,
+                    returned_tickets,
                 ) => {
-                    stripes = returned_stripes;
+                    stripe_tickets = returned_tickets;
                     authorization = self.reauthorize(authorizer, current).await?;
                 }
                 (
                     Err(CommitError::Rejected(IndexRejection::QuotaExceeded(shortfall))),
-                    returned_stripes,
+                    returned_tickets,
                 ) => {
-                    stripes = returned_stripes;
+                    stripe_tickets = returned_tickets;
                     self.rebalance_quota(&authorization.bucket, group, shortfall)
                         .await?;
                 }
@@ -172,12 +176,13 @@ impl Gateway {
             }
         }
         Err(CommitError::Metadata(
-            "too many concurrent changes to buckets and users".to_owned(),
+            "the commit ran out of retries: too many concurrent changes to buckets and users"
+                .to_owned(),
         ))
     }
 
-    /// Queries a metadata group. The request is authorized against a configuration at least as new
-    /// as the response.
+    /// Queries a metadata group. The request is authorized against a configuration version that is
+    /// at least as new as the version the group had when it responded.
     pub async fn index_query<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -191,7 +196,8 @@ impl Gateway {
             .map(|(_, response, _)| response.response)
     }
 
-    /// Like `index_query`, but also returns the ticket that keeps the result's data readable.
+    /// Like `index_query`, but also returns a read ticket, which keeps the stripes named in the
+    /// response readable.
     pub(crate) async fn query_with_ticket<F>(
         &self,
         authorizer: &dyn Authorize,
@@ -203,11 +209,8 @@ impl Gateway {
         let to_query_error = |error: MetadataError| QueryError::Metadata(error.to_string());
         let mut authorization = self.authorize(authorizer).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let (group, request) = make_query(&authorization.bucket);
-            let result = self
-                .single_flight
-                .query(&self.lease(), group, request)
-                .await;
+            let (group, query) = make_query(&authorization.bucket);
+            let result = self.single_flight.query(&self.lease(), group, query).await;
             let (response, ticket) = result.map_err(to_query_error)?;
             if response.config <= authorization.config_version || is_planted(Bug::StalePermissions)
             {
@@ -223,7 +226,8 @@ impl Gateway {
             }
         }
         Err(QueryError::Metadata(
-            "too many concurrent changes to buckets and users".to_owned(),
+            "the query ran out of retries: too many concurrent changes to buckets and users"
+                .to_owned(),
         ))
     }
 
@@ -265,26 +269,26 @@ fn check_authorization(
     })
 }
 
-/// A command in flight, with the tickets to be resolved according to its outcome.
+/// A command in flight, with the tickets that must be marked once its outcome is known.
 struct PendingCommand {
     gateway: Gateway,
     group: MetaGroupId,
-    object_id: (BucketId, ObjectKey),
+    bucket_and_key: (BucketId, ObjectKey),
     ticket: CommandTicket,
     stripes: Vec<StripeTicket>,
 }
 
 impl PendingCommand {
-    /// Runs the command in its own task. Also returns the stripe tickets, if the rejection allows
-    /// another command to reference them.
+    /// Runs the command in its own task. If the command is rejected for a reason that allows a
+    /// retry, also returns the stripe tickets for the next attempt.
     async fn execute(
         self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
         match trace::with_span("commit", tokio::spawn(self.send(envelope))).await {
             Ok(result) => result,
-            // The task panicked or the runtime is shutting down; the tickets were dropped
-            // undecided.
+            // The task panicked or the runtime is shutting down, so the tickets were dropped
+            // without an outcome.
             Err(_) => (Err(CommitError::OutcomeUnknown), Vec::new()),
         }
     }
@@ -297,19 +301,19 @@ impl PendingCommand {
             .iter_mut()
             .for_each(StripeTicket::mark_commit_sent);
         let gateway = &self.gateway;
-        let commit = gateway
+        let commit_future = gateway
             .counters()
             .commit
             .measure(gateway.metadata().commit(self.group, envelope));
         let reply = if failpoints::is_armed(failpoints::COMMITTING) {
-            run_with_failpoint(commit).await
+            run_with_failpoint(commit_future).await
         } else {
-            commit.await
+            commit_future.await
         };
         self.handle_reply(reply)
     }
 
-    /// Resolves the command and stripe tickets according to the reply or error.
+    /// Marks the command's and the stripes' tickets according to the reply or error.
     fn handle_reply(
         mut self,
         reply: Result<IndexReply, MetadataError>,
@@ -322,7 +326,8 @@ impl PendingCommand {
                     .for_each(StripeTicket::mark_committed);
                 (Ok(output), Vec::new())
             }
-            // An earlier transmission of the command may have been applied.
+            // The outcome is unknown, since an earlier transmission of the command may have been
+            // applied before the lease ended.
             Ok(Err(IndexRejection::LeaseEnded)) => {
                 self.gateway.shared.renew_lease(self.ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
@@ -331,8 +336,8 @@ impl PendingCommand {
                 rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)),
             )) => {
                 self.ticket.mark_decided();
-                // Mark the stripes here rather than in the caller: if the caller was cancelled,
-                // dropping the marked tickets abandons the stripes.
+                // Mark the stripe tickets here, because the caller may have been cancelled.
+                // Dropping a ticket that is marked as rejected abandons its stripe.
                 self.stripes
                     .iter_mut()
                     .for_each(StripeTicket::mark_commit_rejected);
@@ -362,22 +367,22 @@ impl PendingCommand {
     /// metadata service applies each id only once, so the no-op either returns the original
     /// command's reply, or prevents the original from being applied later.
     async fn resolve_outcome(self) {
-        let (id, (bucket, key)) = (self.ticket.id(), self.object_id.clone());
+        let (command_id, (bucket_id, key)) = (self.ticket.id(), self.bucket_and_key.clone());
         let command = IndexCommand::AbortUpload {
-            bucket,
+            bucket: bucket_id,
             key,
-            upload: UploadId(id),
+            upload: UploadId(command_id),
         };
         // Use the maximum version, so that the no-op is never rejected for a stale configuration.
         let envelope = Envelope {
-            id,
+            id: command_id,
             config: ConfigVersion(u64::MAX),
             command,
         };
         loop {
             sleep(RESOLVE_RETRY_INTERVAL.scaled()).await;
             let lease = self.gateway.shared.lease.load_full();
-            if lease.id() != id.lease || lease.is_ended() {
+            if lease.id() != command_id.lease || lease.is_ended() {
                 return;
             }
             if let Ok(reply) = self

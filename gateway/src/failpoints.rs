@@ -15,7 +15,8 @@ pub const RECEIVED: &str = "put.received";
 pub const ENCODED: &str = "put.encoded";
 /// A stripe has its placement and its staging slots on the nodes.
 pub const CREDITED: &str = "put.credited";
-/// Reached before each of the 14 shards is sent, so hit *k* + 1 occurs after *k* shards were sent.
+/// Reached before each of the 14 shards is sent. `put.sending:N` thus aborts after N - 1 shards
+/// were sent.
 pub const SENDING: &str = "put.sending";
 /// All 14 shards of a stripe were sent.
 pub const SENT: &str = "put.sent";
@@ -63,7 +64,8 @@ pub fn is_armed(name: &str) -> bool {
     configured_failpoint().is_some_and(|failpoint| failpoint.name == name)
 }
 
-/// Aborts the process if this failpoint is configured and its count is reached.
+/// If `name` is the configured failpoint, counts a hit, and aborts the process once the configured
+/// number of hits is reached.
 pub fn trigger(name: &str) {
     let Some(failpoint) = configured_failpoint().filter(|failpoint| failpoint.name == name) else {
         return;

@@ -35,9 +35,9 @@ use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Epoch, NodeId, Override, ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// How long to wait for a shard's first-choice disk when a substitute copy is already durable, but
-/// would leave the stripe on fewer nodes.
-const HOME_GRACE_PERIOD: Duration = Duration::from_millis(500);
+/// How long to wait for the disk that a shard was first sent to, when a substitute copy is already
+/// durable but would leave the stripe on fewer nodes.
+const INITIAL_DISK_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Maximum number of disks tried for one shard before the write fails.
 const ATTEMPTS_MAX: usize = 8;
 
@@ -103,8 +103,8 @@ impl DurableStripe {
     }
 }
 
-/// Writes a stripe to the nodes. `on_start` is called with the stripe as soon as its bytes are
-/// final.
+/// Writes a stripe to the nodes. `on_start` is called once the shard headers are written and the
+/// stripe's buffers no longer change, just before the shards are posted.
 pub(crate) async fn write_stripe_shards(
     shared: &Shared,
     encoded_stripe: EncodedStripe,
@@ -148,8 +148,8 @@ pub(crate) async fn write_stripe_shards(
         standby_copies: std::array::from_fn(|_| None),
         shards_needing_disk: VecDeque::new(),
         failed_disks: Vec::new(),
-        awaiting_new_map: Vec::new(),
-        shards_to_retry_at_home: Vec::new(),
+        shards_awaiting_new_map: Vec::new(),
+        shards_to_retry_on_home_disk: Vec::new(),
         transports: Transports::default(),
     };
     fanout.post_initial(credits);
@@ -184,49 +184,50 @@ struct Attempt<'a> {
     started_at: Instant,
     /// Set once a response has arrived, or if posting failed.
     is_finished: bool,
-    /// The buffer of a copied shard, held until the attempt finishes.
+    /// If the shard was copied for this attempt, the buffer of the copy. Held until the attempt
+    /// finishes.
     copy_buffer: Option<RecordBufferGuard<'a>>,
 }
 
 struct Fanout<'a> {
     shared: &'a Shared,
-    /// The map that `placement` is based on. The stripe is committed with its epoch.
+    /// The cluster map that `placement` is based on. The stripe is committed with this map's epoch.
     map: Arc<ClusterMap>,
     placement: Placement,
-    /// The failure tolerance required at placement time. Later spread checks require no more than
-    /// this.
+    /// The failure tolerance that was required when the placement was chosen. Later checks of this
+    /// write never require a higher tolerance.
     min_tolerance: Tolerance,
     stripe: &'a AddressedStripe,
     inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<Attempt<'a>>,
     durable_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
-    /// Durable copies on a node that already holds another shard of this stripe. Held in reserve
-    /// while the first-choice disk may still respond.
+    /// Durable copies on a node that already holds another shard of this stripe. Such a copy is
+    /// used only if the shard's initial disk fails or does not respond in time.
     standby_copies: [Option<(DiskId, StoreAck)>; TOTAL_SHARDS],
     /// Shards that need another disk.
     shards_needing_disk: VecDeque<ShardIndex>,
     /// Disks that failed to store a shard of this stripe.
     failed_disks: Vec<DiskId>,
     /// Shards that were rejected because `map` is stale, and are waiting for a newer one.
-    awaiting_new_map: Vec<ShardIndex>,
-    /// Shards whose next attempt goes to their assigned disk before any substitute, such as shards
-    /// that a newer map has reassigned.
-    shards_to_retry_at_home: Vec<ShardIndex>,
+    shards_awaiting_new_map: Vec<ShardIndex>,
+    /// Shards whose next attempt goes to their home disk rather than a substitute, for example
+    /// because a newer map has changed that disk.
+    shards_to_retry_on_home_disk: Vec<ShardIndex>,
     /// The transports used so far.
     transports: Transports,
 }
 
-/// A substitute's staging slot and the buffer for the shard's copy, or `None` if they could not be
-/// acquired in time.
+/// A shard, the disk chosen for it, and a staging slot with a buffer for the shard's copy. The last
+/// element is `None` if the slot or buffer could not be acquired in time.
 type AcquireResult<'a> = (ShardIndex, DiskId, Option<(Credit, RecordBuffer<'a>)>);
 type AcquireFuture<'a> = Pin<Box<dyn Future<Output = AcquireResult<'a>> + Send + 'a>>;
 /// Resolves to a newer map, if there is one.
 type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
-    /// Posts the shards that have a staging slot. If a node has fewer slots than shards, the
-    /// remaining shards wait for a slot on that node before trying a substitute, because two shards
-    /// on one disk lower the stripe's failure tolerance.
+    /// Posts the shards that have a staging slot. A shard lacks a slot if its node has fewer slots
+    /// than shards to store. Such a shard first waits for a slot on that node, because using a
+    /// substitute could put two shards on one disk and lower the stripe's failure tolerance.
     fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
         for (index, credit) in self.stripe.shape().shards().zip(credits) {
             let disk = self.placement.initial_disks[index.get()];
@@ -234,7 +235,7 @@ impl<'a> Fanout<'a> {
             match (credit, self.stripe.record(index)) {
                 (Some(credit), Some(record)) => self.post(index, disk, credit, record, None),
                 _ => {
-                    self.shards_to_retry_at_home.push(index);
+                    self.shards_to_retry_on_home_disk.push(index);
                     self.shards_needing_disk.push_back(index);
                 }
             }
@@ -275,8 +276,8 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Processes responses until all shards are durable, hedging overdue writes and replacing
-    /// failed ones.
+    /// Processes responses until all shards are durable. Hedges overdue writes, and retries failed
+    /// writes on other disks.
     async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
         let mut acquire_future: Option<AcquireFuture<'a>> = None;
@@ -285,12 +286,13 @@ impl<'a> Fanout<'a> {
         let shape = self.stripe.shape();
         while shape.shards().any(|index| self.is_not_durable(index)) {
             if acquire_future.is_none() {
-                acquire_future = self.acquire_next(deadline)?;
+                acquire_future = self.start_next_acquisition(deadline)?;
             }
-            if map_refresh.is_none() && !self.awaiting_new_map.is_empty() {
+            if map_refresh.is_none() && !self.shards_awaiting_new_map.is_empty() {
                 map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
-            // Wake once for all initial responses. After any extra attempt, wake for each response.
+            // Wake only once for all 14 initial responses. After a hedge or retry, wake for each
+            // response.
             let outstanding_count = self
                 .attempts
                 .iter()
@@ -396,40 +398,40 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Accepts the first durable copy of a shard. If that copy would leave the stripe on fewer
-    /// nodes and the first-choice disk is merely late, the copy is kept as a standby for
-    /// [`HOME_GRACE_PERIOD`], because a stripe with two shards on one node survives fewer node
-    /// losses.
+    /// Accepts the first durable copy of a shard. If the copy would leave the stripe on fewer
+    /// nodes, and the shard's initial disk may still respond, the copy is only kept as a standby
+    /// for up to [`INITIAL_DISK_GRACE_PERIOD`]. The reason is that a stripe with two shards on one
+    /// node survives fewer node losses.
     fn record_stored(&mut self, index: ShardIndex, disk: DiskId, ack: StoreAck) {
-        let is_standby = self.reduces_spread(index, disk) && self.is_home_pending(index);
-        let slots = if is_standby {
+        let is_standby = self.reduces_spread(index, disk) && self.is_initial_disk_pending(index);
+        let copies = if is_standby {
             &mut self.standby_copies
         } else {
             &mut self.durable_copies
         };
-        if let Some(slot @ None) = slots.get_mut(index.get()) {
-            *slot = Some((disk, ack));
+        if let Some(entry @ None) = copies.get_mut(index.get()) {
+            *entry = Some((disk, ack));
         }
     }
 
-    /// Accepts standby copies whose first-choice disk has failed or exceeded its grace period.
+    /// Accepts the standby copies of shards whose initial disk has failed or exceeded its grace
+    /// period.
     fn promote_standbys(&mut self) {
         for index in self.stripe.shape().shards() {
             if self.is_not_durable(index)
-                && !self.is_home_pending(index)
+                && !self.is_initial_disk_pending(index)
                 && let Some(standby) = self
                     .standby_copies
                     .get_mut(index.get())
                     .and_then(Option::take)
-                && let Some(slot) = self.durable_copies.get_mut(index.get())
+                && let Some(durable_copy) = self.durable_copies.get_mut(index.get())
             {
-                *slot = Some(standby);
+                *durable_copy = Some(standby);
             }
         }
     }
 
-    /// Whether `target` shares its node with another shard of the stripe, and is not the shard's
-    /// first choice.
+    /// Whether `disk` is a substitute on the same node as another shard's initial disk.
     fn reduces_spread(&self, index: ShardIndex, disk: DiskId) -> bool {
         let node = self.map.node_of(disk);
         let other_shards = self
@@ -442,12 +444,13 @@ impl<'a> Fanout<'a> {
                 .any(|other_node| other_node == node)
     }
 
-    fn is_home_pending(&self, index: ShardIndex) -> bool {
-        let home_attempt = self.attempts.iter().rev().find(|attempt| {
+    fn is_initial_disk_pending(&self, index: ShardIndex) -> bool {
+        let initial_disk_attempt = self.attempts.iter().rev().find(|attempt| {
             attempt.index == index && attempt.disk == self.placement.initial_disks[index.get()]
         });
-        home_attempt.is_some_and(|attempt| {
-            !attempt.is_finished && attempt.started_at.elapsed() < HOME_GRACE_PERIOD.scaled()
+        initial_disk_attempt.is_some_and(|attempt| {
+            !attempt.is_finished
+                && attempt.started_at.elapsed() < INITIAL_DISK_GRACE_PERIOD.scaled()
         })
     }
 
@@ -486,7 +489,7 @@ impl<'a> Fanout<'a> {
 
     /// Picks a disk for the next shard that needs one, and starts acquiring a staging slot and a
     /// buffer for the shard.
-    fn acquire_next(
+    fn start_next_acquisition(
         &mut self,
         deadline: Instant,
     ) -> Result<Option<AcquireFuture<'a>>, FanoutError> {
@@ -494,7 +497,7 @@ impl<'a> Fanout<'a> {
             if !self.is_not_durable(index) {
                 continue;
             }
-            let is_pending = self
+            let has_attempt_in_flight = self
                 .attempts
                 .iter()
                 .any(|attempt| attempt.index == index && !attempt.is_finished);
@@ -521,7 +524,7 @@ impl<'a> Fanout<'a> {
                         timeout,
                     ))));
                 }
-                None if is_pending => {}
+                None if has_attempt_in_flight => {}
                 None => return Err(self.no_disks_error()),
             }
         }
@@ -547,25 +550,25 @@ impl<'a> Fanout<'a> {
         }
     }
 
-    /// Handles a node's report that the shard's slot has moved since `epoch`.
+    /// Handles a node's report that the shard's home disk has changed since `epoch`.
     fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         increment(&self.shared.counters.stale_map_rejections);
         if self.map.epoch == epoch {
-            return self.awaiting_new_map.push(index);
+            return self.shards_awaiting_new_map.push(index);
         }
-        self.shards_to_retry_at_home.push(index);
+        self.shards_to_retry_on_home_disk.push(index);
         self.request_substitute(index);
     }
 
     /// Continues with a newer map. If there is none, the rejected shards go to substitutes.
     fn apply_map(&mut self, newer_map: Option<Arc<ClusterMap>>) {
-        let rejected_shards = std::mem::take(&mut self.awaiting_new_map);
+        let rejected_shards = std::mem::take(&mut self.shards_awaiting_new_map);
         if let Some(map) = newer_map
-            && let Some(row) = map.placement_group(self.placement.group)
+            && let Some(placement_group) = map.placement_group(self.placement.group)
         {
-            self.placement.home_disks = row.slots.each_ref().map(|slot| slot.disk);
+            self.placement.home_disks = placement_group.slots.each_ref().map(|slot| slot.disk);
             self.map = map;
-            self.shards_to_retry_at_home.extend(&rejected_shards);
+            self.shards_to_retry_on_home_disk.extend(&rejected_shards);
         }
         rejected_shards
             .into_iter()
@@ -574,7 +577,7 @@ impl<'a> Fanout<'a> {
 }
 
 async fn acquire_slot_and_buffer(
-    shared: &Shared,
+    gateway_state: &Shared,
     index: ShardIndex,
     disk: DiskId,
     node: NodeId,
@@ -582,10 +585,13 @@ async fn acquire_slot_and_buffer(
     max_wait: Duration,
 ) -> AcquireResult<'_> {
     let acquire_future = timeout(max_wait, async {
-        // Acquire the buffer first: holding a slot while waiting for memory would block other
-        // writes.
-        let copy_buffer = shared.memory.acquire_record_buffer(record_bytes).await;
-        let credit = shared
+        // Acquire the buffer first: holding a staging slot while waiting for memory would block
+        // other writes.
+        let copy_buffer = gateway_state
+            .memory
+            .acquire_record_buffer(record_bytes)
+            .await;
+        let credit = gateway_state
             .nodes
             .credits()
             .acquire_all(&[node])

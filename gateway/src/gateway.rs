@@ -50,9 +50,9 @@ const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// process's [`tenfour_types::TimeScale`].
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// Must be unique among running gateways and stable across restarts, because a starting gateway
-    /// aborts the undecided operations of the previous gateway with the same name. The default is a
-    /// random name, so nothing is aborted.
+    /// Must be unique among running gateways and stable across restarts. A starting gateway aborts
+    /// the unfinished operations of the previous gateway with the same name. The default is a
+    /// random name, which matches no previous gateway.
     pub name: String,
     pub cluster: ClusterId,
     /// The secret with which cluster members authenticate each other.
@@ -64,7 +64,7 @@ pub struct GatewayConfig {
     /// Transport for shard traffic. The default, `auto`, uses the first of a node's registered
     /// endpoints that accepts a connection.
     pub fabric: Fabric,
-    /// Interval between attempts to move a node's connection to a better endpoint. Default 15 s.
+    /// Interval between attempts to move a node's connection to a faster transport. Default 15 s.
     pub fabric_upgrade_interval: Duration,
     /// Size of the registered memory pool that all requests share. Default 256 MiB.
     pub pool_bytes: usize,
@@ -74,19 +74,20 @@ pub struct GatewayConfig {
     pub codec: Arc<dyn Codec>,
     /// How ETags are computed. Default MD5.
     pub etag: EtagKind,
-    /// A node that has not responded to requests for this long is treated as down until it
-    /// responds. Default 3 s.
-    pub node_down_after: Duration,
+    /// A node that has not responded to requests for this long is treated as down until it responds
+    /// again. Default 3 s.
+    pub node_down_timeout: Duration,
     /// Minimum delay before a shard write or read is hedged. Default 75 ms.
-    pub hedge_min: Duration,
+    pub min_hedge_delay: Duration,
     /// Maximum delay before hedging, however slow the nodes are. Default 1 s.
-    pub hedge_max: Duration,
+    pub max_hedge_delay: Duration,
     /// Timeout for making all 14 shards of a stripe durable. Default 30 s.
     pub write_timeout: Duration,
     /// Timeout for reading a stripe. Default 20 s.
     pub read_timeout: Duration,
-    /// Interval at which a long read renews its read ticket while the object version is current, so
-    /// that the read does not delay garbage collection of other deleted data. Default 1 min.
+    /// Interval at which a long read renews its read ticket, which protects the data from garbage
+    /// collection. Renewal continues while the object version is current. Without renewal, the old
+    /// ticket would also delay the collection of unrelated deleted data. Default 1 min.
     pub read_renewal_interval: Duration,
     /// How long a read may continue after its object was replaced or deleted. Default 6 h.
     pub replaced_read_timeout: Duration,
@@ -97,7 +98,7 @@ pub struct GatewayConfig {
     /// be the same on all gateways.
     pub encryption: EncryptionSettings,
     /// How long a request waits for memory before it is rejected. Default 15 s, which is longer
-    /// than an unresponsive fabric peer can hold memory.
+    /// than an unresponsive fabric peer can keep a buffer in use.
     pub memory_timeout: Duration,
     /// Event notification targets. None by default.
     pub events: EventsConfig,
@@ -111,13 +112,13 @@ pub struct GatewayConfig {
 impl GatewayConfig {
     /// Creates a configuration with all defaults.
     pub fn new(
-        cluster: ClusterId,
+        cluster_id: ClusterId,
         cluster_key: ClusterKey,
         metadata_peers: Vec<impl Into<HostPort>>,
     ) -> Self {
         Self {
             name: random_gateway_name(),
-            cluster,
+            cluster: cluster_id,
             cluster_key,
             metadata_peers: metadata_peers.into_iter().map(Into::into).collect(),
             metadata_timeout: Duration::from_secs(10),
@@ -127,9 +128,9 @@ impl GatewayConfig {
             cache_bytes: CACHE_BYTES_DEFAULT,
             codec: tenfour_erasure::best(),
             etag: EtagKind::Md5,
-            node_down_after: Duration::from_millis(NODE_DOWN_AFTER_MS),
-            hedge_min: Duration::from_millis(75),
-            hedge_max: Duration::from_secs(1),
+            node_down_timeout: Duration::from_millis(NODE_DOWN_AFTER_MS),
+            min_hedge_delay: Duration::from_millis(75),
+            max_hedge_delay: Duration::from_secs(1),
             write_timeout: Duration::from_secs(30),
             read_timeout: Duration::from_secs(20),
             read_renewal_interval: Duration::from_mins(1),
@@ -155,7 +156,7 @@ pub enum StartError {
     Fabric(#[from] SelectionError),
     /// No node offers the configured transport.
     #[error(
-        "fabric = {requested}: no node listens on this transport (registered: {registered}); use \
+        "fabric = {requested}: no node listens on this transport (the nodes offer: {registered}); use \
          a transport that the nodes offer, or auto"
     )]
     NotOffered {
@@ -194,8 +195,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Registers memory, acquires a lease and connects to the nodes. Unreachable nodes are
-    /// connected once they become reachable.
+    /// Registers memory, acquires a lease and connects to the nodes. Connections to unreachable
+    /// nodes are retried in the background.
     pub fn start(config: GatewayConfig) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(Self::start_inner(config))
     }
@@ -206,7 +207,7 @@ impl Gateway {
                 "the gateway's memory pool must be at least 32 MiB",
             ));
         }
-        let events = Arc::new(EventTargets::new(&config.events)?);
+        let event_targets = Arc::new(EventTargets::new(&config.events)?);
         let metadata_config = MetadataConfig {
             timeout: config.metadata_timeout,
             ..MetadataConfig::new(
@@ -232,14 +233,14 @@ impl Gateway {
             NodesConfig {
                 cluster: config.cluster,
                 upgrade_interval: config.fabric_upgrade_interval.scaled(),
-                down_after: config.node_down_after.scaled(),
+                node_down_timeout: config.node_down_timeout.scaled(),
                 store_latency: LatencyTracker::new(
-                    config.hedge_min.scaled(),
-                    config.hedge_max.scaled(),
+                    config.min_hedge_delay.scaled(),
+                    config.max_hedge_delay.scaled(),
                 ),
                 fetch_latency: LatencyTracker::new(
-                    config.hedge_min.scaled(),
-                    config.hedge_max.scaled(),
+                    config.min_hedge_delay.scaled(),
+                    config.max_hedge_delay.scaled(),
                 ),
             },
             domain,
@@ -248,7 +249,7 @@ impl Gateway {
         nodes
             .wait_for_connections(INITIAL_CONNECT_TIMEOUT.scaled())
             .await;
-        let shared = Arc::new(Shared {
+        let gateway_state = Arc::new(Shared {
             name: config.name,
             cluster: config.cluster,
             cluster_key: config.cluster_key,
@@ -262,7 +263,7 @@ impl Gateway {
             codec: config.codec,
             etag_factory,
             counters,
-            event_targets: events,
+            event_targets,
             keys,
             disk_full_rejections: AtomicU64::new(0),
             write_timeout: config.write_timeout.scaled(),
@@ -273,11 +274,11 @@ impl Gateway {
             encryption: config.encryption,
             usage_cache: UsageCache::default(),
         });
-        shared.keys.spawn_maintenance();
-        let packer = Packer::new(shared.clone(), config.memory_timeout.scaled());
-        let single_flight = SingleFlight::new(shared.counters.clone());
+        gateway_state.keys.spawn_maintenance();
+        let packer = Packer::new(gateway_state.clone(), config.memory_timeout.scaled());
+        let single_flight = SingleFlight::new(gateway_state.counters.clone());
         Ok(Self {
-            shared,
+            shared: gateway_state,
             packer,
             single_flight,
             readiness: Arc::default(),
@@ -289,14 +290,14 @@ impl Gateway {
     }
 
     /// Returns the lease under which commands and stripes are numbered. If the cluster has revoked
-    /// the lease, a new one is acquired in the background, and reads under the old lease no longer
-    /// pin data.
+    /// the lease, a new one is acquired in the background. Reads that started under the old lease
+    /// then no longer protect their data from garbage collection.
     pub fn lease(&self) -> Arc<Lease> {
         self.shared.lease()
     }
 
-    /// Starts reporting not ready, so that load balancers stop sending requests. The gateway keeps
-    /// serving.
+    /// Makes the readiness check fail, so that load balancers stop sending requests. The gateway
+    /// keeps serving the requests that it receives.
     pub fn start_draining(&self) {
         self.readiness.start_draining();
     }
@@ -337,8 +338,7 @@ impl Gateway {
         self.shared.memory.free_bytes()
     }
 
-    /// Returns the number of free staging slots on all nodes.
-    pub fn free_credits(&self) -> usize {
+    pub fn free_staging_slot_count(&self) -> usize {
         self.shared.nodes.credits().free_count()
     }
 
@@ -349,15 +349,16 @@ impl Gateway {
 
     async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
-        // Publish the watermark first, so that decided operations need not be looked up when the
-        // lease is fenced.
+        // First publish the lease's watermark, the point up to which all of its operations are
+        // decided. The metadata service then does not have to look those operations up when it
+        // fences the lease.
         if let Err(error) = lease.publish().await {
-            tracing::debug!(%error, "failed to publish the final watermark");
+            tracing::debug!(%error, "failed to publish the lease's final watermark during shutdown");
         }
         if let Err(error) = lease.end().await {
             tracing::warn!(
                 %error,
-                "failed to end the lease; the next gateway with this name will end it"
+                "failed to end the gateway's lease during shutdown; the next gateway with this name will end it"
             );
         }
         self.shared.nodes.stop().await;
@@ -389,7 +390,7 @@ fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
 /// Fails if no node offers the configured transport, rather than starting a gateway that can reach
 /// no nodes.
 fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
-    let Fabric::Only(requested) = fabric else {
+    let Fabric::Only(requested_provider) = fabric else {
         return Ok(());
     };
     let offered_transports: BTreeSet<String> = map
@@ -406,25 +407,26 @@ fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartErr
             )
         })
         .collect();
-    if offered_transports.is_empty() || offered_transports.contains(&requested.to_string()) {
+    if offered_transports.is_empty() || offered_transports.contains(&requested_provider.to_string())
+    {
         return Ok(());
     }
-    let registered = offered_transports
+    let offered_transport_list = offered_transports
         .into_iter()
         .collect::<Vec<_>>()
         .join(", ");
     Err(StartError::NotOffered {
-        requested,
-        registered,
+        requested: requested_provider,
+        registered: offered_transport_list,
     })
 }
 
 /// Generates a unique gateway name.
 fn random_gateway_name() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     format!(
         "gateway {} pid {} {:016x}",
-        host.trim(),
+        hostname.trim(),
         std::process::id(),
         rand::random::<u64>()
     )

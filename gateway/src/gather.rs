@@ -39,7 +39,7 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) enum GatherError {
     #[error("{0}")]
     Unavailable(String),
-    #[error("timed out waiting for memory")]
+    #[error("timed out waiting for gateway memory to read a stripe")]
     Overloaded,
 }
 
@@ -49,8 +49,8 @@ impl From<MemoryExhausted> for GatherError {
     }
 }
 
-/// An in-progress read of a stripe range. Nodes keep writing into its buffers even while it is not
-/// polled.
+/// An in-progress read of a stripe range. Nodes keep writing into the read's buffers even while the
+/// future is not being polled.
 pub(crate) struct Gather {
     shared: Arc<Shared>,
     flow: Flow,
@@ -61,14 +61,14 @@ pub(crate) struct Gather {
     failed_holders: Vec<FailedHolder>,
     /// Parity shards excluded from reconstruction, because one of them may have been corrupt when
     /// it was stored.
-    excluded_parity: Vec<ShardIndex>,
+    excluded_parity_shards: Vec<ShardIndex>,
     needed_ranges: Vec<ShardRange>,
     fetched_blocks: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
     inbox: Arc<Inbox<FetchResponse>>,
     retry: RetryState,
-    /// Set when the reader first waits for the result, because a prefetched gather may be idle for
-    /// arbitrarily long before that.
+    /// Set when the reader first waits for the result. A gather that was started for read-ahead may
+    /// be idle for arbitrarily long before that.
     deadline: Option<Instant>,
 }
 
@@ -100,37 +100,41 @@ struct Fetch {
 }
 
 impl Fetch {
-    /// Returns whether this fetch is outstanding. The range alone is not enough, because an
-    /// earlier, completed fetch may have requested the same blocks from another holder.
+    /// Returns whether this fetch is outstanding. Comparing ranges is not enough, because an
+    /// earlier, completed fetch may have requested the same blocks from another disk.
     fn is_in_flight(&self, shard: &ShardState) -> bool {
         !self.is_completed && shard.in_flight_range.as_ref() == Some(&self.range)
     }
 }
 
 impl Gather {
-    /// Starts fetching a range of a stripe's data. If `wait` is true, waits for memory and for
-    /// enough shards to be available, and the caller must hold no pool memory. Otherwise returns
-    /// `None` if either is unavailable.
+    /// Starts fetching a range of a stripe's data. Starting needs pool memory and enough available
+    /// shards. If `may_wait_for_resources` is true, waits for both, and the caller must hold no
+    /// pool memory. If it is false, returns `None` when either is lacking.
     pub(crate) async fn start(
-        shared: &Arc<Shared>,
+        gateway_state: &Arc<Shared>,
         flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
-        wait: bool,
+        may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let invalid_row =
-            || GatherError::Unavailable(format!("invalid stripe row for {:?}", row.id));
+        let invalid_row = || {
+            GatherError::Unavailable(format!(
+                "the metadata of stripe {:?} has an invalid data length",
+                row.id
+            ))
+        };
         let geometry = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
             .ok_or_else(invalid_row)?;
         let mut gather = Self {
-            shared: shared.clone(),
+            shared: gateway_state.clone(),
             flow,
-            map: shared.metadata.map(),
-            health_view: shared.nodes.view_for_reading(),
+            map: gateway_state.metadata.map(),
+            health_view: gateway_state.nodes.view_for_reading(),
             row: row.clone(),
             shards: plan::initial_states(geometry.shape),
             failed_holders: Vec::new(),
-            excluded_parity: Vec::new(),
+            excluded_parity_shards: Vec::new(),
             needed_ranges: plan::needed_ranges(geometry, range),
             fetched_blocks: Vec::new(),
             fetches: Vec::new(),
@@ -139,7 +143,7 @@ impl Gather {
             deadline: None,
         };
         gather.refresh_holders();
-        if wait {
+        if may_wait_for_resources {
             gather.restart_fetches().await?;
             return Ok(Some(gather));
         }
@@ -152,11 +156,11 @@ impl Gather {
 
     /// Returns the transports of the shards that would be fetched first for a range of a stripe.
     pub(crate) fn expected_transports(
-        shared: &Shared,
+        gateway_state: &Shared,
         row: &StripeRow,
         range: Range<usize>,
     ) -> Transports {
-        let map = shared.metadata.map();
+        let map = gateway_state.metadata.map();
         let Some(geometry) = StripeGeometry::with_shape(row.data_bytes as usize, row.shape())
         else {
             return Transports::default();
@@ -167,7 +171,7 @@ impl Gather {
                 let mut nodes = map
                     .holders(row, shard_range.index)
                     .filter_map(|disk| map.node_of(disk));
-                nodes.find_map(|node| shared.nodes.link(node))
+                nodes.find_map(|node| gateway_state.nodes.link(node))
             });
         links.map(|link| link.provider()).collect()
     }
@@ -206,11 +210,11 @@ impl Gather {
                 .map(|fetch| fetch.sent_at)
                 .min();
             let only_late_shards_remain = oldest_sent_at.is_none();
-            let next_check = oldest_sent_at.map_or_else(
+            let next_check_at = oldest_sent_at.map_or_else(
                 || Instant::now() + Self::max_backoff(),
                 |sent_at| sent_at + hedge_delay,
             );
-            let next_check = next_check.min(deadline);
+            let next_check = next_check_at.min(deadline);
             let awaited_count = self
                 .fetches
                 .iter()
@@ -276,8 +280,8 @@ impl Gather {
         }
     }
 
-    /// Releases all buffers, and then waits for all the required memory at once, so that no gather
-    /// waits while holding memory.
+    /// Releases all buffers, waits for all the required memory at once, and sends the fetches
+    /// again. Waiting while holding memory could deadlock with other gathers.
     async fn restart_fetches(&mut self) -> Result<(), GatherError> {
         self.fetched_blocks.clear();
         self.fetches.clear();
@@ -312,7 +316,7 @@ impl Gather {
             match self.send_fetch(index, disk, range.clone(), buffer) {
                 Ok(()) => self.shards[index.get()].in_flight_range = Some(range),
                 Err(failure) => {
-                    tracing::debug!(%index, %failure, "failed to request a shard");
+                    tracing::debug!(%index, %failure, "failed to send a shard fetch request to a node");
                     self.handle_fetch_failure(index, disk, failure);
                     outcome = FetchStatus::SomeFailed;
                 }
@@ -348,10 +352,10 @@ impl Gather {
             sent_at,
             is_completed,
         });
-        let epoch_and_level = (epoch, self.shared.metadata.level());
+        let epoch_and_feature_level = (epoch, self.shared.metadata.level());
         let send_result = link.fetch(
             self.shard_ref(index, disk),
-            epoch_and_level,
+            epoch_and_feature_level,
             range,
             buffer,
             &self.inbox,
@@ -494,27 +498,29 @@ impl Gather {
 
     /// Assembles the requested bytes from the fetched and reconstructed blocks.
     fn assemble(&mut self, rebuilt_blocks: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
-        let mut parts = Vec::with_capacity(self.needed_ranges.len());
+        let mut chunks = Vec::with_capacity(self.needed_ranges.len());
         for shard_range in &self.needed_ranges {
-            let fetched_blocks = self.fetched_blocks.iter().find(|chunk| {
-                chunk.index == shard_range.index && plan::covers(&chunk.range, &shard_range.blocks)
+            let fetched_blocks = self.fetched_blocks.iter().find(|blocks| {
+                blocks.index == shard_range.index
+                    && plan::covers(&blocks.range, &shard_range.block_range)
             });
-            let find_rebuilt = || {
+            let find_rebuilt_blocks = || {
                 rebuilt_blocks
                     .iter()
                     .find(|blocks| blocks.index == shard_range.index)
             };
-            let (start, block_bytes) = match fetched_blocks {
-                Some(chunk) => (chunk.range.start, Bytes::from_owner(chunk.bytes.clone())),
-                None => find_rebuilt()
+            let (blocks_start, block_bytes) = match fetched_blocks {
+                Some(blocks) => (blocks.range.start, Bytes::from_owner(blocks.bytes.clone())),
+                None => find_rebuilt_blocks()
                     .map(|blocks| (blocks.range.start, blocks.bytes.clone()))
                     .ok_or_else(|| self.unavailable_error())?,
             };
-            parts.push(block_bytes.slice(
-                shard_range.payload_range.start - start..shard_range.payload_range.end - start,
+            chunks.push(block_bytes.slice(
+                shard_range.payload_range.start - blocks_start
+                    ..shard_range.payload_range.end - blocks_start,
             ));
         }
         self.fetched_blocks.clear();
-        Ok(parts)
+        Ok(chunks)
     }
 }

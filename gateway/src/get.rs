@@ -1,8 +1,8 @@
 //! **The GET protocol**, step by step. A GET changes no state, so a crash leaves nothing behind.
 //!
-//! Invariant: the stream yields exactly the bytes of one version, verified against the digests
-//! committed with it, or ends with an error. When only part of a lost shard is reconstructed, its
-//! ten inputs are verified instead.
+//! Invariant: the stream either yields exactly the bytes of one version, or ends with an error. The
+//! bytes are verified against the digests committed with that version. When only part of a lost
+//! shard is reconstructed, the ten input shards are verified instead.
 
 mod buffer;
 mod encrypted;
@@ -20,7 +20,7 @@ use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
 use encrypted::{EncryptedPackages, KeyState, limit_to_packages};
 use pin::VersionPin;
-use range::{initial_range, resolve_range};
+use range::{lookup_range, resolve_range};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,9 +38,12 @@ use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
 use tokio::time::Instant;
 use version::ObjectVersion;
 
-/// Size of each copy made for a client when too much of the pool is lent to clients, or when only
-/// this much data is left. Also the initial step size of a reader whose buffered data was evicted;
-/// the step size then doubles with each step.
+/// Size of each copy made for a client when data is not lent to it directly from the memory pool.
+/// Data is copied if too much of the pool is already lent, or if no more than this many bytes of
+/// the read remain.
+///
+/// Also the number of bytes that a reader gathers in its first step after its buffered data was
+/// evicted. The step size then doubles with each step.
 const COPY_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum number of stripes that are read ahead of the one being sent.
 const PREFETCHES_MAX: usize = 3;
@@ -69,46 +72,52 @@ impl Gateway {
         requested_range: ReadRange,
     ) -> Result<OpenObject<ObjectReader>, ReadError> {
         // 1. Look up the manifest and its stripe rows with one linearizable read at the leader of
-        //    the key's group. Authorize against a bucket and user configuration at least as new as
-        //    the response. The version stays readable while the read ticket is held, even if the
-        //    object is overwritten.
-        let queried_versions = AtomicBool::new(false);
+        //    the key's metadata group. Authorize against a configuration (buckets and users) at
+        //    least as new as that group's. The version stays readable while the read ticket is
+        //    held, even if the object is overwritten.
+        let queried_as_versioned = AtomicBool::new(false);
         let build_query = |bucket: &AuthorizedBucket| {
             let group = self.metadata().group_of(bucket.id, key);
-            let (has_versions, bucket, key) = (bucket.has_versions(), bucket.id, key.clone());
-            queried_versions.store(has_versions, Ordering::Relaxed);
-            let part = if let ReadRange::Part(number) = requested_range {
+            let (has_versions, bucket_id, key) = (bucket.has_versions(), bucket.id, key.clone());
+            queried_as_versioned.store(has_versions, Ordering::Relaxed);
+            let part_number = if let ReadRange::Part(number) = requested_range {
                 Some(number)
             } else {
                 None
             };
-            let range = initial_range(requested_range);
-            let query = match part {
+            let range = lookup_range(requested_range);
+            let query = match part_number {
                 _ if has_versions => IndexQuery::Version {
-                    bucket,
+                    bucket: bucket_id,
                     key,
                     version,
                     range,
-                    part,
+                    part: part_number,
                 },
                 Some(number) => IndexQuery::ObjectPart {
-                    bucket,
+                    bucket: bucket_id,
                     key,
                     number,
                 },
-                None => IndexQuery::Object { bucket, key, range },
+                None => IndexQuery::Object {
+                    bucket: bucket_id,
+                    key,
+                    range,
+                },
             };
             (group, query)
         };
         let (authorization, response, ticket) = loop {
-            let lookup = self
+            let lookup_future = self
                 .counters()
                 .lookup
                 .measure(self.query_with_ticket(authorizer, build_query));
-            let lookup_result = trace::with_span("look up", lookup).await?;
+            let lookup_result = trace::with_span("look up", lookup_future).await?;
             // The response may reveal that the bucket is versioned although the cached
-            // configuration said otherwise. The query then returned no version id, so repeat it.
-            if lookup_result.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
+            // configuration said otherwise. The unversioned query returns no version id, so the
+            // lookup must be repeated.
+            if lookup_result.0.bucket.has_versions() == queried_as_versioned.load(Ordering::Relaxed)
+            {
                 break lookup_result;
             }
         };
@@ -122,11 +131,11 @@ impl Gateway {
             ReadError::NoSuchKey
         };
         let view = view.ok_or(not_found_error)?;
-        let id = view.attributes.id;
+        let object_version_id = view.attributes.id;
         if view.attributes.is_marker {
             let (modified_ms, has_version_id) = (view.manifest.modified_ms, version.is_some());
             return Err(ReadError::DeleteMarker {
-                id,
+                id: object_version_id,
                 modified_ms,
                 has_version_id,
             });
@@ -139,11 +148,12 @@ impl Gateway {
         //    one is sent.
         let ObjectView {
             mut manifest,
-            part_count: parts,
+            part_count,
             segments,
             attributes,
         } = view;
-        // A part read keeps the part reference, which is needed to find its checksum.
+        // Keep the manifest's body only for a read of one part, which needs it to find the part's
+        // checksum.
         if !matches!(
             (requested_range, &manifest.body),
             (ReadRange::Part(_), Body::Parts { .. })
@@ -152,7 +162,12 @@ impl Gateway {
         }
         let mut reader = ObjectReader {
             gateway: self.clone(),
-            object: ObjectVersion::new(self, &authorization, key, (manifest.version, id)),
+            object: ObjectVersion::new(
+                self,
+                &authorization,
+                key,
+                (manifest.version, object_version_id),
+            ),
             segments: segments.into(),
             delivered_offset: start,
             position: start,
@@ -164,7 +179,7 @@ impl Gateway {
             },
             flow: Flow::of(authorizer.account()),
             max_step_bytes: STRIPE_DATA_BYTES_MAX,
-            copied_until: start,
+            copy_end_offset: start,
             buffer: ReadBuffer::default(),
             ready_at: Instant::now(),
             parked_buffer: None,
@@ -174,12 +189,12 @@ impl Gateway {
         // Cached data is available at once. It cannot be stale, because the cache is keyed by the
         // stripe that the manifest names.
         let transports = reader.prepare_first_stripe();
-        let version_id = has_versions.then_some(id);
+        let version_id = has_versions.then_some(object_version_id);
         Ok(OpenObject {
             manifest: Arc::new(manifest),
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             range,
             transports,
             body: reader,
@@ -203,7 +218,8 @@ fn unexpected_response() -> ReadError {
 pub struct ObjectReader {
     gateway: Gateway,
     object: ObjectVersion,
-    /// The known locations of the data from `position` on.
+    /// The segments (locations of the data in stripes) that have been looked up so far, starting at
+    /// `position`.
     segments: VecDeque<Segment>,
     /// Offset of the first byte not yet delivered.
     delivered_offset: u64,
@@ -214,12 +230,14 @@ pub struct ObjectReader {
     flow: Flow,
     /// Maximum number of bytes gathered in one step.
     max_step_bytes: usize,
-    /// Data up to this offset is copied rather than lent to the client.
-    copied_until: u64,
+    /// Data before this offset is delivered as a copy, rather than lent to the client from the
+    /// memory pool.
+    copy_end_offset: u64,
     buffer: ReadBuffer,
     /// When the currently buffered data became ready for the client.
     ready_at: Instant,
-    /// The read buffer, parked where it can be evicted while the client consumes delivered data.
+    /// While the client consumes delivered data, the read buffer is parked here, so that other
+    /// requests can evict it.
     parked_buffer: Option<ReadaheadHandle<ReadBuffer>>,
     version_pin: VersionPin,
 }
@@ -255,9 +273,9 @@ impl BodyStream for ObjectReader {
 }
 
 impl ObjectReader {
-    /// Takes back the parked buffer. If it was evicted, the data is gathered again in small steps
-    /// that grow while the client keeps up; otherwise a steadily slow client would lose most of a
-    /// stripe on every eviction.
+    /// Takes back the parked buffer. If the buffer was evicted, its data is gathered again in small
+    /// steps, which grow while the client keeps up. If whole stripes were gathered instead, most of
+    /// a stripe would be wasted on each eviction of a slow client's buffer.
     fn resume(&mut self) {
         if let Some(handle) = self.parked_buffer.take() {
             match handle.take() {
@@ -269,13 +287,14 @@ impl ObjectReader {
             }
         }
         if self.max_step_bytes < STRIPE_DATA_BYTES_MAX {
-            // Small objects may have been repacked since the lookup, and a renewed ticket pins only
-            // the new location.
+            // Look the segments up again: a small object may have been repacked since the last
+            // lookup, and a renewed ticket protects only its new location.
             self.segments.clear();
         }
     }
 
-    /// Delivers `bytes`, or a copied prefix of them. The client may hold the result for a long
+    /// Returns the next data for the client. If pool memory can be lent, that is `bytes` itself;
+    /// otherwise it is a copy of the start of `bytes`. The client may hold the result for a long
     /// time.
     fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
         let ready_chunks = &mut self.buffer.ready_chunks;
@@ -290,13 +309,13 @@ impl ObjectReader {
             ready_chunks.clear();
         }
         let memory = &self.gateway.shared.memory;
-        let lent_bytes = if self.delivered_offset < self.copied_until {
+        let lent_bytes = if self.delivered_offset < self.copy_end_offset {
             None
         } else {
             memory.lend(&bytes)
         };
         let delivered_bytes = lent_bytes.unwrap_or_else(|| {
-            self.copied_until = self.delivered_offset + bytes.len() as u64;
+            self.copy_end_offset = self.delivered_offset + bytes.len() as u64;
             let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
             if !bytes.is_empty() {
                 ready_chunks.push_front(bytes);
@@ -311,7 +330,7 @@ impl ObjectReader {
     /// the client; if too much is lent already, decrypts only one package.
     fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
-        let batch_size = if shared
+        let max_packages = if shared
             .memory
             .can_lend(DECRYPT_BATCH_PACKAGES * PACKAGE_PLAINTEXT_BYTES)
         {
@@ -320,7 +339,11 @@ impl ObjectReader {
             1
         };
         let plaintext = packages
-            .decrypt(&self.key_state, batch_size, &shared.memory.decrypt_buffers)
+            .decrypt(
+                &self.key_state,
+                max_packages,
+                &shared.memory.decrypt_buffers,
+            )
             .inspect_err(|error| {
                 increment(&shared.counters.decryption_failures);
                 tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
@@ -336,8 +359,8 @@ impl ObjectReader {
         Ok(shared.memory.lend(&plaintext).unwrap_or(plaintext))
     }
 
-    /// Records `bytes` as delivered, and parks the remaining buffered data, which other requests
-    /// may evict.
+    /// Records `byte_count` bytes as delivered, and parks the remaining buffered data, which other
+    /// requests may evict.
     fn consume(&mut self, bytes: usize) {
         self.delivered_offset += bytes as u64;
         self.version_pin.start_renewal(
@@ -346,23 +369,24 @@ impl ObjectReader {
             self.delivered_offset < self.end,
         );
         if !self.buffer.is_empty() {
-            let readahead = self.gateway.shared.memory.readahead();
+            let readahead = self.gateway.shared.memory.readahead_pool();
             self.parked_buffer =
                 Some(readahead.put(std::mem::take(&mut self.buffer), self.ready_at));
         }
     }
 
-    /// Takes the first stripe's data from the cache if possible. Otherwise returns the transports
-    /// for its shards, which are representative of later stripes.
+    /// Takes the first stripe's data from the cache if possible. Returns the transports to report
+    /// for the whole read: the cache on a hit, or else the transports of the first stripe's shards.
+    /// Later stripes are assumed to use the same transports.
     fn prepare_first_stripe(&mut self) -> Transports {
-        let contains_position = |segment: &&Segment| {
+        let contains_fetch_offset = |segment: &&Segment| {
             (segment.object_offset..segment.object_offset + u64::from(segment.extent.bytes))
                 .contains(&self.position)
         };
         let segment = self
             .segments
             .iter()
-            .find(contains_position)
+            .find(contains_fetch_offset)
             .filter(|_| self.position < self.end)
             .cloned();
         match segment {
@@ -441,11 +465,11 @@ impl ObjectReader {
         let stored_range = packages.as_ref().map_or(&requested_range, |package_range| {
             &package_range.stored_range
         });
-        let start = extent.offset as usize;
+        let extent_offset = extent.offset as usize;
         ReadStep {
             extent,
             plaintext_bytes: requested_range.len(),
-            stored_range: start + stored_range.start..start + stored_range.end,
+            stored_range: extent_offset + stored_range.start..extent_offset + stored_range.end,
             packages,
         }
     }
@@ -576,7 +600,7 @@ impl ObjectReader {
             }
         }
         Err(ReadError::Unavailable(
-            "the version being read no longer exists".to_owned(),
+            "the object version being read no longer exists".to_owned(),
         ))
     }
 }

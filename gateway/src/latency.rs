@@ -1,9 +1,9 @@
 //! Tracks response latencies to derive the hedge delay: the time after which a slow request is also
 //! sent to another node.
 //!
-//! Samples go into a decaying histogram with four buckets per octave. The hedge delay is 1.5 times
-//! the p99, within bounds: long enough that a busy cluster does not double its own load, and short
-//! enough that a dead node causes only a brief pause.
+//! Samples go into a decaying histogram with four buckets per power of two. The hedge delay is 1.5
+//! times the p99, clamped to a configured range. That is long enough that a busy cluster does not
+//! double its own load, and short enough that a dead node causes only a brief pause.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -77,7 +77,7 @@ impl LatencyTracker {
     }
 }
 
-/// Returns the bucket for a latency, with four buckets per octave of microseconds.
+/// Returns the bucket for a latency, with four buckets per power of two of microseconds.
 fn bucket_index(elapsed: Duration) -> usize {
     let micros = (elapsed.as_micros() as u64).max(4);
     let octave = micros.ilog2();
@@ -86,8 +86,8 @@ fn bucket_index(elapsed: Duration) -> usize {
 }
 
 /// Returns a bucket's exclusive upper bound.
-fn bucket_upper_bound(bucket: usize) -> Duration {
-    let (octave, quarter) = (bucket / 4, bucket as u64 % 4);
+fn bucket_upper_bound(index: usize) -> Duration {
+    let (octave, quarter) = (index / 4, index as u64 % 4);
     Duration::from_micros((5 + quarter) << octave)
 }
 

@@ -1,5 +1,5 @@
-//! The gateway's data path: PUT and GET, the fan-out to fourteen nodes, the gather, packing of
-//! small objects, and the cache.
+//! The gateway's data path: PUT and GET, writing shards to 14 nodes (`fanout`), reading them back
+//! (`gather`), packing of small objects, and the cache.
 //!
 //! Start with `put.rs` and `get.rs`, which list their protocols step by step. The front ends in
 //! `api/` reach them through [`tenfour_ops::Backend`], which [`Gateway`] implements. Background

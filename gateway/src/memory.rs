@@ -8,9 +8,9 @@
 //! A reader's buffered data is evicted if its client pauses and other requests need the memory
 //! ([`ReadaheadPool`]). The memory held by client connections is bounded ([`Memory::lend`]).
 //!
-//! *Spares* are record-sized buffers reserved at startup. A shard that must be rewritten to another
-//! disk is copied into a spare, because its request already holds a whole stripe and must not wait
-//! for the pool.
+//! *Spares* are buffers reserved at startup, each for one record (a shard with its header). A shard
+//! that must be rewritten to another disk can be copied into a spare, because its request already
+//! holds a whole stripe and must not wait for the pool.
 
 pub(crate) mod buffer_pool;
 pub(crate) mod readahead_pool;
@@ -35,12 +35,13 @@ use turns::Turns;
 /// Maximum number of spares. `SPARES_POOL_DIVISOR` also limits them to a fraction of the pool.
 const SPARES_MAX: usize = 12;
 const SPARES_POOL_DIVISOR: usize = 8;
-/// At most the pool's capacity divided by this may be lent to client connections, which can hold
-/// the memory indefinitely.
+/// At most this fraction (1/N) of the pool may be lent to client connections, which can hold the
+/// memory indefinitely.
 const LENT_POOL_DIVISOR: usize = 4;
 /// Number of encrypted chunks (packages) decrypted per batch: one shard's worth. Smaller batches
-/// are used when client connections hold too much memory. Each write wakes the client, so with
-/// batches a quarter of this size a GET takes 20% more CPU.
+/// are used when client connections hold too much memory. Large batches save CPU, because each
+/// batch is one socket write that wakes the client. With batches a quarter of this size, a GET
+/// takes 20% more CPU.
 pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Interval at which a waiting request tries to reclaim memory from slow clients.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -51,7 +52,7 @@ pub(crate) struct Memory {
     pool: Pool,
     allocation_lock: Turns,
     acquire_timeout: Duration,
-    readahead: Arc<ReadaheadPool>,
+    readahead_pool: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
     /// Unregistered buffers, each for one package to be encrypted.
@@ -64,11 +65,11 @@ pub(crate) struct Memory {
 struct Spares {
     free_buffers: Vec<Buffer>,
     /// Released spares that an in-flight operation may still be reading.
-    still_in_use: Vec<Frozen>,
+    in_flight_buffers: Vec<Frozen>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("timed out waiting for free memory")]
+#[error("timed out waiting for free memory in the gateway's pool")]
 pub(crate) struct MemoryExhausted;
 
 impl Memory {
@@ -80,9 +81,9 @@ impl Memory {
             .collect();
         let spares = Mutex::new(Spares {
             free_buffers,
-            still_in_use: Vec::new(),
+            in_flight_buffers: Vec::new(),
         });
-        let (readahead, lent_bytes) = Default::default();
+        let (readahead_pool, lent_bytes) = Default::default();
         let [encrypt_buffers, decrypt_buffers] = [1, DECRYPT_BATCH_PACKAGES]
             .map(|package_count| BufferPool::new(package_count * PACKAGE_PLAINTEXT_BYTES));
         let allocation_lock = Turns::new();
@@ -90,7 +91,7 @@ impl Memory {
             pool,
             allocation_lock,
             acquire_timeout,
-            readahead,
+            readahead_pool,
             lent_bytes,
             spares,
             encrypt_buffers,
@@ -113,7 +114,7 @@ impl Memory {
         if let Some(buffers) = self.try_take(lengths) {
             return Ok(buffers);
         }
-        let allocation = async {
+        let allocation_future = async {
             let bytes = lengths.iter().sum();
             let _turn = self.allocation_lock.take(flow, bytes).await;
             self.reclaim(bytes);
@@ -123,7 +124,7 @@ impl Memory {
             }
             Ok(buffers)
         };
-        timeout(self.acquire_timeout, allocation)
+        timeout(self.acquire_timeout, allocation_future)
             .await
             .map_err(|_| MemoryExhausted)?
     }
@@ -134,29 +135,29 @@ impl Memory {
             match timeout(RECLAIM_POLL_INTERVAL, lease_future.as_mut()).await {
                 Ok(lease_result) => return lease_result.map_err(|_| MemoryExhausted),
                 Err(_) => {
-                    // Reclaim at least one entry, since the free memory may be sufficient but
-                    // fragmented.
-                    self.readahead.reclaim_oldest();
+                    // Evict at least one reader's buffer even if enough memory is free in total,
+                    // since that memory may be fragmented.
+                    self.readahead_pool.reclaim_oldest();
                     self.reclaim(bytes);
                 }
             }
         }
     }
 
-    /// Evicts the buffers of slow readers until `bytes` are free, or will be once nodes have
-    /// finished writing to them.
+    /// Evicts the buffers of slow readers until `bytes` are free. An evicted buffer counts as free
+    /// even if a node is still writing to it.
     fn reclaim(&self, bytes: usize) {
         let mut free_bytes = self.pool.free_bytes();
         while free_bytes < bytes
-            && let Some(reclaimed_bytes) = self.readahead.reclaim_oldest()
+            && let Some(reclaimed_bytes) = self.readahead_pool.reclaim_oldest()
         {
             free_bytes += reclaimed_bytes;
         }
     }
 
     /// Returns the pool in which readers park their buffered data while waiting for their client.
-    pub(crate) fn readahead(&self) -> &Arc<ReadaheadPool> {
-        &self.readahead
+    pub(crate) fn readahead_pool(&self) -> &Arc<ReadaheadPool> {
+        &self.readahead_pool
     }
 
     /// Returns whether `bytes` more can be lent to client connections.
@@ -165,15 +166,15 @@ impl Memory {
             <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
     }
 
-    /// Lends `bytes` to a client connection, and counts them until they are dropped. Returns `None`
-    /// if that would exceed the limit.
+    /// Lends `bytes` to a client connection, and counts them as lent until the returned buffer is
+    /// dropped. Returns `None` if that would exceed the lending limit.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
-        let previously_lent = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
+        let previously_lent_bytes = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
         let lent_buffer = LentBytes {
             bytes: bytes.clone(),
-            lent_bytes: self.lent_bytes.clone(),
+            total_lent_bytes: self.lent_bytes.clone(),
         };
-        (previously_lent + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
+        (previously_lent_bytes + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
             .then(|| Bytes::from_owner(lent_buffer))
     }
 
@@ -186,8 +187,8 @@ impl Memory {
             .collect()
     }
 
-    /// Returns whether more than half of the pool is free, after reclaiming from paused readers. If
-    /// so, read-ahead starves no other request.
+    /// Tries to make more than half of the pool free, by evicting the buffers of paused readers.
+    /// Returns whether that much is free, in which case read-ahead cannot starve other requests.
     pub(crate) fn reclaim_headroom(&self) -> bool {
         let half_capacity = self.pool.capacity_bytes() / 2;
         self.reclaim(half_capacity + 1);
@@ -201,9 +202,9 @@ impl Memory {
         self.pool.free_bytes().saturating_sub(bytes) > self.pool.capacity_bytes() / 2
     }
 
-    /// How long a request may hold memory for a slow sender while other requests wait. Shorter than
-    /// `acquire_timeout`, so that waiting requests do not time out.
-    pub(crate) fn slow_client_grace(&self) -> Duration {
+    /// How long an upload from a slow client may hold memory while other requests wait. The period
+    /// is shorter than `acquire_timeout`, so that the waiting requests do not time out.
+    pub(crate) fn slow_client_grace_period(&self) -> Duration {
         self.acquire_timeout / 3
     }
 
@@ -215,7 +216,8 @@ impl Memory {
         self.pool.free_bytes()
     }
 
-    /// Waits for a buffer for a copy of one record: from the pool if possible, otherwise a spare.
+    /// Returns a buffer for a copy of one record, from the pool if possible and otherwise a spare.
+    /// Waits if neither is available.
     pub(crate) async fn acquire_record_buffer(&self, bytes: usize) -> RecordBuffer<'_> {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
@@ -238,7 +240,7 @@ impl Memory {
 /// Bytes held by a client connection, counted until dropped.
 struct LentBytes {
     bytes: Bytes,
-    lent_bytes: Arc<AtomicUsize>,
+    total_lent_bytes: Arc<AtomicUsize>,
 }
 
 impl AsRef<[u8]> for LentBytes {
@@ -249,14 +251,15 @@ impl AsRef<[u8]> for LentBytes {
 
 impl Drop for LentBytes {
     fn drop(&mut self) {
-        self.lent_bytes
+        self.total_lent_bytes
             .fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 
 /// A writable buffer for one record.
 pub(crate) struct RecordBuffer<'a> {
-    /// Set if the buffer is a reserved spare; otherwise it returns to the pool.
+    /// If the buffer is a spare, the `Memory` to which it must be returned. `None` for a pool
+    /// buffer.
     owner: Option<&'a Memory>,
     buffer: Option<Buffer>,
 }
@@ -266,13 +269,13 @@ impl<'a> RecordBuffer<'a> {
         self.buffer.as_deref_mut().unwrap_or_default()
     }
 
-    /// Freezes the buffer, and returns its guard and its first `bytes` bytes.
-    pub(crate) fn freeze(mut self, bytes: usize) -> Option<(RecordBufferGuard<'a>, Frozen)> {
-        let frozen = self.buffer.take()?.freeze();
-        let record = frozen.slice(0..bytes);
+    /// Makes the buffer read-only. Returns its guard and its first `len` bytes.
+    pub(crate) fn freeze(mut self, len: usize) -> Option<(RecordBufferGuard<'a>, Frozen)> {
+        let frozen_buffer = self.buffer.take()?.freeze();
+        let record = frozen_buffer.slice(0..len);
         let guard = RecordBufferGuard {
             owner: self.owner,
-            buffer: Some(frozen),
+            buffer: Some(frozen_buffer),
         };
         Some((guard, record?))
     }
@@ -286,8 +289,8 @@ impl Drop for RecordBuffer<'_> {
     }
 }
 
-/// Holds a frozen copy while operations read it. A spare becomes free once this guard is dropped
-/// and the last operation has finished.
+/// Holds a read-only record while fabric operations read it. A spare becomes free once this guard
+/// is dropped and the last operation has finished.
 pub(crate) struct RecordBufferGuard<'a> {
     owner: Option<&'a Memory>,
     buffer: Option<Frozen>,
@@ -295,18 +298,18 @@ pub(crate) struct RecordBufferGuard<'a> {
 
 impl Drop for RecordBufferGuard<'_> {
     fn drop(&mut self) {
-        if let (Some(owner), Some(frozen)) = (self.owner, self.buffer.take()) {
-            owner.spares.lock().still_in_use.push(frozen);
+        if let (Some(owner), Some(frozen_buffer)) = (self.owner, self.buffer.take()) {
+            owner.spares.lock().in_flight_buffers.push(frozen_buffer);
         }
     }
 }
 
 impl Spares {
     fn take(&mut self) -> Option<Buffer> {
-        for spare in std::mem::take(&mut self.still_in_use) {
+        for spare in std::mem::take(&mut self.in_flight_buffers) {
             match spare.try_unfreeze() {
                 Ok(buffer) => self.free_buffers.push(buffer),
-                Err(spare) => self.still_in_use.push(spare),
+                Err(spare) => self.in_flight_buffers.push(spare),
             }
         }
         self.free_buffers.pop()

@@ -1,16 +1,17 @@
 //! Packs small objects of one metadata group that arrive together into a shared stripe, so that
 //! they need only one write and one flush per shard in total. A stripe with little data is shortened.
 //!
-//! The stripes of all groups are written as one batch, so that nodes and metadata replicas can
-//! flush once for all of them too. [`batch_timer`] decides when: immediately if no batch is in
-//! flight, and otherwise after a bounded wait. A full stripe is written immediately.
+//! The stripes of all metadata groups are written as one batch, so that nodes and metadata replicas
+//! can also share one flush among those stripes. [`batch_timer`] decides when a batch is written:
+//! immediately if no other batch is in flight, and otherwise after a bounded wait. A full stripe is
+//! written immediately.
 //!
 //! Only completely received and verified objects enter a stripe, so no client waits for another's
 //! upload. Each object is then committed by its own command, which includes the stripe row; the
 //! metadata tracks the stripe's live bytes.
 //!
 //! Invariant: while any object is pending, a task is scheduled to write it
-//! ([`flush_scheduled`](State::flush_scheduled)).
+//! ([`is_write_scheduled`](State::is_write_scheduled)).
 
 mod batch_timer;
 mod layout;
@@ -21,7 +22,7 @@ use crate::shared::Shared;
 use crate::stripe::{StripeBuilder, buffer_sizes};
 use batch_timer::BatchTimer;
 use futures::future::join_all;
-use layout::{Layout, SHORT_BYTES_MAX, plan_layout};
+use layout::{Layout, TINY_BYTES_MAX, plan_layout};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -45,18 +46,18 @@ pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of objects per stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
 /// Memory budget for small objects, from their first received byte until they are copied into a
-/// stripe. Each is charged [`OBJECT_OVERHEAD_BYTES`] extra.
-const BUFFER_BYTES: usize = 64 << 20;
+/// stripe. Each object counts as its size plus [`OBJECT_OVERHEAD_BYTES`].
+const MEMORY_BUDGET_BYTES: usize = 64 << 20;
 const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Collects a gateway's small objects, and writes them in shared stripes.
 pub(crate) struct Packer {
     shared: Arc<Shared>,
     state: Mutex<State>,
-    /// Wakes the flush task when the batch may be due earlier than planned.
+    /// Wakes the writer task when the batch may be due earlier than planned.
     flush_notify: Notify,
     budget: Arc<Semaphore>,
-    buffer_timeout: Duration,
+    budget_timeout: Duration,
 }
 
 /// A small object's bytes, charged to the memory budget.
@@ -69,12 +70,14 @@ pub(crate) struct SmallObject {
 
 /// The location of an object that is durable but not yet committed.
 pub(crate) struct PackedObject {
-    /// This object's share of the stripe's ticket.
+    /// Handle, shared by the stripe's objects, that records whether the stripe was committed or
+    /// abandoned.
     pub(crate) ticket: StripeTicket,
     pub(crate) row: StripeRow,
     pub(crate) extent: Extent,
     pub(crate) transports: Transports,
-    /// Hold until the object is committed or abandoned.
+    /// The batch that wrote the object. Must be held until the object is committed or abandoned,
+    /// since the next batch waits for this one to finish.
     pub(crate) batch: Arc<Batch>,
 }
 
@@ -91,7 +94,7 @@ struct State {
     pending_by_group: PendingByGroup,
     timer: BatchTimer,
     /// Whether a task is scheduled to write the pending objects.
-    flush_scheduled: bool,
+    is_write_scheduled: bool,
 }
 
 /// Pending objects, by metadata group.
@@ -109,12 +112,12 @@ pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>
 impl PackHandle {
     /// Waits until the object is durable.
     pub(crate) async fn wait(self) -> Result<PackedObject, WriteError> {
-        let abandoned_error = || {
+        let writer_exited_error = || {
             Err(WriteError::Unavailable(
-                "the write of the shared stripe was abandoned".to_owned(),
+                "the small-object stripe writer exited without a result".to_owned(),
             ))
         };
-        self.0.await.unwrap_or_else(|_| abandoned_error())
+        self.0.await.unwrap_or_else(|_| writer_exited_error())
     }
 }
 
@@ -130,21 +133,24 @@ impl SmallObject {
 }
 
 impl Packer {
-    /// `buffer_timeout` limits the wait for the memory budget.
-    pub(crate) fn new(shared: Arc<Shared>, buffer_timeout: Duration) -> Arc<Self> {
-        let budget = Arc::new(Semaphore::new(BUFFER_BYTES));
+    /// `budget_timeout` limits the wait for the memory budget.
+    pub(crate) fn new(gateway_state: Arc<Shared>, budget_timeout: Duration) -> Arc<Self> {
+        let budget = Arc::new(Semaphore::new(MEMORY_BUDGET_BYTES));
         Arc::new(Self {
-            shared,
+            shared: gateway_state,
             state: Mutex::default(),
             flush_notify: Notify::new(),
             budget,
-            buffer_timeout,
+            budget_timeout,
         })
     }
 
-    /// Reserves memory for an object. Returns `None` if the object should get its own stripe. This
-    /// includes objects above `SHORT_BYTES_MAX` while memory is scarce, since slow uploads of such
-    /// objects would delay smaller objects.
+    /// Reserves memory for an object. Returns `None` if the object should get a stripe of its own
+    /// because it is empty or exceeds `SMALL_BYTES_MAX`.
+    ///
+    /// Also returns `None` for an object above `TINY_BYTES_MAX` if reserving would leave less than
+    /// half of the budget free. Otherwise slow uploads of such objects could use up the budget and
+    /// delay smaller objects.
     pub(crate) async fn reserve(
         &self,
         size: u64,
@@ -155,9 +161,9 @@ impl Packer {
             return Ok(None);
         }
         let (budget, charged_bytes) = (self.budget.clone(), size + OBJECT_OVERHEAD_BYTES);
-        let permit = if size <= SHORT_BYTES_MAX {
+        let permit = if size <= TINY_BYTES_MAX {
             let acquire_result = timeout(
-                self.buffer_timeout,
+                self.budget_timeout,
                 budget.acquire_many_owned(charged_bytes as u32),
             )
             .await;
@@ -167,7 +173,7 @@ impl Packer {
                     .and_then(Result::ok)
                     .ok_or(WriteError::Overloaded)?,
             )
-        } else if budget.available_permits() >= BUFFER_BYTES / 2 + charged_bytes {
+        } else if budget.available_permits() >= MEMORY_BUDGET_BYTES / 2 + charged_bytes {
             budget.try_acquire_many_owned(charged_bytes as u32).ok()
         } else {
             None
@@ -209,17 +215,17 @@ impl Packer {
             let ready_batch = state.take_batch(self);
             drop(state);
             tokio::spawn(write_batch(ready_batch));
-        } else if !state.flush_scheduled {
-            state.flush_scheduled = true;
+        } else if !state.is_write_scheduled {
+            state.is_write_scheduled = true;
             drop(state);
-            tokio::spawn(flush_when_due(self.clone()));
+            tokio::spawn(write_batch_when_due(self.clone()));
         } else if state.batch_deadline().is_none() {
             self.flush_notify.notify_one();
         }
     }
 
-    /// Takes the pending objects, if any. If the batch is not due yet, returns its deadline as the
-    /// error.
+    /// Takes the pending objects as a batch, if there are any. If the batch is not due yet, returns
+    /// `Err` with the time at which it becomes due.
     fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Drop objects whose requests were cancelled.
@@ -233,7 +239,7 @@ impl Packer {
         if has_pending && let Some(deadline) = state.batch_deadline() {
             return Err(deadline);
         }
-        state.flush_scheduled = false;
+        state.is_write_scheduled = false;
         Ok(has_pending.then(|| state.take_batch(self)))
     }
 }
@@ -250,8 +256,8 @@ fn new_pending_object(small_object: SmallObject) -> (PendingObject, PackHandle) 
     )
 }
 
-/// A batch and its objects. It takes the pending objects of all groups, so that no group can
-/// starve.
+/// A batch and its objects. A batch includes the pending objects of all metadata groups, so that no
+/// group can starve.
 type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
 impl State {
@@ -261,34 +267,35 @@ impl State {
     }
 
     fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
-        let (pending, now) = (std::mem::take(&mut self.pending_by_group), Instant::now());
+        let (pending_by_group, now) = (std::mem::take(&mut self.pending_by_group), Instant::now());
         let number = self.timer.start_batch(now);
         (
             Arc::new(Batch {
                 packer: packer.clone(),
                 number,
                 started_at: now,
-                object_count: count_objects(&pending),
+                object_count: count_objects(&pending_by_group),
             }),
-            pending,
+            pending_by_group,
         )
     }
 }
 
-fn count_objects(pending: &PendingByGroup) -> usize {
-    pending.values().map(Vec::len).sum()
+fn count_objects(pending_by_group: &PendingByGroup) -> usize {
+    pending_by_group.values().map(Vec::len).sum()
 }
 
-/// Returns whether a stripe is full: it has the maximum number of objects, or each shard is large
-/// enough for the longest object. More objects would then barely reduce the number of nodes that a
-/// GET reads.
+/// Returns whether a stripe is full: it has the maximum number of objects, or each shard is at
+/// least as large as the longest object. At that size an object spans at most two shards, so a
+/// larger stripe would not make a GET read from noticeably fewer nodes.
 pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
-    let longest = lengths.clone().max().unwrap_or(0).max(SHORT_BYTES_MAX);
-    lengths.clone().sum::<usize>() >= DATA_SHARDS * longest || lengths.count() >= STRIPE_OBJECTS_MAX
+    let longest_bytes = lengths.clone().max().unwrap_or(0).max(TINY_BYTES_MAX);
+    lengths.clone().sum::<usize>() >= DATA_SHARDS * longest_bytes
+        || lengths.count() >= STRIPE_OBJECTS_MAX
 }
 
 /// Waits until the batch is due, then writes it.
-async fn flush_when_due(packer: Arc<Packer>) {
+async fn write_batch_when_due(packer: Arc<Packer>) {
     // Let objects that arrive at the same moment join the batch.
     tokio::task::yield_now().await;
     let ready_batch = loop {
@@ -306,12 +313,12 @@ async fn flush_when_due(packer: Arc<Packer>) {
 }
 
 /// Writes a stripe for each group.
-async fn write_batch((batch, pending): ReadyBatch) {
-    let mut pending = pending
+async fn write_batch((batch, pending_by_group): ReadyBatch) {
+    let mut non_empty_groups = pending_by_group
         .into_iter()
         .filter(|(_, objects)| !objects.is_empty());
-    let first_group = pending.next();
-    for (group, objects) in pending {
+    let first_group = non_empty_groups.next();
+    for (group, objects) in non_empty_groups {
         let batch = batch.clone();
         tokio::spawn(async move { batch.write(group, objects).await });
     }
@@ -322,7 +329,7 @@ async fn write_batch((batch, pending): ReadyBatch) {
 
 impl Batch {
     async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
-        // If any object in the stripe is traced, its trace records the disk writes.
+        // Record the disk writes in the trace of the first object that is traced, if any.
         let trace = objects
             .iter()
             .find_map(|pending_object| pending_object.trace.clone());
@@ -348,7 +355,7 @@ impl Drop for Batch {
             pending_count,
             Instant::now(),
         );
-        if state.flush_scheduled {
+        if state.is_write_scheduled {
             packer.flush_notify.notify_one();
         }
     }
@@ -392,7 +399,7 @@ async fn write_stripe(
     match make_durable(shared, ticket.id(), shapes, small_objects).await {
         Ok((layout, stripe)) => {
             let transports = stripe.transports();
-            let row = stripe.into_row();
+            let stripe_row = stripe.into_row();
             if result_senders.len() > 1 {
                 increment(&shared.counters.shared_stripes);
                 shared
@@ -400,15 +407,15 @@ async fn write_stripe(
                     .packed_objects
                     .fetch_add(result_senders.len() as u64, Ordering::Relaxed);
             }
-            for ((result_sender, range), bytes) in
+            for ((result_sender, range), length) in
                 result_senders.into_iter().zip(layout.ranges).zip(lengths)
             {
                 let extent = Extent {
-                    stripe: row.id,
+                    stripe: stripe_row.id,
                     offset: range.start as u32,
-                    bytes: bytes as u32,
+                    bytes: length as u32,
                 };
-                let (ticket, row, batch) = (ticket.share(), row.clone(), batch.clone());
+                let (ticket, row, batch) = (ticket.share(), stripe_row.clone(), batch.clone());
                 let object = PackedObject {
                     ticket,
                     row,
@@ -428,9 +435,9 @@ async fn write_stripe(
 
 /// Copies the objects to their positions in the stripe, encrypting them if required.
 fn fill_stripe(
-    shared: &Shared,
+    gateway_state: &Shared,
     buffers: Vec<Buffer>,
-    (id, layout): (StripeId, &Layout),
+    (stripe_id, layout): (StripeId, &Layout),
     objects: &[SmallObject],
 ) -> Option<StripeBuilder> {
     let mut builder = StripeBuilder::new(buffers, layout.geometry)?;
@@ -441,12 +448,12 @@ fn fill_stripe(
         match &small_object.data_key {
             None => builder.append(&small_object.bytes),
             Some(key) => {
-                shared
+                gateway_state
                     .counters
                     .encrypted_bytes
                     .fetch_add(small_object.bytes.len() as u64, Ordering::Relaxed);
                 builder.append(
-                    &key.sealer(id, range.start as u32)
+                    &key.sealer(stripe_id, range.start as u32)
                         .seal_all(&small_object.bytes),
                 );
             }
@@ -457,8 +464,8 @@ fn fill_stripe(
 }
 
 async fn make_durable(
-    shared: &Shared,
-    id: StripeId,
+    gateway_state: &Shared,
+    stripe_id: StripeId,
     shapes: &RangeInclusive<Shape>,
     objects: Vec<SmallObject>,
 ) -> Result<(Layout, DurableStripe), WriteError> {
@@ -466,26 +473,26 @@ async fn make_durable(
     let too_large_error =
         || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
     let layout = plan_layout(&lengths, shapes).ok_or_else(too_large_error)?;
-    let buffers = shared
+    let buffers = gateway_state
         .memory
         .take(&buffer_sizes(layout.geometry))
         .await
         .map_err(|_| {
-            increment(&shared.counters.memory_timeouts);
+            increment(&gateway_state.counters.memory_timeouts);
             WriteError::Overloaded
         })?;
     failpoints::trigger(failpoints::LEASED);
-    let builder =
-        fill_stripe(shared, buffers, (id, &layout), &objects).ok_or_else(too_large_error)?;
+    let builder = fill_stripe(gateway_state, buffers, (stripe_id, &layout), &objects)
+        .ok_or_else(too_large_error)?;
     // The objects are now in the stripe, so release their memory budget.
     drop(objects);
-    let encode_future = shared
+    let encode_future = gateway_state
         .counters
         .encode
-        .measure(builder.encode_yielding(id, &*shared.codec));
+        .measure(builder.encode_yielding(stripe_id, &*gateway_state.codec));
     let encoded_stripe = encode_future.await.map_err(FanoutError::from)?;
     failpoints::trigger(failpoints::ENCODED);
-    let stripe = write_stripe_shards(shared, encoded_stripe, |_| {}).await?;
+    let stripe = write_stripe_shards(gateway_state, encoded_stripe, |_| {}).await?;
     failpoints::trigger(failpoints::DURABLE);
     Ok((layout, stripe))
 }

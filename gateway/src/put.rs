@@ -72,7 +72,7 @@ impl Gateway {
         }
 
         // 0. Authorize against this gateway's cached configuration. The commit (step 7) is rejected
-        //    if it was stale. A crash here leaves nothing.
+        //    if that configuration was stale. A crash here leaves nothing.
         let authorization = self.authorize(authorizer).await?;
         let group = self
             .metadata()
@@ -83,9 +83,9 @@ impl Gateway {
             .await?;
 
         // 7. Commit the stripe rows and the manifest, with the precondition, in one Raft entry. The
-        //    PUT takes effect here. A crash before the commit is sent leaves what step 6 left;
-        //    after that, the object is either complete or absent, and the client does not know
-        //    which.
+        //    PUT takes effect here. A crash before the commit is sent leaves the same garbage as
+        //    step 6. After a later crash, the object is either complete or absent, and the client
+        //    does not know which.
         self.commit_put(
             authorizer,
             authorization,
@@ -139,9 +139,9 @@ impl Gateway {
                 break;
             };
             // 1. Take a stripe id from the lease, and memory for one stripe. A crash leaves only an
-            //    unused id, which the lease's watermark passes once the lease is fenced.
+            //    unused id, which needs no cleanup other than ending the gateway's lease.
             let ticket = lease.allocate_stripe(group);
-            let id = ticket.id();
+            let stripe_id = ticket.id();
             let buffers =
                 acquire_stripe_memory(shared, flow, geometry, &mut in_flight, &mut written_stripes)
                     .await?;
@@ -164,7 +164,7 @@ impl Gateway {
                                 shared,
                                 stripe_memory,
                                 source,
-                                data_key.sealer(id, 0),
+                                data_key.sealer(stripe_id, 0),
                                 &mut etag_hasher,
                             )
                             .await
@@ -177,18 +177,18 @@ impl Gateway {
                 drive_writes_during(&mut in_flight, &mut written_stripes, fill_future).await??;
             failpoints::trigger(failpoints::RECEIVED);
 
-            // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2
-            //    left.
+            // 3. Encode in place, with all checksums in the same pass. A crash leaves the same
+            //    garbage as step 2.
             let encode_future = shared
                 .counters
                 .encode
-                .measure(builder.encode_yielding(id, &*shared.codec));
+                .measure(builder.encode_yielding(stripe_id, &*shared.codec));
             let encoded_stripe =
                 drive_writes_during(&mut in_flight, &mut written_stripes, encode_future)
                     .await?
                     .map_err(internal_error)?;
             // For an encrypted object, step 2 already hashed the plaintext for the ETag.
-            let submitter = if data_key.is_none() {
+            let hash_submitter = if data_key.is_none() {
                 etag_hasher.add_stripe(&encoded_stripe)
             } else {
                 None
@@ -197,12 +197,12 @@ impl Gateway {
 
             // 4. Choose a placement group, a fully available one if possible, and take all
             //    staging slots or none; write the records concurrently.
-            // 5. Each node revokes its slot, verifies and persists the shard, and only then
-            //    responds. Meanwhile the data is hashed for the ETag, in the memory that it is sent
-            //    from.
-            // 6. Absent, failed or late disks get substitutes; the row records the first durable
-            //    copy. A crash leaves 0 to 14 shards (or copies of shards), durable or not, as
-            //    garbage.
+            // 5. Each node revokes the gateway's access to the slot, verifies and persists the
+            //    shard, and only then responds. Meanwhile the gateway hashes the data in the send
+            //    buffers for the ETag.
+            // 6. Shards whose disk is absent, failed or late go to substitute disks. The stripe row
+            //    records each shard's first durable copy. A crash leaves 0 to 14 shards (or copies
+            //    of shards), durable or not, as garbage.
             while in_flight.len() >= STRIPES_IN_FLIGHT_MAX {
                 written_stripes.push(in_flight.next().await)?;
             }
@@ -211,7 +211,7 @@ impl Gateway {
                 stripe_number,
                 ticket,
                 encoded_stripe,
-                submitter,
+                hash_submitter,
             ));
         }
         // Step 6 for the last stripes. A crash leaves up to 14 durable shards per stripe as
@@ -222,7 +222,7 @@ impl Gateway {
         drop(in_flight);
 
         // Verify the client's length, checksums and signature before anything becomes visible. A
-        // crash leaves what step 6 left.
+        // crash leaves the same garbage as step 6.
         let digests = etag_hasher.finish().await.map_err(internal_error)?;
         let summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
@@ -248,12 +248,12 @@ impl Gateway {
         let bucket_id = authorization.bucket.id;
         // Set from the bucket configuration against which the command was last authorized.
         let has_versions = AtomicBool::new(false);
-        let make_command = |bucket: &AuthorizedBucket, id: CommandId| {
+        let make_command = |bucket: &AuthorizedBucket, command_id: CommandId| {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-            commit_command(
+            build_commit_command(
                 destination,
                 bucket,
-                id,
+                command_id,
                 &summary,
                 modified_ms,
                 (extents.clone(), rows.clone()),
@@ -269,7 +269,7 @@ impl Gateway {
                 make_command,
             )
             .await;
-        let (version, result) = commit_result.map_err(to_write_error)?;
+        let (version_command_id, result) = commit_result.map_err(to_write_error)?;
         let version_id = match result {
             IndexDone::Version(id) if has_versions.into_inner() => Some(id),
             _ => None,
@@ -277,7 +277,7 @@ impl Gateway {
         failpoints::trigger(failpoints::COMMITTED);
         increment(&self.shared.counters.puts);
         Ok(PutResult {
-            version,
+            version: version_command_id,
             version_id,
             summary,
             modified_ms,
@@ -297,8 +297,8 @@ fn validate_request(destination: &Destination, size: u64) -> Result<(), WriteErr
     }
 }
 
-/// Acquires memory for one more stripe. A request never blocks on memory while it holds other
-/// stripes; it waits for those to be written first.
+/// Acquires memory for one more stripe. To avoid deadlock, a request never waits for memory while
+/// it holds other stripes; it first waits for those stripes to be written.
 async fn acquire_stripe_memory<F>(
     shared: &Shared,
     flow: Flow,
@@ -327,9 +327,9 @@ where
     }
 }
 
-/// Runs `work` while driving the stripe writes. Fails as soon as one of them does.
+/// Runs `work` while also polling the stripe writes. Fails as soon as a write fails.
 async fn drive_writes_during<F, W>(
-    in_flight: &mut FuturesUnordered<F>,
+    stripe_writes: &mut FuturesUnordered<F>,
     written_stripes: &mut WrittenStripes,
     work: W,
 ) -> Result<W::Output, WriteError>
@@ -339,7 +339,7 @@ where
 {
     let mut work = pin!(work);
     poll_fn(|context| {
-        while let Poll::Ready(Some(result)) = in_flight.poll_next_unpin(context) {
+        while let Poll::Ready(Some(result)) = stripe_writes.poll_next_unpin(context) {
             if let Err(error) = written_stripes.push(Some(result)) {
                 return Poll::Ready(Err(error));
             }
@@ -357,26 +357,27 @@ struct WrittenStripe {
 }
 
 async fn write_stripe(
-    shared: &Shared,
+    gateway_state: &Shared,
     stripe_number: usize,
     ticket: StripeTicket,
     encoded_stripe: EncodedStripe,
-    submitter: Option<StripeSubmitter>,
+    hash_submitter: Option<StripeSubmitter>,
 ) -> Result<WrittenStripe, FanoutError> {
-    let mut hash_task = None;
+    let mut pending_hash = None;
     let on_started = |stripe: &AddressedStripe| {
-        hash_task = submitter.map(|submitter| submitter.submit(stripe_number, stripe));
+        pending_hash = hash_submitter.map(|submitter| submitter.submit(stripe_number, stripe));
     };
-    let write_future =
-        shared
-            .counters
-            .fanout
-            .measure(write_stripe_shards(shared, encoded_stripe, on_started));
+    let write_future = gateway_state.counters.fanout.measure(write_stripe_shards(
+        gateway_state,
+        encoded_stripe,
+        on_started,
+    ));
     let stripe = trace::with_span("write stripe", write_future).await?;
     failpoints::trigger(failpoints::DURABLE);
-    // Wait here, so that a stripe's memory is free by the time it counts as written.
-    if let Some(hash_task) = hash_task
-        && !hash_task.wait().await
+    // Wait for the hash here, so that the stripe's memory is free by the time the stripe counts as
+    // written.
+    if let Some(pending_hash) = pending_hash
+        && !pending_hash.wait().await
     {
         return Err(FanoutError::Unavailable(HashError.to_string()));
     }
@@ -414,18 +415,18 @@ impl WrittenStripes {
         let mut durable_data = DurableData::default();
         for WrittenStripe { ticket, stripe, .. } in self.stripes {
             durable_data.transports.extend(stripe.transports());
-            let row = stripe.into_row();
+            let stripe_row = stripe.into_row();
             let bytes = if is_encrypted {
-                plaintext_bytes(row.data_bytes as usize) as u32
+                plaintext_bytes(stripe_row.data_bytes as usize) as u32
             } else {
-                row.data_bytes
+                stripe_row.data_bytes
             };
             durable_data.extents.push(Extent {
-                stripe: row.id,
+                stripe: stripe_row.id,
                 offset: 0,
                 bytes,
             });
-            durable_data.rows.push(row);
+            durable_data.rows.push(stripe_row);
             durable_data.tickets.push(ticket);
         }
         durable_data
@@ -440,8 +441,8 @@ pub(crate) struct DurableData {
     /// The object's ranges in the stripes, in object order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: Transports,
-    /// Set for a shared stripe; held until the commit, since the next batch waits for this batch to
-    /// finish.
+    /// The small-object batch, if the data is in a shared stripe. Held until the commit, since the
+    /// next batch waits for this batch to finish.
     pub(crate) batch: Option<Arc<Batch>>,
 }
 
@@ -457,10 +458,10 @@ impl DurableData {
 }
 
 /// Builds the command that commits the stripes as this object or part.
-fn commit_command(
+fn build_commit_command(
     destination: &Destination,
     bucket: &AuthorizedBucket,
-    id: CommandId,
+    command_id: CommandId,
     summary: &BodySummary,
     modified_ms: u64,
     (extents, stripes): (Vec<Extent>, Vec<StripeRow>),
@@ -476,7 +477,7 @@ fn commit_command(
             let body = Body::Extents(extents);
             let (headers, attributes) = split(headers);
             let manifest = Manifest {
-                version: id,
+                version: command_id,
                 size,
                 etag,
                 modified_ms,
@@ -484,18 +485,18 @@ fn commit_command(
                 headers,
                 body,
             };
-            let (new_version, bucket) =
+            let (new_version, bucket_id) =
                 (bucket.new_version(&key, attributes, modified_ms), bucket.id);
             match new_version {
                 None => IndexCommand::PutObject {
-                    bucket,
+                    bucket: bucket_id,
                     key,
                     precondition,
                     manifest,
                     stripes,
                 },
                 Some(new_version) => IndexCommand::PutVersion {
-                    bucket,
+                    bucket: bucket_id,
                     key,
                     precondition,
                     manifest,
@@ -511,7 +512,7 @@ fn commit_command(
         } => {
             let part = Part {
                 number,
-                version: id,
+                version: command_id,
                 size,
                 etag,
                 checksums,
@@ -541,7 +542,7 @@ fn to_write_error(error: CommitError) -> WriteError {
             IndexRejection::Locked => WriteError::Locked,
             IndexRejection::BucketClosed => AccessError::NoSuchBucket.into(),
             IndexRejection::StaleEpoch { .. } => WriteError::Unavailable(rejection.to_string()),
-            // The command's result is no longer remembered.
+            // The metadata group no longer remembers the command's result.
             IndexRejection::BelowWatermark => WriteError::OutcomeUnknown,
             other => WriteError::Metadata(other.to_string()),
         },

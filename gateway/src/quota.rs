@@ -1,9 +1,11 @@
 //! Enforces bucket and user quotas in the gateway.
 //!
 //! Before reading the body, the gateway checks a usage sample that is at most a second old, and
-//! rejects what cannot fit. A bucket's quota is enforced exactly at commit: each metadata group has
-//! a share of it, and rejects commits that exceed that share. The shares are then rebalanced, and
-//! the client is rejected only if all groups together have too little left.
+//! rejects a write that cannot fit.
+//!
+//! A bucket's quota is also enforced exactly at commit. Each metadata group has a share of the
+//! quota, and rejects commits that exceed that share. The gateway then rebalances the shares, and
+//! rejects the write only if all groups together have too little left.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -21,15 +23,15 @@ use tokio::time::{Instant, timeout};
 
 /// Lifetime of a usage sample while the quota has headroom.
 const USAGE_TTL: Duration = Duration::from_secs(1);
-/// Minimum interval between samples while the quota appears full; objects may have been deleted
-/// since.
+/// Lifetime of a usage sample that shows the quota as used up. It is short because objects may have
+/// been deleted since the sample was taken.
 const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns whether the bucket or its owner has a storage quota. Conservatively true for an unknown
 /// bucket.
-fn has_storage_quota(config: &Config, bucket: Option<&BucketName>) -> bool {
-    bucket
+fn has_storage_quota(config: &Config, bucket_name: Option<&BucketName>) -> bool {
+    bucket_name
         .and_then(|name| config.buckets.get(name))
         .is_none_or(|bucket| {
             let bucket_is_limited = config
@@ -57,8 +59,8 @@ struct PendingWrite<'a> {
     authorizer: &'a dyn Authorize,
     destination: &'a Destination,
     bucket: &'a AuthorizedBucket,
-    /// The usage to check. A part is checked as one object, but is counted as one only when its
-    /// upload is completed.
+    /// The usage that must fit within the quota. For a part, this includes one object, even though
+    /// the part adds an object only once its upload is completed.
     required_usage: Usage,
 }
 
@@ -99,31 +101,35 @@ impl Gateway {
         destination: &Destination,
         size: u64,
     ) -> Result<(), WriteError> {
-        // Fast path: most buckets have no quota, and authorization is not free.
+        // Fast path: most buckets have no quota, so skip the cost of authorizing.
         if !has_storage_quota(&self.metadata().config(), authorizer.bucket_name()) {
             return Ok(());
         }
         let bucket = &self.authorize(authorizer).await?.bucket;
-        let write = PendingWrite {
+        let pending_write = PendingWrite {
             authorizer,
             destination,
             bucket,
             required_usage: Usage::object(size),
         };
-        self.check_scope(
-            &write,
+        self.check_quota_of_scope(
+            &pending_write,
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         )
         .await?;
         let owner_quota = owner_quota_from_config(&self.metadata().config(), &bucket.owner);
-        self.check_scope(&write, QuotaScope::Owner(bucket.owner.clone()), owner_quota)
-            .await
+        self.check_quota_of_scope(
+            &pending_write,
+            QuotaScope::Owner(bucket.owner.clone()),
+            owner_quota,
+        )
+        .await
     }
 
-    async fn check_scope(
+    async fn check_quota_of_scope(
         &self,
-        write: &PendingWrite<'_>,
+        pending_write: &PendingWrite<'_>,
         scope: QuotaScope,
         quota: Quota,
     ) -> Result<(), WriteError> {
@@ -138,7 +144,7 @@ impl Gateway {
                 fits(
                     quota,
                     sample.measured_usage.saturating_add(sample.admitted_usage),
-                    write.required_usage,
+                    pending_write.required_usage,
                 )
             };
             // Reuse a sample that another request took while this one waited for the lock.
@@ -171,21 +177,30 @@ impl Gateway {
                 return Ok(());
             };
             if has_space(sample) {
-                sample.admitted_usage = sample.admitted_usage.saturating_add(write.added_usage());
+                sample.admitted_usage = sample
+                    .admitted_usage
+                    .saturating_add(pending_write.added_usage());
                 return Ok(());
             }
             sample.measured_usage
         };
-        if fits(quota, measured_usage, write.required_usage) {
+        if fits(quota, measured_usage, pending_write.required_usage) {
             return Ok(());
         }
-        let extra_usage = write
+        let extra_usage = pending_write
             .required_usage
-            .saturating_sub(self.replaced_usage(write).await?);
+            .saturating_sub(self.replaced_usage(pending_write).await?);
         if fits(quota, measured_usage, extra_usage) {
             return Ok(());
         }
-        Err(quota_exceeded_error(write.bucket, &scope, quota, measured_usage, extra_usage).into())
+        Err(quota_exceeded_error(
+            pending_write.bucket,
+            &scope,
+            quota,
+            measured_usage,
+            extra_usage,
+        )
+        .into())
     }
 
     /// Returns the current usage, or `None` while it is still being counted.
@@ -196,14 +211,18 @@ impl Gateway {
     ) -> Result<Option<Usage>, MetadataError> {
         let metadata = self.metadata();
         match scope {
-            // This call also corrects shares that do not match the quota. It runs in its own task,
-            // since the correction can outlast the caller's timeout.
-            QuotaScope::Bucket(bucket) => {
-                let (metadata, bucket) = (metadata.clone(), *bucket);
-                let allocation =
-                    tokio::spawn(async move { metadata.allocate_quota(bucket, quota, None).await });
-                Ok(match allocation.await {
-                    Ok(Ok(QuotaCheck::Available(used) | QuotaCheck::Full(used))) => Some(used),
+            // `allocate_quota` also corrects the groups' shares if they do not add up to the quota.
+            // It runs in its own task, since the correction can outlast the caller's timeout.
+            QuotaScope::Bucket(bucket_id) => {
+                let (metadata, bucket_id) = (metadata.clone(), *bucket_id);
+                let allocation_task =
+                    tokio::spawn(
+                        async move { metadata.allocate_quota(bucket_id, quota, None).await },
+                    );
+                Ok(match allocation_task.await {
+                    Ok(Ok(
+                        QuotaCheck::Available(current_usage) | QuotaCheck::Full(current_usage),
+                    )) => Some(current_usage),
                     Ok(Err(error)) => return Err(error),
                     // A panic in the task has already been reported.
                     Ok(Ok(QuotaCheck::NotCounted)) | Err(_) => None,
@@ -213,9 +232,10 @@ impl Gateway {
                 let config = metadata.config();
                 let owned_buckets = config.buckets_owned_by(owner).into_iter();
                 let owned_buckets: Vec<BucketId> = owned_buckets.map(|bucket| bucket.id).collect();
-                let used = metadata.usage(&owned_buckets).await?;
-                Ok(used.map(|used| {
-                    used.into_iter()
+                let current_usage = metadata.usage(&owned_buckets).await?;
+                Ok(current_usage.map(|current_usage| {
+                    current_usage
+                        .into_iter()
                         .fold(Usage::default(), Usage::saturating_add)
                 }))
             }
@@ -223,26 +243,27 @@ impl Gateway {
     }
 
     /// Returns the usage that the write frees by replacing an existing object or part.
-    async fn replaced_usage(&self, write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
-        let (key, part) = match write.destination {
+    async fn replaced_usage(&self, pending_write: &PendingWrite<'_>) -> Result<Usage, QueryError> {
+        let (key, part) = match pending_write.destination {
             Destination::Object { key, .. } => (key, None),
             Destination::Part {
                 key,
                 upload,
-                number,
-            } => (key, Some((*upload, *number))),
+                number: part_number,
+            } => (key, Some((*upload, *part_number))),
         };
-        let object_usage = match write.bucket.settings.versioning {
+        let object_usage = match pending_write.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
             Versioning::Off | Versioning::Suspended => {
-                self.null_version_usage(write.authorizer, key).await?
+                self.null_version_usage(pending_write.authorizer, key)
+                    .await?
             }
         };
-        let Some((upload, number)) = part else {
+        let Some((upload_id, part_number)) = part else {
             return Ok(object_usage);
         };
         let bytes = self
-            .part_bytes(write.authorizer, key, upload, number)
+            .part_bytes(pending_write.authorizer, key, upload_id, part_number)
             .await?;
         Ok(Usage {
             objects: object_usage.objects,
@@ -279,8 +300,8 @@ impl Gateway {
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        upload: UploadId,
-        number: u32,
+        upload_id: UploadId,
+        part_number: u32,
     ) -> Result<u64, QueryError> {
         let response = self.index_query(authorizer, |bucket| {
             let (bucket, key) = (bucket.id, key.clone());
@@ -290,8 +311,8 @@ impl Gateway {
                 IndexQuery::Parts {
                     bucket,
                     key,
-                    upload,
-                    after: number.saturating_sub(1),
+                    upload: upload_id,
+                    after: part_number.saturating_sub(1),
                     limit: 1,
                 },
             )
@@ -302,12 +323,12 @@ impl Gateway {
         Ok(view
             .parts
             .first()
-            .filter(|part| part.number == number)
+            .filter(|part| part.number == part_number)
             .map_or(0, |part| part.size))
     }
 
-    /// Moves `extra_usage` of quota to `group` from the other groups, after `group` rejected a
-    /// commit for exceeding its share of the bucket's quota.
+    /// Moves `extra_usage` of the bucket's quota from the other metadata groups to `group`. Called
+    /// after `group` rejected a commit for exceeding its share.
     pub(crate) async fn rebalance_quota(
         &self,
         bucket: &AuthorizedBucket,
@@ -318,7 +339,8 @@ impl Gateway {
             QuotaScope::Bucket(bucket.id),
             Quota::from_settings(&bucket.settings),
         );
-        // Serialise rebalancing, since one round may be enough for the other waiters too.
+        // Rebalance for one request at a time, since one rebalancing may be enough for the waiting
+        // requests too.
         let sample_slot = self.shared.usage_cache.entry(scope.clone());
         let _guard = sample_slot.lock().await;
         match self
@@ -327,11 +349,11 @@ impl Gateway {
             .await
         {
             Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
-            Ok(QuotaCheck::Full(used)) => {
+            Ok(QuotaCheck::Full(current_usage)) => {
                 // The quota may have changed meanwhile.
                 let quota =
                     Quota::from_settings(&self.metadata().config().bucket_settings(bucket.id));
-                Err(quota_exceeded_error(bucket, &scope, quota, used, extra_usage).into())
+                Err(quota_exceeded_error(bucket, &scope, quota, current_usage, extra_usage).into())
             }
             Err(error) => Err(CommitError::Metadata(error.to_string())),
         }
@@ -348,21 +370,21 @@ impl PendingWrite<'_> {
     }
 }
 
-fn exceeds(quota: Option<u64>, used: u64, extra_usage: u64) -> bool {
-    extra_usage > 0 && quota.is_some_and(|quota| used.saturating_add(extra_usage) > quota)
+fn exceeds_limit(quota: Option<u64>, current_usage: u64, extra_usage: u64) -> bool {
+    extra_usage > 0 && quota.is_some_and(|quota| current_usage.saturating_add(extra_usage) > quota)
 }
 
 /// Returns whether `extra_usage` fits within the quota.
-fn fits(quota: Quota, used: Usage, extra_usage: Usage) -> bool {
-    !exceeds(quota.bytes, used.bytes, extra_usage.bytes)
-        && !exceeds(quota.objects, used.objects, extra_usage.objects)
+fn fits(quota: Quota, current_usage: Usage, extra_usage: Usage) -> bool {
+    !exceeds_limit(quota.bytes, current_usage.bytes, extra_usage.bytes)
+        && !exceeds_limit(quota.objects, current_usage.objects, extra_usage.objects)
 }
 
 fn quota_exceeded_error(
     bucket: &AuthorizedBucket,
     scope: &QuotaScope,
     quota: Quota,
-    used: Usage,
+    current_usage: Usage,
     extra_usage: Usage,
 ) -> AccessError {
     let subject = match scope {
@@ -371,14 +393,20 @@ fn quota_exceeded_error(
             format!("The quota of {owner}, who owns the bucket {},", bucket.name)
         }
     };
-    let (quota, unit, used, extra_usage) = if exceeds(quota.bytes, used.bytes, extra_usage.bytes) {
-        (quota.bytes, "bytes", used.bytes, extra_usage.bytes)
-    } else {
-        (quota.objects, "objects", used.objects, extra_usage.objects)
-    };
+    let (quota, unit, current_usage, extra_usage) =
+        if exceeds_limit(quota.bytes, current_usage.bytes, extra_usage.bytes) {
+            (quota.bytes, "bytes", current_usage.bytes, extra_usage.bytes)
+        } else {
+            (
+                quota.objects,
+                "objects",
+                current_usage.objects,
+                extra_usage.objects,
+            )
+        };
     AccessError::QuotaExceeded(format!(
-        "{subject} is {} {unit}: {used} are in use, and this request needs {extra_usage} more. Delete \
-         objects, or have the quota raised.",
+        "{subject} is {} {unit}: {current_usage} are in use, and this request needs {extra_usage} more. Delete \
+         objects, or ask an administrator to raise the quota.",
         quota.unwrap_or(0)
     ))
 }
@@ -458,25 +486,28 @@ mod tests {
             objects: Some(3),
             buckets: None,
         };
-        let used = Usage {
+        let current_usage = Usage {
             objects: 3,
             bytes: 40,
         };
-        assert!(fits(quota, used, Usage::parts(60)) && !fits(quota, used, Usage::parts(61)));
-        assert!(!fits(quota, used, Usage::object(0)));
-        let over_quota = Usage {
+        assert!(
+            fits(quota, current_usage, Usage::parts(60))
+                && !fits(quota, current_usage, Usage::parts(61))
+        );
+        assert!(!fits(quota, current_usage, Usage::object(0)));
+        let usage_over_quota = Usage {
             objects: 5,
             bytes: 500,
         };
         assert!(
-            fits(quota, over_quota, Usage::default()),
+            fits(quota, usage_over_quota, Usage::default()),
             "a replacement that adds nothing fits"
         );
         let error_message = |scope, extra_usage| match quota_exceeded_error(
             &bucket,
             &scope,
             quota,
-            used,
+            current_usage,
             extra_usage,
         ) {
             AccessError::QuotaExceeded(text) => text,

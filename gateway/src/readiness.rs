@@ -17,13 +17,14 @@ use tokio::time::timeout;
 
 /// How long a result is cached.
 const RESULT_TTL: Duration = Duration::from_secs(1);
-/// Timeout for each metadata group; long enough to fail over from a replica that vanished silently.
+/// Timeout for probing each metadata group. Long enough to fail over from a replica that has
+/// stopped responding.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The draining flag, and the cached result of the last check.
 #[derive(Default)]
 pub(crate) struct Readiness {
-    draining: AtomicBool,
+    is_draining: AtomicBool,
     /// Locked during a probe, so that concurrent checks share its result.
     last_result: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
@@ -31,12 +32,12 @@ pub(crate) struct Readiness {
 impl Readiness {
     /// Marks the gateway as permanently not ready.
     pub(crate) fn start_draining(&self) {
-        self.draining.store(true, Ordering::Relaxed);
+        self.is_draining.store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the gateway is shutting down.
     pub(crate) fn is_draining(&self) -> bool {
-        self.draining.load(Ordering::Relaxed)
+        self.is_draining.load(Ordering::Relaxed)
     }
 
     /// Returns `Ok` if the gateway can serve requests, or else the reason.
@@ -56,7 +57,7 @@ impl Readiness {
         let result = match probe_metadata(metadata).await {
             Ok(()) => check_readable(&metadata.map(), &nodes.view_for_writing()),
             Err((group, reason)) => {
-                // The details include addresses, so log them instead of returning them to the
+                // The error includes network addresses, so log it instead of returning it to the
                 // caller.
                 if was_ready {
                     tracing::warn!(
@@ -78,7 +79,7 @@ impl Readiness {
 enum ProbeError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("timed out")]
+    #[error("timed out waiting for the metadata group")]
     Timeout,
 }
 
@@ -131,13 +132,13 @@ fn check_readable(map: &ClusterMap, health: &HealthView) -> Result<(), NotReady>
     }) {
         return Ok(());
     }
-    let connected = map
+    let connected_count = map
         .nodes
         .keys()
         .filter(|node| health.is_connected(**node))
         .count();
     Err(NotReady::TooFewNodes {
-        connected,
+        connected: connected_count,
         total: map.nodes.len(),
     })
 }
@@ -150,23 +151,23 @@ mod tests {
 
     #[test]
     fn ten_of_fourteen_shards_must_be_reachable() {
-        let node = |_| Node {
+        let make_node = |_| Node {
             endpoints: Vec::new(),
             rack: String::new(),
             state: NodeState::Up,
         };
-        let disk = |id| Disk {
+        let make_disk = |id| Disk {
             node: NodeId(id),
             weight: 1,
             state: DiskState::Up,
         };
-        let slot = |index: usize| Slot {
+        let make_slot = |index: usize| Slot {
             disk: DiskId(index as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
-            nodes: (0..14).map(|id| (NodeId(id), node(id))).collect(),
-            disks: (0..14).map(|id| (DiskId(id), disk(id))).collect(),
+            nodes: (0..14).map(|id| (NodeId(id), make_node(id))).collect(),
+            disks: (0..14).map(|id| (DiskId(id), make_disk(id))).collect(),
             ..ClusterMap::default()
         };
         assert!(
@@ -176,7 +177,7 @@ mod tests {
                 .contains("lay-groups")
         );
         map.groups = vec![PlacementGroup {
-            slots: std::array::from_fn(slot),
+            slots: std::array::from_fn(make_slot),
         }];
         assert_eq!(check_readable(&map, &HealthView::all_connected(10)), Ok(()));
         let reason = check_readable(&map, &HealthView::all_connected(9))
@@ -190,7 +191,7 @@ mod tests {
         assert_eq!(
             check_readable(&map, &HealthView::all_connected(9)),
             Ok(()),
-            "a moving shard may still be at its source"
+            "a moving shard may still be read from its previous disk"
         );
     }
 }

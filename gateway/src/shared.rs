@@ -62,7 +62,8 @@ pub(crate) struct LeaseRenewal {
 
 impl Shared {
     /// Returns the lease under which commands and stripes are numbered. If the cluster has ended
-    /// the lease, starts a renewal, since an ended lease no longer protects reads.
+    /// the lease, starts acquiring a new one, since an ended lease no longer protects reads from
+    /// garbage collection.
     pub(crate) fn lease(self: &Arc<Self>) -> Arc<Lease> {
         let lease = self.lease.load_full();
         if lease.is_ended() {
@@ -76,21 +77,25 @@ impl Shared {
         if self.lease_renewal.is_running.swap(true, Ordering::AcqRel) {
             return;
         }
-        // Commands that were in flight may report the old lease after it has been replaced.
+        // A command that was in flight may report the end of a lease that has already been
+        // replaced.
         if self.lease.load().id() != ended_lease {
             return self
                 .lease_renewal
                 .is_running
                 .store(false, Ordering::Release);
         }
-        let this = self.clone();
+        let state = self.clone();
         tokio::spawn(async move {
-            this.log_lost_lease(ended_lease);
-            match this.metadata.acquire_lease(&this.name).await {
-                Ok(lease) => this.lease.store(Arc::new(lease)),
-                Err(error) => tracing::warn!(%error, "failed to acquire a new lease"),
+            state.log_lost_lease(ended_lease);
+            match state.metadata.acquire_lease(&state.name).await {
+                Ok(lease) => state.lease.store(Arc::new(lease)),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to acquire a new gateway lease from the metadata service");
+                }
             }
-            this.lease_renewal
+            state
+                .lease_renewal
                 .is_running
                 .store(false, Ordering::Release);
         });
@@ -112,7 +117,7 @@ impl Shared {
                 name,
                 %lease,
                 "the cluster has ended this gateway's lease again. If another gateway runs under \
-                 the same name, each makes the other's writes fail: give each a unique `name`"
+                 the same name, the two make each other's writes fail: give each gateway a unique `name`"
             );
         } else {
             tracing::warn!(
@@ -123,8 +128,8 @@ impl Shared {
         }
     }
 
-    /// Returns a map newer than `stale_epoch`, an epoch that a node rejected. Returns `None` if the
-    /// metadata service is unavailable.
+    /// Returns a cluster map newer than `stale_epoch`, the epoch that a node has rejected as
+    /// outdated. Returns `None` if the metadata service is unavailable.
     pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
         let _guard = self.map_refresh_lock.lock().await;
         let cached_map = self.metadata.map();

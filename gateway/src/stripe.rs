@@ -17,15 +17,15 @@ use tenfour_types::limits::{CRC_BLOCK_BYTES, TOTAL_SHARDS};
 use tenfour_types::record::{ShardHeader, header_bytes};
 use tenfour_types::{Digest, DiskId, Epoch, Shape, ShardIndex, StripeId};
 
-/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict
-/// each other from the L1 cache.
+/// Each shard starts this many bytes further into its buffer than the previous shard. If all 14 had
+/// the same alignment modulo 4 KiB, they would evict each other from the L1 cache during encoding.
 const STAGGER_BYTES: usize = 256;
-/// Shorter shards are not staggered: they fit in the cache anyway, and a one-page record stays
-/// within one page.
+/// Shards shorter than this are not staggered. They fit in the cache anyway, and an offset could
+/// make a one-page record span two pages.
 const STAGGER_MIN_SHARD_BYTES: usize = 32 << 10;
 
-/// Size of each copy, in bytes. For larger copies glibc uses `rep movsb`, which on AMD CPUs takes
-/// twice as long on freshly encrypted data as the encryption itself.
+/// Data is copied in chunks of this size. For larger copies glibc uses `rep movsb`, which on AMD
+/// CPUs takes twice as long to copy freshly encrypted data as the encryption itself took.
 const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Returns the offset of a shard's record in its buffer.
@@ -76,7 +76,7 @@ pub(crate) struct AddressedStripe {
 pub(crate) enum StripeError {
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("a shard does not fit its buffer")]
+    #[error("internal error: a shard does not fit its buffer")]
     BufferTooSmall,
 }
 
@@ -117,9 +117,9 @@ impl StripeBuilder {
         }
     }
 
-    /// Marks `bytes` of the slice returned by `unfilled` as filled.
-    pub(crate) fn advance(&mut self, bytes: usize) {
-        self.filled_bytes = (self.filled_bytes + bytes).min(self.geometry.data_bytes);
+    /// Marks the first `byte_count` bytes of the slice returned by `unfilled` as filled.
+    pub(crate) fn advance(&mut self, byte_count: usize) {
+        self.filled_bytes = (self.filled_bytes + byte_count).min(self.geometry.data_bytes);
     }
 
     /// Appends bytes, ignoring any that do not fit.
@@ -186,14 +186,14 @@ impl StripeBuilder {
 }
 
 /// Returns the range of object data in a shard's buffer.
-fn object_range(geometry: StripeGeometry, shard: usize) -> Range<usize> {
-    let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
-    start..start + geometry.shard_data(shard).len()
+fn object_range(geometry: StripeGeometry, shard_index: usize) -> Range<usize> {
+    let start = record_start(geometry, shard_index) + header_bytes(geometry.shard_bytes);
+    start..start + geometry.shard_data(shard_index).len()
 }
 
 /// Returns the payload within a shard's buffer.
-fn payload_mut(geometry: StripeGeometry, shard: usize, buffer: &mut Buffer) -> &mut [u8] {
-    let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
+fn payload_mut(geometry: StripeGeometry, shard_index: usize, buffer: &mut Buffer) -> &mut [u8] {
+    let start = record_start(geometry, shard_index) + header_bytes(geometry.shard_bytes);
     buffer
         .get_mut(start..start + geometry.shard_bytes)
         .unwrap_or_default()
@@ -213,8 +213,8 @@ impl EncodedStripe {
             .iter()
             .enumerate()
             .take(self.geometry.shape.data_shards())
-            .map(|(shard, buffer)| {
-                let range = object_range(self.geometry, shard);
+            .map(|(shard_index, buffer)| {
+                let range = object_range(self.geometry, shard_index);
                 buffer.get(range).unwrap_or_default()
             })
     }
@@ -228,8 +228,8 @@ impl EncodedStripe {
             .flat_map(|block_checksums| block_checksums.iter().copied())
     }
 
-    /// Extends a running CRC-64/NVME over this stripe's object data, using the block checksums.
-    /// Only padded blocks are read again.
+    /// Extends a running CRC-64/NVME over this stripe's object data, using the block checksums. The
+    /// data itself is read only for blocks that contain padding.
     pub(crate) fn object_crc64(&self, initial_crc: u64) -> u64 {
         self.object_bytes().zip(self.block_checksums.iter()).fold(
             initial_crc,
@@ -320,8 +320,8 @@ impl AddressedStripe {
             .iter()
             .enumerate()
             .take(self.geometry.shape.data_shards())
-            .filter_map(move |(shard, record)| {
-                let bytes = self.geometry.shard_data(shard).len();
+            .filter_map(move |(shard_index, record)| {
+                let bytes = self.geometry.shard_data(shard_index).len();
                 record
                     .as_ref()
                     .filter(|_| bytes > 0)?
@@ -349,7 +349,7 @@ impl AddressedStripe {
 }
 
 fn shard_header(
-    stripe: StripeId,
+    stripe_id: StripeId,
     geometry: StripeGeometry,
     digests: &[Digest; TOTAL_SHARDS],
     epoch: Epoch,
@@ -358,7 +358,7 @@ fn shard_header(
 ) -> ShardHeader {
     let digest = digests[index.get()];
     ShardHeader {
-        stripe,
+        stripe: stripe_id,
         index,
         payload_bytes: geometry.shard_bytes as u32,
         epoch,
@@ -374,7 +374,7 @@ mod tests {
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
     use tenfour_types::{LeaseId, MetaGroupId};
 
-    const ID: StripeId = StripeId {
+    const STRIPE_ID: StripeId = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(2),
         counter: 3,
@@ -412,7 +412,9 @@ mod tests {
         }
         assert!(builder.unfilled().is_empty());
         assert_eq!(next_offset, data_bytes);
-        let encoded_stripe = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
+        let encoded_stripe = builder
+            .encode(STRIPE_ID, &*tenfour_erasure::best())
+            .unwrap();
         let object_data: Vec<u8> = encoded_stripe.object_bytes().flatten().copied().collect();
         assert!(
             object_data
@@ -434,16 +436,16 @@ mod tests {
     fn records_are_valid_and_data_shards_hold_the_object() {
         for data_bytes in [1, 3904, 3905, 39_040, 400_000, 10 << 20] {
             let stripe = sample_stripe(data_bytes);
-            let chunks: Vec<u8> = stripe
+            let chunk_bytes: Vec<u8> = stripe
                 .object_chunks()
                 .flat_map(|chunk| chunk.to_vec())
                 .collect();
             assert!(
-                chunks
+                chunk_bytes
                     .iter()
                     .enumerate()
                     .all(|(offset, byte)| *byte == offset as u8)
-                    && chunks.len() == data_bytes
+                    && chunk_bytes.len() == data_bytes
             );
             let mut object = Vec::new();
             for index in ShardIndex::all() {
@@ -451,7 +453,7 @@ mod tests {
                 let header = ShardHeader::read(&record, crc64).unwrap();
                 assert_eq!(
                     (header.index, header.disk, header.stripe),
-                    (index, DiskId(index.get() as u32), ID)
+                    (index, DiskId(index.get() as u32), STRIPE_ID)
                 );
                 let block_checksums = header.read_table(&record).unwrap();
                 let payload = &record[header_bytes(header.payload_bytes as usize)..];
@@ -491,8 +493,9 @@ mod tests {
         let domain = Domain::open(config).unwrap();
         let codec = tenfour_erasure::best();
         let completes_in_one_poll = |data_bytes| {
-            let encoding = empty_builder(&domain, data_bytes).encode_yielding(ID, &*codec);
-            encoding
+            let encode_future =
+                empty_builder(&domain, data_bytes).encode_yielding(STRIPE_ID, &*codec);
+            encode_future
                 .now_or_never()
                 .is_some_and(|encoded_stripe| encoded_stripe.is_ok())
         };
@@ -500,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_stripe_equals_planned_stripe() {
+    fn truncated_stripe_equals_stripe_built_at_that_size() {
         let config = DomainConfig::new(Provider::Shm, "cut-test", ClusterKey::generate(), 32 << 20);
         let domain = Domain::open(config).unwrap();
         let new_builder = |data_bytes| empty_builder(&domain, data_bytes);
@@ -516,7 +519,9 @@ mod tests {
             assert!(truncated_stripe.is_full());
             let [planned_stripe, truncated_stripe] =
                 [planned_stripe, truncated_stripe].map(|builder| {
-                    let encoded_stripe = builder.encode(ID, &*tenfour_erasure::best()).unwrap();
+                    let encoded_stripe = builder
+                        .encode(STRIPE_ID, &*tenfour_erasure::best())
+                        .unwrap();
                     encoded_stripe
                         .write_headers(&std::array::from_fn(|index| DiskId(index as u32)), Epoch(9))
                         .unwrap()

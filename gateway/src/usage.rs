@@ -22,12 +22,13 @@ pub(crate) enum QuotaScope {
 pub(crate) struct UsageSample {
     pub(crate) measured_at: Instant,
     pub(crate) measured_usage: Usage,
-    /// An upper bound, since admitted writes may replace existing objects or fail. It triggers a
-    /// new measurement, but never a rejection.
+    /// Usage of the writes admitted since the measurement. This is an upper bound, since those
+    /// writes may replace existing objects or fail. The value can therefore trigger a new
+    /// measurement, but never a rejection.
     pub(crate) admitted_usage: Usage,
 }
 
-/// Locked while measuring usage or rebalancing the quota's shares.
+/// The cached sample of one scope. Locked while measuring usage or rebalancing the quota's shares.
 type UsageSlot = tokio::sync::Mutex<Option<UsageSample>>;
 
 #[derive(Default)]
@@ -49,15 +50,15 @@ mod tests {
 
     #[test]
     fn unused_entries_are_evicted_when_full() {
-        let usage = UsageCache::default();
-        let entry_in_use = usage.entry(QuotaScope::Bucket(BucketId(7)));
+        let usage_cache = UsageCache::default();
+        let entry_in_use = usage_cache.entry(QuotaScope::Bucket(BucketId(7)));
         for number in 0..=CACHED_SCOPES_MAX as u64 {
-            usage.entry(QuotaScope::Bucket(BucketId(number)));
+            usage_cache.entry(QuotaScope::Bucket(BucketId(number)));
         }
-        assert!(usage.0.lock().len() < 10);
+        assert!(usage_cache.0.lock().len() < 10);
         assert!(Arc::ptr_eq(
             &entry_in_use,
-            &usage.entry(QuotaScope::Bucket(BucketId(7)))
+            &usage_cache.entry(QuotaScope::Bucket(BucketId(7)))
         ));
     }
 }

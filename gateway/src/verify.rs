@@ -13,15 +13,16 @@ use tokio::time::timeout;
 
 /// Shards per request; a node accepts at most 256.
 const SHARDS_PER_REQUEST: usize = 200;
-/// Generous, because each shard of a request may be 1 MiB on a busy disk.
+/// This timeout is long because the node may have to read 1 MiB from a busy disk for each shard in
+/// a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
     /// Returns, for each row, how many of its shards are intact on disk.
-    pub async fn count_intact_shards(&self, rows: &[StripeRow]) -> Vec<usize> {
+    pub async fn count_intact_shards(&self, stripe_rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
-        let mut by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
-        for (position, row) in rows.iter().enumerate() {
+        let mut shards_by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
+        for (row_position, row) in stripe_rows.iter().enumerate() {
             for index in row.shards() {
                 for disk in map.holders(row, index) {
                     let shard = ShardRef {
@@ -31,17 +32,20 @@ impl Gateway {
                         digest: row.digests[index.get()],
                     };
                     if let Some(node) = map.node_of(disk) {
-                        by_node.entry(node).or_default().push((position, shard));
+                        shards_by_node
+                            .entry(node)
+                            .or_default()
+                            .push((row_position, shard));
                     }
                 }
             }
         }
-        let requests = by_node
+        let requests = shards_by_node
             .iter()
             .map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
-        let mut intact_flags = vec![[false; 14]; rows.len()];
-        for (position, index) in join_all(requests).await.into_iter().flatten() {
-            if let Some(flags) = intact_flags.get_mut(position) {
+        let mut intact_flags = vec![[false; 14]; stripe_rows.len()];
+        for (row_position, index) in join_all(requests).await.into_iter().flatten() {
+            if let Some(flags) = intact_flags.get_mut(row_position) {
                 flags[index.get()] = true;
             }
         }
@@ -59,24 +63,25 @@ async fn intact_shards(
     shards: &[(usize, ShardRef)],
 ) -> Vec<(usize, ShardIndex)> {
     let mut confirmed_shards = Vec::new();
-    for shards in shards.chunks(SHARDS_PER_REQUEST) {
+    for shard_batch in shards.chunks(SHARDS_PER_REQUEST) {
         let Some(link) = nodes.link(node) else {
             return confirmed_shards;
         };
-        let shard_refs: Vec<ShardRef> = shards.iter().map(|(_, shard)| *shard).collect();
-        let response = link.call(|request| ToNode::Verify {
-            request,
+        let shard_refs: Vec<ShardRef> = shard_batch.iter().map(|(_, shard)| *shard).collect();
+        let response_future = link.call(|request_id| ToNode::Verify {
+            request: request_id,
             shards: shard_refs,
         });
         if let Ok(Ok(FromNode::Verified { results, .. })) =
-            timeout(RESPONSE_TIMEOUT.scaled(), response).await
+            timeout(RESPONSE_TIMEOUT.scaled(), response_future).await
         {
-            let intact_results = shards
+            let intact_results = shard_batch
                 .iter()
                 .zip(results)
                 .filter(|(_, result)| result.is_ok());
-            confirmed_shards
-                .extend(intact_results.map(|((position, shard), _)| (*position, shard.index)));
+            confirmed_shards.extend(
+                intact_results.map(|((row_position, shard), _)| (*row_position, shard.index)),
+            );
         }
     }
     confirmed_shards

@@ -1,16 +1,22 @@
 //! [`DeviceCodec`]: a [`Codec`] that runs on a GPU, with the CPU codec for verification and fallback.
 //!
-//! The CPU handles whatever the device cannot: invalid arguments (the CPU codec reports the error),
-//! oversized shards, stripes for which no slot (per-stripe buffer) is free, and all work once the
-//! device has failed, hung or returned wrong data. The only visible differences are that a call
-//! blocks and makes small allocations. Block CRCs are always computed on the CPU; the data shards'
-//! CRCs are computed while the device computes parity.
+//! A stripe is processed on the CPU instead if:
 //!
-//! Every byte that the device computes is verified: each source shard is folded into one 64-byte
-//! line ([`fold_shard`]), and the CPU runs the same operation on those lines.
+//! - the arguments are invalid, so that the CPU codec reports the error;
+//! - the shards are too large, or no slot (per-stripe buffer) is free;
+//! - the device has ever failed, hung or returned wrong data.
 //!
-//! Invariant: device output reaches the caller's memory only after verification, copied by the
-//! calling thread. A disabled device can write only into slots.
+//! Callers see only two differences from the CPU codec: a call blocks, and it makes small
+//! allocations. Block CRCs are always computed on the CPU. The data shards' CRCs are computed while
+//! the device computes parity.
+//!
+//! Every byte that the device computes is verified. [`fold_shard`] reduces each source shard to 64
+//! bytes, called a *line*. The CPU encodes or reconstructs those lines as if they were shards. Its
+//! results must equal the lines that the device's output shards fold to.
+//!
+//! Invariant: device output reaches the caller's memory only after verification, and the calling
+//! thread does the copy. A device that keeps writing after it was disabled can therefore corrupt
+//! only slots.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,9 +27,9 @@ use tenfour_types::limits::{
 };
 
 use crate::counters::Counters;
-use crate::device::{Device, DeviceError, Input, Job, Slot};
+use crate::device::{Device, DeviceError, InputLocation, Job, Slot};
 use crate::engine::{Engine, PendingJob};
-use crate::fold::{Line, fold_shard};
+use crate::fold::{FoldedLine, fold_shard};
 use crate::work::Work;
 
 #[derive(Debug)]
@@ -34,10 +40,14 @@ pub(crate) struct DeviceCodec<D: Device> {
 }
 
 impl<D: Device> DeviceCodec<D> {
-    pub(crate) fn new(engine: Engine<D>, cpu: Arc<dyn Codec>, counters: Arc<Counters>) -> Self {
+    pub(crate) fn new(
+        engine: Engine<D>,
+        cpu_codec: Arc<dyn Codec>,
+        counters: Arc<Counters>,
+    ) -> Self {
         Self {
             engine,
-            cpu,
+            cpu: cpu_codec,
             counters,
         }
     }
@@ -59,7 +69,7 @@ impl<D: Device> DeviceCodec<D> {
     fn try_submit<'a>(
         &self,
         work: Work,
-        shard: impl Fn(usize) -> &'a [u8],
+        source_shard: impl Fn(usize) -> &'a [u8],
     ) -> Option<PendingJob<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters
@@ -67,13 +77,13 @@ impl<D: Device> DeviceCodec<D> {
                 .fetch_add(1, Ordering::Relaxed);
             return None;
         };
-        let shard_bytes = shard(work.sources[0]).len();
-        let mut inputs = [Input::Staged; DATA_SHARDS];
+        let shard_bytes = source_shard(work.sources[0]).len();
+        let mut inputs = [InputLocation::Staged; DATA_SHARDS];
         let buffers = slot.inputs().chunks_exact_mut(shard_bytes);
         for ((input, buffer), source) in inputs.iter_mut().zip(buffers).zip(work.sources) {
-            match self.engine.registrations().find(shard(source)) {
-                Some(registered_slice) => *input = Input::Registered(registered_slice),
-                None => buffer.copy_from_slice(shard(source)),
+            match self.engine.registrations().find(source_shard(source)) {
+                Some(registered_slice) => *input = InputLocation::Registered(registered_slice),
+                None => buffer.copy_from_slice(source_shard(source)),
             }
         }
         Some(self.engine.submit(Job {
@@ -84,24 +94,24 @@ impl<D: Device> DeviceCodec<D> {
         }))
     }
 
-    /// Waits for the device, verifies its output against the `expected` folded lines, and copies it
-    /// to `outputs`. Also fills `checksums`, if given. Returns `false` if the device was disabled,
-    /// in which case the caller must recompute the outputs.
+    /// Waits for the device, verifies its output against `expected_lines`, and copies the output to
+    /// `outputs`. Also fills `checksums`, if given. Returns `false` if the device was disabled, in
+    /// which case the caller must recompute the outputs.
     fn finish<'a>(
         &self,
-        pending: &PendingJob<D::Slot>,
+        pending_job: &PendingJob<D::Slot>,
         outputs: impl Iterator<Item = &'a mut [u8]>,
-        expected: &[Line],
+        expected_lines: &[FoldedLine],
         checksums: Option<&mut [BlockSums]>,
     ) -> bool {
-        let Some(job) = self.engine.wait(pending) else {
+        let Some(job) = self.engine.wait(pending_job) else {
             self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
             return false;
         };
         let device_outputs = || job.slot.outputs().chunks_exact(job.shard_bytes);
         let mut checksums = checksums.into_iter().flatten();
         let is_correct = device_outputs()
-            .zip(expected)
+            .zip(expected_lines)
             .all(|(shard, expected)| fold_shard(shard, checksums.next()) == *expected);
         if is_correct {
             for (output, device_output) in outputs.zip(device_outputs()) {
@@ -133,27 +143,32 @@ fn fits_in_slot(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) ->
 
 /// Plans a reconstruction, if the arguments are valid for [`Codec::reconstruct`] and fit in a slot.
 fn plan_rebuild(
-    present: &[Option<&[u8]>; TOTAL_SHARDS],
-    rebuild: &[(usize, &mut [u8])],
+    present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
+    rebuild_buffers: &[(usize, &mut [u8])],
 ) -> Option<Work> {
-    let lengths = || present.iter().flatten().map(|shard| shard.len());
+    let lengths = || present_shards.iter().flatten().map(|shard| shard.len());
     let shard_bytes = lengths().next()?;
-    let requested_indices: Vec<usize> = rebuild.iter().map(|(index, _)| *index).collect();
-    let is_missing_and_unique = |(position, index): (usize, &usize)| {
-        present.get(*index).is_some_and(Option::is_none)
+    let requested_indices: Vec<usize> = rebuild_buffers.iter().map(|(index, _)| *index).collect();
+    let is_missing_and_not_duplicate = |(position, index): (usize, &usize)| {
+        present_shards.get(*index).is_some_and(Option::is_none)
             && !requested_indices[..position].contains(index)
     };
     let is_well_formed = lengths().count() >= DATA_SHARDS
         && fits_in_slot(
             shard_bytes,
-            lengths().chain(rebuild.iter().map(|(_, buffer)| buffer.len())),
+            lengths().chain(rebuild_buffers.iter().map(|(_, buffer)| buffer.len())),
         )
         && requested_indices
             .iter()
             .enumerate()
-            .all(is_missing_and_unique);
+            .all(is_missing_and_not_duplicate);
     is_well_formed
-        .then(|| Work::rebuild(present.each_ref().map(Option::is_some), &requested_indices))
+        .then(|| {
+            Work::rebuild(
+                present_shards.each_ref().map(Option::is_some),
+                &requested_indices,
+            )
+        })
         .flatten()
 }
 
@@ -162,7 +177,8 @@ impl<D: Device> Codec for DeviceCodec<D> {
         "gpu"
     }
 
-    /// Slots hold whole stripes, and each call pays a round trip to the device.
+    /// The device needs whole stripes: slots are sized for them, and each call costs a round trip
+    /// to the device.
     fn takes_whole_stripes(&self) -> bool {
         true
     }
@@ -207,23 +223,24 @@ impl<D: Device> Codec for DeviceCodec<D> {
 
     fn reconstruct(
         &self,
-        present: &[Option<&[u8]>; TOTAL_SHARDS],
-        rebuild: &mut [(usize, &mut [u8])],
+        present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
+        rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let Some(work) = plan_rebuild(present, rebuild) else {
-            return self.cpu.reconstruct(present, rebuild);
+        let Some(work) = plan_rebuild(present_shards, rebuild_buffers) else {
+            return self.cpu.reconstruct(present_shards, rebuild_buffers);
         };
         let sources = work.sources;
-        let Some(pending) = self.try_submit(work, |shard| present[shard].unwrap_or_default())
+        let Some(pending) =
+            self.try_submit(work, |shard| present_shards[shard].unwrap_or_default())
         else {
-            return self.cpu.reconstruct(present, rebuild);
+            return self.cpu.reconstruct(present_shards, rebuild_buffers);
         };
         let mut folded_sources = [None; TOTAL_SHARDS];
         for source in sources {
-            folded_sources[source] = present[source].map(|shard| fold_shard(shard, None));
+            folded_sources[source] = present_shards[source].map(|shard| fold_shard(shard, None));
         }
-        let mut expected = vec![[0; SHARD_ALIGN_BYTES]; rebuild.len()];
-        let buffers = rebuild.iter().zip(&mut expected);
+        let mut expected = vec![[0; SHARD_ALIGN_BYTES]; rebuild_buffers.len()];
+        let buffers = rebuild_buffers.iter().zip(&mut expected);
         let mut buffers: Vec<(usize, &mut [u8])> = buffers
             .map(|((index, _), line)| (*index, &mut line[..]))
             .collect();
@@ -233,21 +250,21 @@ impl<D: Device> Codec for DeviceCodec<D> {
                 .map(|line| line.as_ref().map(|line| &line[..])),
             &mut buffers,
         )?;
-        let outputs = rebuild.iter_mut().map(|(_, buffer)| &mut **buffer);
+        let outputs = rebuild_buffers.iter_mut().map(|(_, buffer)| &mut **buffer);
         if self.finish(&pending, outputs, &expected, None) {
             return Ok(());
         }
-        self.cpu.reconstruct(present, rebuild)
+        self.cpu.reconstruct(present_shards, rebuild_buffers)
     }
 
     /// Runs on the CPU: updating parity for one shard is not worth a round trip to the device.
     fn update(
         &self,
         index: usize,
-        old: &[u8],
-        new: &[u8],
+        old_data: &[u8],
+        new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        self.cpu.update(index, old, new, parity)
+        self.cpu.update(index, old_data, new_data, parity)
     }
 }

@@ -1,8 +1,9 @@
-//! [`Device`]: an accelerator that processes batches of stripes. CUDA is one implementation; tests use the same kernels compiled for the CPU, optionally with injected faults.
+//! [`Device`]: an accelerator that processes batches of stripes. CUDA is one implementation; tests
+//! use the same kernels compiled for the CPU, optionally with injected faults.
 //!
-//! Memory is passed by value: only the owner of a job may access the job's slot (its stripe
-//! buffer). A hung device therefore keeps the memory that it may still write to, and the caller
-//! continues without that memory.
+//! A job owns its slot (its stripe buffer), and submitting the job transfers ownership to the
+//! device. A hung device may still write to the slot, so that slot is never returned, and the
+//! caller continues without it.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,10 +16,11 @@ use tenfour_types::limits::DATA_SHARDS;
 use crate::host_memory::{RegisteredSlice, Registrations};
 use crate::work::{Stripe, Work};
 
-/// Number of batches in flight: one being copied in, one computed, and one copied out.
-pub(crate) const LANES: usize = 3;
+/// Number of lanes (device streams). Each lane runs one batch at a time. With three lanes, copying
+/// in, computing and copying out overlap.
+pub(crate) const LANE_COUNT: usize = 3;
 
-/// A device that runs the kernels. All calls come from the thread that created it.
+/// A device that runs the kernels. All methods are called on the thread that created the device.
 pub(crate) trait Device: Sized + Debug + 'static {
     /// Host and device memory for one stripe.
     type Slot: Slot;
@@ -32,8 +34,8 @@ pub(crate) trait Device: Sized + Debug + 'static {
     /// Returns the host memory ranges that the device reads without a staging copy.
     fn registrations(&self) -> Registrations;
 
-    /// Starts copying in, computing and copying out, without waiting. `lane` must be idle, and
-    /// below [`LANES`].
+    /// Starts running `jobs` (copy in, compute, copy out) and returns without waiting. `lane` must
+    /// be the index of an idle lane.
     fn launch(&mut self, lane: usize, jobs: &mut [Job<Self::Slot>]) -> Result<(), DeviceError>;
 
     /// Whether all work launched in `lane` has finished.
@@ -54,13 +56,13 @@ pub(crate) trait Slot: Send + Debug + 'static {
 pub(crate) struct Job<S> {
     pub(crate) work: Work,
     pub(crate) shard_bytes: usize,
-    pub(crate) inputs: [Input; DATA_SHARDS],
+    pub(crate) inputs: [InputLocation; DATA_SHARDS],
     pub(crate) slot: S,
 }
 
 /// Location of a source shard.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Input {
+pub(crate) enum InputLocation {
     /// In the slot's staging buffer.
     Staged,
     /// In registered memory.
@@ -88,7 +90,7 @@ pub(crate) fn group_by_work<S>(
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceError {
     /// A driver call failed.
-    #[error("{call}: {reason}")]
+    #[error("{call} failed: {reason}")]
     Driver {
         /// Name of the driver function.
         call: &'static str,
@@ -99,7 +101,7 @@ pub enum DeviceError {
     #[error("the CUDA driver is missing or too old: {0}")]
     Missing(String),
     /// The device did not respond in time.
-    #[error("timed out after {} ms", .0.as_millis())]
+    #[error("the GPU timed out after {} ms", .0.as_millis())]
     Hung(Duration),
     /// The device's output does not match the CPU's.
     #[error("kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards")]
@@ -120,13 +122,13 @@ pub enum DeviceError {
         bytes: usize,
     },
     /// A thread could not be spawned.
-    #[error("failed to spawn a thread: {0}")]
+    #[error("failed to spawn a GPU thread: {0}")]
     Thread(String),
 }
 
 impl DeviceError {
-    /// Formats the error for a failed device startup. A timeout gets a hint to keep the driver
-    /// loaded.
+    /// Formats the error for a failed device startup. For a timeout, appends a hint on how to keep
+    /// the driver loaded.
     pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(
@@ -139,18 +141,18 @@ impl DeviceError {
     }
 }
 
-/// Converts a panic into an error. The bindings panic if the driver lacks a symbol, which must not
-/// terminate the process.
+/// Runs `call`, and converts a panic into an error. The CUDA bindings panic if the driver lacks a
+/// symbol, and such a panic must not terminate the process.
 pub(crate) fn catch_driver_panic<T>(
     call: impl FnOnce() -> Result<T, DeviceError>,
 ) -> Result<T, DeviceError> {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
-        let text = panic
+        let panic_message = panic
             .downcast_ref::<String>()
             .map(String::as_str)
             .or(panic.downcast_ref::<&str>().copied());
         Err(DeviceError::Missing(
-            text.unwrap_or("no details available").to_owned(),
+            panic_message.unwrap_or("no details available").to_owned(),
         ))
     })
 }
@@ -176,9 +178,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_driver_start_is_awaited_and_timeout_has_hint() {
-        let (gpus, startup_per_gpu) = (16, Duration::from_secs(3));
-        assert!(crate::selector::STARTUP_TIMEOUT > startup_per_gpu * gpus);
+    fn startup_timeout_covers_slow_driver_and_error_suggests_persistence_daemon() {
+        let (gpu_count, startup_per_gpu) = (16, Duration::from_secs(3));
+        assert!(crate::selector::STARTUP_TIMEOUT > startup_per_gpu * gpu_count);
         assert!(
             DeviceError::Hung(startup_per_gpu)
                 .startup_message()

@@ -1,18 +1,18 @@
 //! BLAKE3 of data in device memory. The device computes the chaining values of whole subtrees
-//! ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels, so only that subtree
-//! has to be copied.
+//! ([`SUBTREE_BYTES`]). The CPU hashes the last subtree and the upper levels of the tree, so only
+//! the last subtree's data has to be copied to the host.
 //!
-//! Invariant: the CPU always hashes the last subtree, even a full one, so the device never computes
-//! the root, which is finalised differently.
+//! Invariant: the CPU always hashes the last subtree, even a full one. The device therefore never
+//! computes the root node, which BLAKE3 finalises differently.
 
 use blake3::hazmat::{
     ChainingValue, HasherExt as _, Mode, merge_subtrees_non_root, merge_subtrees_root,
 };
 
-/// Number of tree levels above the chunks that the device computes.
-pub(crate) const LEVELS: u32 = 8;
+/// Height of the subtrees that the device hashes, in tree levels above the BLAKE3 chunks.
+pub(crate) const SUBTREE_LEVELS: u32 = 8;
 /// Input bytes covered by one chaining value from the device.
-pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << LEVELS;
+pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << SUBTREE_LEVELS;
 
 /// Returns the number of subtrees that the device computes for an input of `bytes` bytes.
 pub(crate) fn subtree_count(bytes: usize) -> usize {
@@ -32,23 +32,33 @@ pub(crate) fn digest(mut chaining_values: Vec<ChainingValue>, last_subtree: &[u8
             .update(last_subtree)
             .finalize_non_root(),
     );
-    let (left, right) = chaining_values.split_at(left_len(chaining_values.len()));
-    *merge_subtrees_root(&merge(left), &merge(right), Mode::Hash).as_bytes()
+    let (left, right) = chaining_values.split_at(left_subtree_count(chaining_values.len()));
+    *merge_subtrees_root(
+        &merge_chaining_values(left),
+        &merge_chaining_values(right),
+        Mode::Hash,
+    )
+    .as_bytes()
 }
 
-fn merge(chaining_values: &[ChainingValue]) -> ChainingValue {
+fn merge_chaining_values(chaining_values: &[ChainingValue]) -> ChainingValue {
     match chaining_values {
         [] => [0; 32],
         [value] => *value,
         _ => {
-            let (left, right) = chaining_values.split_at(left_len(chaining_values.len()));
-            merge_subtrees_non_root(&merge(left), &merge(right), Mode::Hash)
+            let (left, right) = chaining_values.split_at(left_subtree_count(chaining_values.len()));
+            merge_subtrees_non_root(
+                &merge_chaining_values(left),
+                &merge_chaining_values(right),
+                Mode::Hash,
+            )
         }
     }
 }
 
-/// Returns how many of `count` subtrees go on the left: the largest power of two below `count`.
-fn left_len(count: usize) -> usize {
+/// Returns how many of `count` subtrees go under the left child: the largest power of two below
+/// `count`.
+fn left_subtree_count(count: usize) -> usize {
     count.div_ceil(2).next_power_of_two()
 }
 

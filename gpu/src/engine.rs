@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tenfour_types::Scaled;
 
-use crate::device::{Device, DeviceError, Job, LANES, catch_driver_panic};
+use crate::device::{Device, DeviceError, Job, LANE_COUNT, catch_driver_panic};
 use crate::host_memory::Registrations;
 
-/// Maximum number of stripes in flight. Each takes 14 MiB of pinned memory, and as much device
-/// memory.
-pub(crate) const SLOTS: usize = 8;
+/// Maximum number of stripes in flight. Each takes 14 MiB of pinned host memory and 14 MiB of
+/// device memory.
+pub(crate) const SLOT_COUNT: usize = 8;
 /// The device is disabled if a batch takes longer than this. The largest batch normally takes a few
 /// milliseconds.
 pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ struct State<S> {
     queue: VecDeque<QueuedJob<S>>,
     free_slots: Vec<S>,
     failure: Option<DeviceError>,
-    stopping: bool,
+    is_stopping: bool,
 }
 
 struct QueuedJob<S> {
@@ -65,7 +65,7 @@ impl<D: Device> Engine<D> {
     /// Opens the device on a dedicated thread, which then owns it. Fails if opening takes longer
     /// than `open_timeout`.
     pub(crate) fn start(
-        open: impl FnOnce() -> Result<D, DeviceError> + Send + 'static,
+        open_device: impl FnOnce() -> Result<D, DeviceError> + Send + 'static,
         batch_timeout: Duration,
         open_timeout: Duration,
     ) -> Result<Self, DeviceError> {
@@ -74,7 +74,7 @@ impl<D: Device> Engine<D> {
                 queue: VecDeque::new(),
                 free_slots: Vec::new(),
                 failure: None,
-                stopping: false,
+                is_stopping: false,
             }),
             state_changed: Condvar::new(),
             batch_timeout: batch_timeout.scaled(),
@@ -82,7 +82,7 @@ impl<D: Device> Engine<D> {
         });
         let (open_tx, open_rx) = sync_channel(1);
         let thread_shared = shared.clone();
-        let thread_body = move || match catch_driver_panic(|| allocate_slots(open()?)) {
+        let thread_body = move || match catch_driver_panic(|| allocate_slots(open_device()?)) {
             Err(error) => drop(open_tx.send(Err(error))),
             Ok((device, slots)) => {
                 thread_shared.state.lock().free_slots = slots;
@@ -95,7 +95,7 @@ impl<D: Device> Engine<D> {
                 EngineThread {
                     device,
                     shared: thread_shared,
-                    lanes: [const { None }; LANES],
+                    lanes: [const { None }; LANE_COUNT],
                 }
                 .run();
             }
@@ -141,7 +141,7 @@ impl<D: Device> Engine<D> {
     /// down.
     pub(crate) fn take_slot(&self) -> Option<D::Slot> {
         let mut state = self.shared.state.lock();
-        if state.stopping {
+        if state.is_stopping {
             None
         } else {
             state.free_slots.pop()
@@ -166,15 +166,16 @@ impl<D: Device> Engine<D> {
 
     /// Waits for a job. Returns `None` if the device was disabled meanwhile. A timeout disables the
     /// device.
-    pub(crate) fn wait(&self, pending: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
+    pub(crate) fn wait(&self, pending_job: &PendingJob<D::Slot>) -> Option<Job<D::Slot>> {
         let timeout = self.shared.batch_timeout;
-        // At worst, a job waits in the queue for as long as it runs; a longer wait means that the
-        // driver thread is hung. Wait once more, in case the whole process was suspended.
-        let result = pending
+        // At worst, a job spends one batch timeout in the queue and another one running. A longer
+        // wait means that the driver thread is hung. The whole process may also have been
+        // suspended, so wait once more before giving up.
+        let result = pending_job
             .0
             .recv_timeout(timeout * 3)
             .or_else(|error| match error {
-                RecvTimeoutError::Timeout => pending.0.recv_timeout(timeout),
+                RecvTimeoutError::Timeout => pending_job.0.recv_timeout(timeout),
                 RecvTimeoutError::Disconnected => Err(error),
             });
         match result {
@@ -194,7 +195,7 @@ impl<D: Device> Engine<D> {
     /// Starts shutting down. The thread frees the device's resources once all slots have been
     /// returned.
     pub(crate) fn shutdown(&self) {
-        self.shared.state.lock().stopping = true;
+        self.shared.state.lock().is_stopping = true;
         self.shared.state_changed.notify_one();
     }
 
@@ -221,7 +222,7 @@ impl<D: Device> fmt::Debug for Engine<D> {
 }
 
 fn allocate_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceError> {
-    let slots = (0..SLOTS)
+    let slots = (0..SLOT_COUNT)
         .map(|_| device.allocate_slot())
         .collect::<Result<_, _>>()?;
     Ok((device, slots))
@@ -234,13 +235,13 @@ impl<S> Shared<S> {
             forget(slot);
         } else {
             state.free_slots.push(slot);
-            if state.stopping {
+            if state.is_stopping {
                 self.state_changed.notify_one();
             }
         }
     }
 
-    /// Records the first failure, releases the callers of queued jobs, and leaks all slots.
+    /// Records the first failure, wakes the callers that wait for queued jobs, and leaks all slots.
     fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
         if state.failure.is_some() {
@@ -270,7 +271,7 @@ struct RunningBatch<S> {
 struct EngineThread<D: Device> {
     device: D,
     shared: Arc<Shared<D::Slot>>,
-    lanes: [Option<RunningBatch<D::Slot>>; LANES],
+    lanes: [Option<RunningBatch<D::Slot>>; LANE_COUNT],
 }
 
 impl<D: Device> EngineThread<D> {
@@ -283,14 +284,14 @@ impl<D: Device> EngineThread<D> {
         self.shared.disable(reason);
         for RunningBatch {
             jobs,
-            reply_senders: reply_tx,
+            reply_senders,
             ..
         } in self.lanes.iter_mut().filter_map(Option::take)
         {
             forget(jobs);
-            drop(reply_tx);
+            drop(reply_senders);
         }
-        // Freeing resources of a hung device would block.
+        // Leak the device, because freeing the resources of a hung device would block.
         forget(self.device);
     }
 
@@ -301,7 +302,7 @@ impl<D: Device> EngineThread<D> {
             if let Some(reason) = &state.failure {
                 return Err(reason.clone());
             }
-            if state.stopping && state.free_slots.len() == SLOTS {
+            if state.is_stopping && state.free_slots.len() == SLOT_COUNT {
                 return Ok(());
             }
             let is_idle = self.lanes.iter().all(Option::is_none);
@@ -315,25 +316,27 @@ impl<D: Device> EngineThread<D> {
         }
     }
 
-    /// Returns the jobs of finished batches to their callers.
+    /// Hands the jobs of finished batches back to their callers. Returns whether any batch
+    /// finished.
     fn complete_batches(&mut self) -> Result<bool, DeviceError> {
         let mut made_progress = false;
-        for lane in 0..LANES {
+        for lane in 0..LANE_COUNT {
             let Some(batch) = &self.lanes[lane] else {
                 continue;
             };
-            // Read the clock before polling, since the process may be suspended between the two.
+            // Read the clock before polling. Otherwise, a process that is suspended between the two
+            // steps could treat a finished batch as overdue.
             let is_overdue = batch.started_at.elapsed() > self.shared.batch_timeout;
             if self.device.is_done(lane)? {
                 let Some(RunningBatch {
                     jobs,
-                    reply_senders: reply_tx,
+                    reply_senders,
                     ..
                 }) = self.lanes[lane].take()
                 else {
                     continue;
                 };
-                for (job, reply_tx) in jobs.into_iter().zip(reply_tx) {
+                for (job, reply_tx) in jobs.into_iter().zip(reply_senders) {
                     if let Err(send_error) = reply_tx.send(job) {
                         self.shared.release_slot(send_error.0.slot);
                     }
@@ -346,7 +349,8 @@ impl<D: Device> EngineThread<D> {
         Ok(made_progress)
     }
 
-    /// Launches all queued jobs as one batch, if a lane is idle.
+    /// Launches all queued jobs as one batch, if a lane is idle. Returns whether a batch was
+    /// launched.
     fn launch_batch(&mut self) -> Result<bool, DeviceError> {
         let Some(lane) = self.lanes.iter().position(Option::is_none) else {
             return Ok(false);
@@ -359,8 +363,8 @@ impl<D: Device> EngineThread<D> {
             .into_iter()
             .map(|QueuedJob { job, reply_tx }| (job, reply_tx))
             .unzip();
-        // Store the batch before launching it: if the launch fails halfway, the device may be using
-        // its memory.
+        // Store the batch before launching it: if the launch fails halfway, the device may still be
+        // using the batch's memory.
         let batch = self.lanes[lane].insert(RunningBatch {
             jobs,
             reply_senders,

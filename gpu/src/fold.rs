@@ -1,25 +1,31 @@
-//! Folds a shard of any length into one 64-byte line, so that it can be verified cheaply.
+//! Folds a shard of any length into 64 bytes, called a *line*, so that the shard can be verified
+//! cheaply.
 //!
-//! The erasure code computes each parity byte as the same linear combination of the data bytes at
-//! that offset. It therefore commutes with any weighted sum of lines: the parity of the folded data
-//! equals the folded parity. A single wrong byte is always detected, and so are several, unless
-//! they fall in the same column of the line and cancel out.
+//! The folded line is a weighted sum of the shard's 64-byte lines. The erasure code computes every
+//! parity byte as the same linear combination of the data bytes at that offset. Folding and
+//! encoding therefore commute: the parity of the folded data equals the folded parity.
+//!
+//! A single wrong byte is always detected. Several wrong bytes are detected unless they are at the
+//! same position in their lines and cancel out.
 
 use tenfour_erasure::{BlockSums, crc64};
 use tenfour_types::limits::{CRC_BLOCK_BYTES, SHARD_ALIGN_BYTES};
 
-/// Number of lines that are XORed before the running sum is doubled. The number is odd, so that an
-/// identical error in every line of a group does not cancel out. Two equal errors in the same
-/// column of a group go undetected; doubling after every line would take more than twice as long,
-/// about as long as encoding.
-const GROUP_LINES: usize = 15;
+/// Number of lines that are XORed into the running sum before the sum is multiplied by two in
+/// GF(2^8). The number is odd, so that an identical error in every line of a group does not cancel
+/// out.
+///
+/// Two equal errors at the same position within one group go undetected. Doubling after every line
+/// would detect them, but would make folding more than twice as slow, and about as slow as
+/// encoding.
+const LINES_PER_GROUP: usize = 15;
 
-pub(crate) type Line = [u8; SHARD_ALIGN_BYTES];
+pub(crate) type FoldedLine = [u8; SHARD_ALIGN_BYTES];
 
 /// Folds a shard, whose length must be a multiple of the line size. Optionally computes its block
 /// CRCs too, while the data is in cache.
-pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> Line {
-    let mut sum = [0; SHARD_ALIGN_BYTES];
+pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) -> FoldedLine {
+    let mut folded_line = [0; SHARD_ALIGN_BYTES];
     if let Some(checksums) = &mut checksums {
         checksums.clear();
     }
@@ -27,16 +33,17 @@ pub(crate) fn fold_shard(shard: &[u8], mut checksums: Option<&mut BlockSums>) ->
         if let Some(checksums) = &mut checksums {
             checksums.push(crc64(block));
         }
-        for group in block.chunks(GROUP_LINES * SHARD_ALIGN_BYTES) {
-            sum = sum.map(gf_double);
+        for group in block.chunks(LINES_PER_GROUP * SHARD_ALIGN_BYTES) {
+            folded_line = folded_line.map(gf_double);
             for line in group.as_chunks::<SHARD_ALIGN_BYTES>().0 {
-                sum.iter_mut()
+                folded_line
+                    .iter_mut()
                     .zip(line)
-                    .for_each(|(sum, byte)| *sum ^= byte);
+                    .for_each(|(folded_byte, byte)| *folded_byte ^= byte);
             }
         }
     }
-    sum
+    folded_line
 }
 
 /// Multiplies by two in the code's field, GF(2^8) over 0x11d. Branch-free, so that the compiler

@@ -13,14 +13,14 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 use crate::codec::DeviceCodec;
 use crate::counters::Counters;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
-use crate::engine::{BATCH_TIMEOUT, Engine, SLOTS};
-use crate::ffi::{self, Cuda, DeviceMemory, Module, PinnedMemory};
-use crate::measure::{self, Row, STRIPE_BYTES};
+use crate::engine::{BATCH_TIMEOUT, Engine, SLOT_COUNT};
+use crate::ffi::{self, CudaDevice, DeviceMemory, Module, PinnedMemory};
+use crate::measure::{self, MEASURED_STRIPE_BYTES_MAX, Row};
 use crate::probe::{LOOKED_FOR, Probe, probe, probe_with_timeout};
 use crate::selector::{CodecSelector, Costs, STARTUP_TIMEOUT, When};
 use crate::work::Work;
 
-/// Size of the buffer for kernel-only benchmarks; larger than any device cache.
+/// Size of the buffer for kernel-only benchmarks. It is larger than any device cache.
 const BENCH_BYTES: usize = 512 << 20;
 
 /// Extra timeout for each GiB of host memory that is registered.
@@ -39,13 +39,13 @@ pub struct OpenError {
 /// A CUDA device, with a codec that offloads stripes to it.
 #[derive(Debug)]
 pub struct Gpu {
-    selector: Arc<CodecSelector<Cuda>>,
+    selector: Arc<CodecSelector<CudaDevice>>,
     module: Arc<Module>,
     counters: Arc<Counters>,
 }
 
 impl Gpu {
-    /// Probes this machine without opening a device, and fails if there is none.
+    /// Probes this machine for a CUDA device without opening it. Fails if there is no device.
     pub fn look() -> Result<Probe, OpenError> {
         Self::require_device(probe())
     }
@@ -57,7 +57,7 @@ impl Gpu {
                 ..
             } => reason.clone(),
             Probe { devices, .. } if devices.is_empty() => {
-                "the driver reports no devices".to_owned()
+                "the CUDA driver reports no devices".to_owned()
             }
             _ => return Ok(probe),
         };
@@ -67,25 +67,27 @@ impl Gpu {
         })
     }
 
-    /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec, and
-    /// `processors` the number of calls that can run concurrently at full speed. Unless `when` is
-    /// `Always`, nothing is offloaded to the device before [`Gpu::measure`].
+    /// Opens the first device, as selected by `CUDA_VISIBLE_DEVICES`. `cpu` is the CPU codec.
+    /// `processors` is the number of calls that the CPU can run concurrently at full speed. Unless
+    /// `when` is `Always`, nothing is offloaded to the device until [`Gpu::measure`] has run.
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
         let probe_result = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (module_tx, module_rx) = sync_channel(1);
-        let open = move || {
+        let open_device = move || {
             let module = Module::open(0)?;
-            let device = Cuda::new(&module)?;
+            let device = CudaDevice::new(&module)?;
             let _ = module_tx.send(module);
             Ok(device)
         };
         let engine =
-            Engine::start(open, BATCH_TIMEOUT, STARTUP_TIMEOUT).map_err(|error| OpenError {
-                reason: error.startup_message(),
-                found: probe_result.clone(),
+            Engine::start(open_device, BATCH_TIMEOUT, STARTUP_TIMEOUT).map_err(|error| {
+                OpenError {
+                    reason: error.startup_message(),
+                    found: probe_result.clone(),
+                }
             })?;
         let module = module_rx.recv().map_err(|_| OpenError {
-            reason: "the GPU thread exited".to_owned(),
+            reason: "the GPU thread exited while opening the device".to_owned(),
             found: probe_result,
         })?;
         let counters = Arc::<Counters>::default();
@@ -103,8 +105,8 @@ impl Gpu {
         })
     }
 
-    /// Returns a codec that uses the device where that is cheaper, and the CPU otherwise or after a
-    /// device failure.
+    /// Returns a codec that uses the device for the stripes for which it is cheaper. The codec uses
+    /// the CPU for all other stripes, and for everything after a device failure.
     #[must_use]
     pub fn codec(&self) -> Arc<dyn Codec> {
         self.selector.clone()
@@ -134,7 +136,7 @@ impl Gpu {
             self.module.clone(),
             self.selector.codec().engine().registrations().clone(),
         );
-        // Registration makes every page resident.
+        // Registration faults in every page, so it takes longer for larger ranges.
         let extra_timeout = REGISTER_TIMEOUT_PER_GIB * (bytes >> 30) as u32;
         self.call_driver(extra_timeout, move || {
             ffi::register(&module, &registrations, Box::new(owner), start, bytes)
@@ -173,15 +175,16 @@ impl Gpu {
         let Self {
             selector, module, ..
         } = self;
-        // Drop this first, so that the engine's thread holds the last reference.
+        // Drop the module first, so that the engine's thread holds the last reference and does the
+        // releasing.
         drop(module);
         selector.codec().engine().shutdown();
     }
 
-    /// Measures the CPU and the device with registered and unregistered memory, and uses the
-    /// results for selection from now on.
+    /// Measures encoding and reconstruction costs on the CPU and on the device, with registered and
+    /// unregistered memory. From then on, the codec uses the results to choose between the two.
     pub fn measure(&self) -> Result<Costs, DeviceError> {
-        let mut costs = self.measure_costs(&mut vec![0xa5; STRIPE_BYTES])?;
+        let mut costs = self.measure_costs(&mut vec![0xa5; MEASURED_STRIPE_BYTES_MAX])?;
         let mut pinned_stripes = self.allocate_pinned(1)?;
         costs
             .0
@@ -218,8 +221,9 @@ impl Gpu {
         &self.module
     }
 
-    /// Runs benchmarks, each for `duration`: the kernels alone, relative to a plain device copy;
-    /// and, for shards of up to `SHARD_BYTES_MAX`, with transfers and end to end.
+    /// Runs benchmarks, each for `duration`. The kernels are measured without transfers, and
+    /// compared with a plain copy within device memory. Shards of up to `SHARD_BYTES_MAX` are also
+    /// measured end to end, including the transfers.
     pub fn bench(
         &self,
         shard_sizes: &[usize],
@@ -233,9 +237,9 @@ impl Gpu {
             if shard_bytes > SHARD_BYTES_MAX {
                 continue; // Too large for a slot.
             }
-            let mut pinned_stripes = self.allocate_pinned(SLOTS)?;
-            let mut host_memory = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
-            for caller_count in [1, SLOTS] {
+            let mut pinned_stripes = self.allocate_pinned(SLOT_COUNT)?;
+            let mut host_memory = vec![vec![0xa5; MEASURED_STRIPE_BYTES_MAX]; SLOT_COUNT];
+            for caller_count in [1, SLOT_COUNT] {
                 let mut registered_buffers: Vec<&mut [u8]> =
                     pinned_stripes.buffers().take(caller_count).collect();
                 let mut host_buffers: Vec<&mut [u8]> = host_memory
@@ -284,9 +288,9 @@ impl Gpu {
         })?;
         let copy_gb_per_s =
             2.0 * half_bytes as f64 * copy_count as f64 / 1e9 / elapsed.as_secs_f64();
-        let stripes = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
+        let stripe_count = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
         let present_after_losing = |count: usize| std::array::from_fn(|shard| shard >= count);
-        let ops = [
+        let operations = [
             ("encode", Some(Work::encode()), TOTAL_SHARDS),
             (
                 "reconstruct1",
@@ -300,16 +304,17 @@ impl Gpu {
             ),
         ];
         let mut rows = Vec::new();
-        for (op, work, moved_shards) in ops {
+        for (operation, work, accessed_shard_count) in operations {
             let Some(work) = work else { continue };
-            let (launches, elapsed) = repeat_launches(&mut memory, duration, |memory| {
-                memory.launch(stripes, shard_bytes, &work)
+            let (launch_count, elapsed) = repeat_launches(&mut memory, duration, |memory| {
+                memory.launch(stripe_count, shard_bytes, &work)
             })?;
-            let gb_per_s = measure::gb_per_s(launches * stripes as u64, shard_bytes, elapsed);
+            let gb_per_s =
+                measure::gb_per_s(launch_count * stripe_count as u64, shard_bytes, elapsed);
             let bandwidth_fraction =
-                gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copy_gb_per_s;
+                gb_per_s * accessed_shard_count as f64 / DATA_SHARDS as f64 / copy_gb_per_s;
             rows.push(Row {
-                op,
+                op: operation,
                 shard_bytes,
                 residency: "device",
                 callers: 1,
@@ -321,20 +326,20 @@ impl Gpu {
     }
 
     /// Allocates pinned stripes that the device reads without a staging copy.
-    fn allocate_pinned(&self, stripes: usize) -> Result<PinnedStripes<'_>, DeviceError> {
+    fn allocate_pinned(&self, stripe_count: usize) -> Result<PinnedStripes<'_>, DeviceError> {
         let mut pinned_stripes = PinnedStripes {
             gpu: self,
             stripes: Vec::new(),
         };
-        for _ in 0..stripes {
+        for _ in 0..stripe_count {
             let module = self.module.clone();
             let mut memory = self.call_driver(Duration::ZERO, move || {
-                PinnedMemory::new(module.context(), STRIPE_BYTES)
+                PinnedMemory::new(module.context(), MEASURED_STRIPE_BYTES_MAX)
             })?;
             memory.fill(0xa5);
             self.selector.codec().engine().registrations().add(
                 memory.as_ptr().addr(),
-                STRIPE_BYTES,
+                MEASURED_STRIPE_BYTES_MAX,
                 (),
             );
             pinned_stripes.stripes.push(memory);
@@ -353,18 +358,18 @@ fn repeat_launches(
     const BATCH_SIZE: u64 = 16;
     launch(memory)?;
     memory.finish()?;
-    let (started, mut launches) = (Instant::now(), 0);
-    while started.elapsed() < duration {
+    let (started_at, mut launch_count) = (Instant::now(), 0);
+    while started_at.elapsed() < duration {
         for _ in 0..BATCH_SIZE {
             launch(memory)?;
         }
         memory.finish()?;
-        launches += BATCH_SIZE;
+        launch_count += BATCH_SIZE;
     }
-    Ok((launches, started.elapsed()))
+    Ok((launch_count, started_at.elapsed()))
 }
 
-/// Converts a codec error on a benchmark stripe.
+/// Converts a codec error from a benchmark into a `DeviceError`.
 fn measurement_error(error: CodecError) -> DeviceError {
     DeviceError::Driver {
         call: "measurement",

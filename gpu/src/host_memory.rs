@@ -1,8 +1,10 @@
 //! Tracks the host memory that the device can read without a staging copy.
 //!
 //! Invariant: a [`RegisteredSlice`] is created only for a slice within a registered range, and a
-//! range's owner lives as long as the range is listed. The device only reads such memory, so a
-//! caller that has stopped waiting may release it at any time.
+//! range's owner lives as long as the range is in the list.
+//!
+//! The device never writes to registered memory. A caller that has stopped waiting for the device
+//! may therefore reuse or release the memory at any time.
 
 use std::any::Any;
 use std::fmt;
@@ -49,7 +51,7 @@ impl Registrations {
     /// Returns the slice's location, if it is entirely within a registered range.
     pub(crate) fn find(&self, slice: &[u8]) -> Option<RegisteredSlice> {
         let address = slice.as_ptr().addr();
-        let covers = |range: &RegisteredRange| {
+        let contains_slice = |range: &RegisteredRange| {
             address
                 .checked_sub(range.start)
                 .is_some_and(|offset| offset <= range.bytes && range.bytes - offset >= slice.len())
@@ -57,7 +59,7 @@ impl Registrations {
         self.0
             .read()
             .iter()
-            .any(covers)
+            .any(contains_slice)
             .then_some(RegisteredSlice { address })
     }
 }

@@ -1,4 +1,4 @@
-//! The 10+4 erasure code of tenfour on CUDA, which is detected at run time.
+//! tenfour's 10+4 erasure code on CUDA devices. CUDA is detected at run time.
 //!
 //! Start at [`Gpu`]. `selector` chooses between the device and the CPU, and `engine` drives the
 //! device.
@@ -10,9 +10,9 @@
 //! [`CudaDevices`] gives access to applications' device memory, for clients that upload from it and
 //! download into it.
 //!
-//! **Nothing here has run on a GPU yet.** The kernel source, compiled for the CPU, and the bundled
-//! PTX, run by an interpreter, are checked byte for byte against the reference. The watchdog is
-//! tested with mock devices that inject faults.
+//! **Nothing here has run on a GPU yet.** The kernels are checked byte for byte against the
+//! reference in two ways: their source is compiled for the CPU, and the bundled PTX is run by an
+//! interpreter. The handling of hangs and errors is tested with mock devices that inject faults.
 //!
 //! This crate knows nothing about nodes or gateways, and does not link to CUDA at build time, so it
 //! works on machines without a driver.

@@ -1,7 +1,8 @@
 //! Measures the time to encode or reconstruct a stripe on the CPU and the GPU, for codec selection
 //! at startup and for benchmarks.
 //!
-//! Invariant: CPU and GPU rounds alternate, and the medians are used.
+//! Invariant: CPU and GPU measurement rounds alternate, and each result is the median over its
+//! rounds.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +21,7 @@ const ROUNDS: usize = 5;
 /// Minimum duration of a round.
 const ROUND_DURATION: Duration = Duration::from_micros(300);
 /// Maximum size of a measured stripe.
-pub(crate) const STRIPE_BYTES: usize = TOTAL_SHARDS * SHARD_BYTES_MAX;
+pub(crate) const MEASURED_STRIPE_BYTES_MAX: usize = TOTAL_SHARDS * SHARD_BYTES_MAX;
 
 /// One benchmark result. Field names match `tenfour bench encode --json`.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,13 +43,13 @@ pub struct Row {
 }
 
 /// One stripe in ordinary or pinned memory.
-struct Stripe<'a> {
+struct StripeBuffer<'a> {
     memory: &'a mut [u8],
     shard_bytes: usize,
     checksums: Box<[BlockSums; TOTAL_SHARDS]>,
 }
 
-impl<'a> Stripe<'a> {
+impl<'a> StripeBuffer<'a> {
     /// `memory` must hold at least 14 shards.
     fn new(memory: &'a mut [u8], shard_bytes: usize) -> Self {
         let checksums = Box::new([const { BlockSums::new() }; TOTAL_SHARDS]);
@@ -77,8 +78,9 @@ impl<'a> Stripe<'a> {
     fn rebuild(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
         let (first_shard, other_shards) = self.memory.split_at_mut(self.shard_bytes);
         let mut shards = other_shards.chunks_exact(self.shard_bytes);
-        let present = std::array::from_fn(|shard| if shard == 0 { None } else { shards.next() });
-        codec.reconstruct(&present, &mut [(0, first_shard)])
+        let present_shards =
+            std::array::from_fn(|shard| if shard == 0 { None } else { shards.next() });
+        codec.reconstruct(&present_shards, &mut [(0, first_shard)])
     }
 
     fn run(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(), CodecError> {
@@ -88,21 +90,21 @@ impl<'a> Stripe<'a> {
         }
     }
 
-    /// Runs one round, and returns the wall-clock and CPU time per call.
+    /// Repeats `operation` for `ROUND_DURATION`, and returns the wall-clock and CPU time per call.
     fn run_round(
         &mut self,
         codec: &dyn Codec,
         operation: Operation,
     ) -> Result<(Duration, Duration), CodecError> {
-        let (started, start_cpu_time) = (Instant::now(), thread_cpu_time());
-        let mut calls = 0;
+        let (started_at, start_cpu_time) = (Instant::now(), thread_cpu_time());
+        let mut call_count = 0;
         loop {
             self.run(codec, operation)?;
-            calls += 1;
-            if started.elapsed() >= ROUND_DURATION {
+            call_count += 1;
+            if started_at.elapsed() >= ROUND_DURATION {
                 return Ok((
-                    started.elapsed() / calls,
-                    thread_cpu_time().saturating_sub(start_cpu_time) / calls,
+                    started_at.elapsed() / call_count,
+                    thread_cpu_time().saturating_sub(start_cpu_time) / call_count,
                 ));
             }
         }
@@ -123,8 +125,9 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Measures costs in `memory`, which holds [`STRIPE_BYTES`] and may or may not be registered. Takes
-/// well under a second.
+/// Measures the cost of each operation and shard size, using `memory` as the stripe buffer.
+/// `memory` must hold 14 shards of the maximum size, and may or may not be registered. Takes well
+/// under a second.
 pub(crate) fn measure_costs<D: Device>(
     codec: &DeviceCodec<D>,
     memory: &mut [u8],
@@ -133,26 +136,26 @@ pub(crate) fn measure_costs<D: Device>(
     let is_registered = codec.is_registered(memory);
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in SHARD_BYTES {
-            let mut stripe = Stripe::new(memory, shard_bytes);
-            let (mut cpu_latencies, mut device_latencies, mut offload_cpu_time) =
+            let mut stripe = StripeBuffer::new(memory, shard_bytes);
+            let (mut cpu_latencies, mut device_latencies, mut offload_cpu_times) =
                 (Vec::new(), Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
                 cpu_latencies.push(stripe.run_round(&**codec.cpu(), operation)?.0);
                 let (latency, cpu_time) = stripe.run_round(codec, operation)?;
                 device_latencies.push(latency);
-                offload_cpu_time.push(cpu_time);
+                offload_cpu_times.push(cpu_time);
             }
-            let (cpu, device, offload_cpu_time) = (
+            let (cpu_latency, device_latency, offload_cpu_time) = (
                 median(cpu_latencies),
                 median(device_latencies),
-                median(offload_cpu_time),
+                median(offload_cpu_times),
             );
             costs.push(Cost {
                 operation,
                 shard_bytes,
                 in_place: is_registered,
-                cpu,
-                device,
+                cpu: cpu_latency,
+                device: device_latency,
                 device_busy: offload_cpu_time,
             });
         }
@@ -168,19 +171,19 @@ pub(crate) fn measure_encode_throughput(
     with_checksums: bool,
     duration: Duration,
 ) -> Result<f64, CodecError> {
-    let started = Instant::now();
-    let stripes = std::thread::scope(|scope| {
+    let started_at = Instant::now();
+    let total_stripe_count = std::thread::scope(|scope| {
         let threads: Vec<_> = buffers
             .iter_mut()
             .map(|memory| {
                 scope.spawn(|| {
-                    let mut stripe = Stripe::new(memory, shard_bytes);
-                    let mut stripes = 0_u64;
+                    let mut stripe = StripeBuffer::new(memory, shard_bytes);
+                    let mut stripe_count = 0_u64;
                     loop {
                         stripe.encode(codec, with_checksums)?;
-                        stripes += 1;
-                        if started.elapsed() >= duration {
-                            return Ok(stripes);
+                        stripe_count += 1;
+                        if started_at.elapsed() >= duration {
+                            return Ok(stripe_count);
                         }
                     }
                 })
@@ -191,10 +194,14 @@ pub(crate) fn measure_encode_throughput(
             .map(|thread| thread.join().unwrap_or(Ok(0)))
             .sum::<Result<u64, CodecError>>()
     })?;
-    Ok(gb_per_s(stripes, shard_bytes, started.elapsed()))
+    Ok(gb_per_s(
+        total_stripe_count,
+        shard_bytes,
+        started_at.elapsed(),
+    ))
 }
 
 /// Returns data throughput in 10^9 bytes per second.
-pub(crate) fn gb_per_s(stripes: u64, shard_bytes: usize, elapsed: Duration) -> f64 {
-    stripes as f64 * (DATA_SHARDS * shard_bytes) as f64 / 1e9 / elapsed.as_secs_f64()
+pub(crate) fn gb_per_s(stripe_count: u64, shard_bytes: usize, elapsed: Duration) -> f64 {
+    stripe_count as f64 * (DATA_SHARDS * shard_bytes) as f64 / 1e9 / elapsed.as_secs_f64()
 }

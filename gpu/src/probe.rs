@@ -1,7 +1,7 @@
 //! Detects the CUDA driver and devices on this machine.
 //!
-//! Invariant: [`probe`] never panics, fails or hangs; it describes what is missing instead. It
-//! creates no context on any device.
+//! Invariant: [`probe`] never panics, fails or hangs. If a component is missing, the result says
+//! which. Probing creates no context on any device.
 
 use std::fmt;
 use std::time::Duration;
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn display_lists_findings() {
+    fn display_lists_detected_devices() {
         let device = FoundDevice {
             ordinal: 0,
             name: "H".into(),

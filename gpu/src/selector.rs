@@ -1,12 +1,12 @@
 //! [`CodecSelector`]: chooses between the GPU and the CPU for each stripe.
 //!
 //! The choice uses costs measured on this machine for the stripe's size and kind of memory. With
-//! idle cores, the option with the lower latency is chosen. When all cores are already encoding,
-//! the option with the lower CPU time is chosen; offloading still costs CPU time for copies and
-//! checksums.
+//! idle cores, the selector picks the option with the lower latency. When all cores are already
+//! encoding, it picks the option that uses less CPU time. Offloading also takes CPU time, because
+//! the CPU still does the copies and checksums.
 //!
 //! Invariant: no stripe is offloaded before the device has been measured, unless the operator has
-//! forced its use.
+//! forced GPU use.
 
 use std::fmt;
 use std::sync::Arc;
@@ -30,9 +30,9 @@ pub enum When {
     Always,
 }
 
-/// Timeout for slow driver calls at process startup. The driver may have to compile the kernels,
-/// and without its persistence daemon it reinitialises every GPU in the machine, at 1 to 3 s each
-/// (docs.nvidia.com/deploy/driver-persistence, "Overview").
+/// Timeout for slow driver calls at process startup. The driver may have to compile the kernels.
+/// Without the NVIDIA persistence daemon, the driver also reinitialises every GPU in the machine,
+/// which takes 1 to 3 s per GPU (docs.nvidia.com/deploy/driver-persistence, "Overview").
 pub(crate) const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An erasure coding operation on a stripe.
@@ -66,26 +66,26 @@ pub struct Cost {
 pub struct Costs(pub Vec<Cost>);
 
 impl Costs {
-    /// Whether the device is the better choice. Its advantage grows with size, so the next smaller
-    /// measured size is used.
+    /// Whether the device is the better choice. Uses the costs of the next smaller measured shard
+    /// size. That is conservative, because the device's advantage grows with size.
     fn prefers_device(
         &self,
         operation: Operation,
         shard_bytes: usize,
         is_registered: bool,
-        is_loaded: bool,
+        is_cpu_saturated: bool,
     ) -> bool {
-        let is_same_kind =
+        let is_same_operation_and_memory =
             |cost: &&Cost| cost.operation == operation && cost.in_place == is_registered;
         let candidates = self
             .0
             .iter()
-            .filter(is_same_kind)
+            .filter(is_same_operation_and_memory)
             .filter(|cost| cost.shard_bytes <= shard_bytes);
         candidates
             .max_by_key(|cost| cost.shard_bytes)
             .is_some_and(|cost| {
-                let device_cost = if is_loaded {
+                let device_cost = if is_cpu_saturated {
                     cost.device_busy
                 } else {
                     cost.device
@@ -101,7 +101,8 @@ impl Costs {
             .any(|cost| cost.device.min(cost.device_busy) < cost.cpu)
     }
 
-    /// Returns the smallest shard size at which the device is chosen for encoding.
+    /// Returns the smallest shard size at which the device is chosen for encoding. `is_loaded`
+    /// means that all cores are already encoding.
     #[must_use]
     pub fn encodes_from(&self, is_registered: bool, is_loaded: bool) -> Option<usize> {
         let mut sizes: Vec<usize> = self.0.iter().map(|cost| cost.shard_bytes).collect();
@@ -115,22 +116,22 @@ impl Costs {
 impl fmt::Display for Costs {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let memory_kinds = [(true, "registered"), (false, "other")];
-        let loads = [(false, "an idle"), (true, "a busy")];
-        for (index, ((is_registered, memory_kind), (is_loaded, load))) in memory_kinds
+        let load_levels = [(false, "an idle"), (true, "a busy")];
+        for (index, ((is_registered, memory_kind), (is_loaded, load_description))) in memory_kinds
             .into_iter()
-            .flat_map(|memory_kind| loads.map(|load| (memory_kind, load)))
+            .flat_map(|memory_kind| load_levels.map(|load| (memory_kind, load)))
             .enumerate()
         {
             let separator = if index == 0 { "" } else { ", " };
             match self.encodes_from(is_registered, is_loaded) {
                 Some(bytes) => write!(
                     formatter,
-                    "{separator}{memory_kind} memory on {load} machine: GPU for shards of at least \
+                    "{separator}{memory_kind} memory on {load_description} machine: GPU for shards of at least \
                      {bytes} bytes"
                 )?,
                 None => write!(
                     formatter,
-                    "{separator}{memory_kind} memory on {load} machine: CPU"
+                    "{separator}{memory_kind} memory on {load_description} machine: CPU"
                 )?,
             }
         }
@@ -151,13 +152,13 @@ pub(crate) struct CodecSelector<D: Device> {
 
 impl<D: Device> CodecSelector<D> {
     pub(crate) fn new(
-        codec: DeviceCodec<D>,
+        device_codec: DeviceCodec<D>,
         mode: When,
         processor_count: usize,
         counters: Arc<Counters>,
     ) -> Self {
         Self {
-            codec,
+            codec: device_codec,
             mode,
             costs: RwLock::default(),
             active_cpu_calls: AtomicUsize::new(0),
@@ -180,18 +181,20 @@ impl<D: Device> CodecSelector<D> {
         self.mode == When::Always || self.costs.read().ever_prefers_device()
     }
 
-    fn should_offload(&self, operation: Operation, sample: &[u8]) -> bool {
+    fn should_offload(&self, operation: Operation, sample_shard: &[u8]) -> bool {
         match self.mode {
             When::Always => true,
             When::Measured => {
-                // Count this call too.
-                let is_loaded =
+                // Add 1 for the current call.
+                let is_cpu_saturated =
                     self.active_cpu_calls.load(Ordering::Relaxed) + 1 >= self.processor_count;
-                let is_registered = self.codec.is_registered(sample);
-                self.costs
-                    .read()
-                    .prefers_device(operation, sample.len(), is_registered, is_loaded)
-                    && self.codec.engine().has_free_slot()
+                let is_registered = self.codec.is_registered(sample_shard);
+                self.costs.read().prefers_device(
+                    operation,
+                    sample_shard.len(),
+                    is_registered,
+                    is_cpu_saturated,
+                ) && self.codec.engine().has_free_slot()
             }
         }
     }
@@ -214,8 +217,8 @@ impl<D: Device> Codec for CodecSelector<D> {
         }
     }
 
-    /// Matches the device codec if any stripe may be offloaded, because selection and measurements
-    /// are based on the length of a call.
+    /// True if any stripe may be offloaded. The selector chooses by the shard length of each call,
+    /// and the costs were measured for whole stripes, so the caller must not split stripes.
     fn takes_whole_stripes(&self) -> bool {
         self.is_device_useful() && self.codec.takes_whole_stripes()
     }
@@ -229,48 +232,56 @@ impl<D: Device> Codec for CodecSelector<D> {
         if self.should_offload(Operation::Encode, data[0]) {
             self.codec.encode(data, parity, checksums)
         } else {
-            self.run_on_cpu(|cpu| cpu.encode(data, parity, checksums))
+            self.run_on_cpu(|cpu_codec| cpu_codec.encode(data, parity, checksums))
         }
     }
 
     fn reconstruct(
         &self,
-        present: &[Option<&[u8]>; TOTAL_SHARDS],
-        rebuild: &mut [(usize, &mut [u8])],
+        present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
+        rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let sample = present.iter().flatten().next().copied().unwrap_or_default();
-        if self.should_offload(Operation::Rebuild, sample) {
-            self.codec.reconstruct(present, rebuild)
+        let sample_shard = present_shards
+            .iter()
+            .flatten()
+            .next()
+            .copied()
+            .unwrap_or_default();
+        if self.should_offload(Operation::Rebuild, sample_shard) {
+            self.codec.reconstruct(present_shards, rebuild_buffers)
         } else {
-            self.run_on_cpu(|cpu| cpu.reconstruct(present, rebuild))
+            self.run_on_cpu(|cpu_codec| cpu_codec.reconstruct(present_shards, rebuild_buffers))
         }
     }
 
     fn reconstruct_verified(
         &self,
-        present: &[Option<Source<'_>>; TOTAL_SHARDS],
-        rebuild: &mut [Rebuilt<'_>],
+        present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
+        shards_to_rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        let sample = present
+        let sample_shard = present_shards
             .iter()
             .flatten()
             .next()
             .map_or(&[][..], |source| source.bytes);
-        if self.should_offload(Operation::Rebuild, sample) {
-            self.codec.reconstruct_verified(present, rebuild)
+        if self.should_offload(Operation::Rebuild, sample_shard) {
+            self.codec
+                .reconstruct_verified(present_shards, shards_to_rebuild)
         } else {
-            self.run_on_cpu(|cpu| cpu.reconstruct_verified(present, rebuild))
+            self.run_on_cpu(|cpu_codec| {
+                cpu_codec.reconstruct_verified(present_shards, shards_to_rebuild)
+            })
         }
     }
 
     fn update(
         &self,
         index: usize,
-        old: &[u8],
-        new: &[u8],
+        old_data: &[u8],
+        new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        self.run_on_cpu(|cpu| cpu.update(index, old, new, parity))
+        self.run_on_cpu(|cpu_codec| cpu_codec.update(index, old_data, new_data, parity))
     }
 }
 
@@ -278,15 +289,20 @@ impl<D: Device> Codec for CodecSelector<D> {
 mod tests {
     use super::*;
 
-    fn cost(shard_bytes: usize, cpu: u64, device: u64, offload_cpu_time: u64) -> Cost {
+    fn cost(
+        shard_bytes: usize,
+        cpu_micros: u64,
+        device_micros: u64,
+        offload_cpu_micros: u64,
+    ) -> Cost {
         let micros = Duration::from_micros;
         Cost {
             operation: Operation::Encode,
             shard_bytes,
             in_place: true,
-            cpu: micros(cpu),
-            device: micros(device),
-            device_busy: micros(offload_cpu_time),
+            cpu: micros(cpu_micros),
+            device: micros(device_micros),
+            device_busy: micros(offload_cpu_micros),
         }
     }
 
@@ -309,11 +325,11 @@ mod tests {
         );
         assert!(
             !costs.prefers_device(Operation::Encode, 1 << 20, false, true),
-            "not measured for this kind of memory"
+            "the device must not be chosen for an unmeasured kind of memory"
         );
         assert!(
             !costs.prefers_device(Operation::Rebuild, 1 << 20, true, true),
-            "not measured for this operation"
+            "the device must not be chosen for an unmeasured operation"
         );
         assert_eq!(
             (

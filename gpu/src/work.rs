@@ -1,5 +1,5 @@
-//! Describes a kernel's work on one stripe, and builds its parameters, which must match the structs
-//! in `kernel/code.cu` exactly.
+//! Describes a kernel's work on one stripe, and builds the kernel's parameters. The layout of the
+//! parameters must match the structs in `kernel/code.cu` exactly.
 //!
 //! Invariant: a stripe's memory is fourteen buffers of equal length: the ten sources in the order
 //! of [`Work::sources`], then the requested shards. A kernel therefore needs no other memory, and
@@ -11,12 +11,13 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 /// Maximum number of stripes per launch.
 pub(crate) const STRIPES_MAX: usize = 24;
 /// Threads per block.
-pub(crate) const THREADS: u32 = 256;
+pub(crate) const THREADS_PER_BLOCK: u32 = 256;
 /// Bytes of each shard that one thread processes.
 const VECTOR_BYTES: usize = 16;
-/// Largest number of rebuilt shards for which the plain matrix product needs fewer multiplications
-/// than the syndrome form, and no more memory traffic.
-const PLAIN_PRODUCT_ROWS: usize = 2;
+/// Maximum number of shards that are rebuilt with a plain matrix product; more shards use the
+/// syndrome form. Up to this count, the plain product needs fewer multiplications and no more
+/// memory traffic.
+const PLAIN_PRODUCT_ROWS_MAX: usize = 2;
 
 /// The functions of `kernel/code.cu`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,12 +53,13 @@ impl Kernel {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Work {
     pub(crate) kernel: Kernel,
-    /// The shards that are read.
+    /// Indices of the shards that the kernel reads.
     pub(crate) sources: [usize; DATA_SHARDS],
-    /// The shards that are written.
+    /// Indices of the shards that the kernel writes. Only the first `output_count` are used.
     output_indices: [usize; PARITY_SHARDS],
     output_count: usize,
-    /// One row per requested shard, over either the sources or the four syndromes.
+    /// One row per requested shard. A row's coefficients apply to the ten sources (plain product)
+    /// or to the four syndromes.
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
 }
 
@@ -73,31 +75,34 @@ impl Work {
         }
     }
 
-    /// Returns the work that reconstructs `requested` from at least ten present shards, or `None`
-    /// unless one to four are requested.
-    pub(crate) fn rebuild(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Option<Self> {
-        let kernel = match requested.len() {
+    /// Returns the work that reconstructs the shards in `requested_indices`. At least ten shards
+    /// must be present. Returns `None` if no shards or more than four are requested.
+    pub(crate) fn rebuild(
+        is_present: [bool; TOTAL_SHARDS],
+        requested_indices: &[usize],
+    ) -> Option<Self> {
+        let kernel = match requested_indices.len() {
             1 => Kernel::Product1,
             2 => Kernel::Product2,
             3 => Kernel::Syndrome3,
             4 => Kernel::Syndrome4,
             _ => return None,
         };
-        let plan = Plan::new(present, requested);
+        let plan = Plan::new(is_present, requested_indices);
         let mut coefficients = plan.rows;
-        if requested.len() > PLAIN_PRODUCT_ROWS {
-            for (row, combine) in coefficients.iter_mut().zip(plan.combine) {
+        if requested_indices.len() > PLAIN_PRODUCT_ROWS_MAX {
+            for (row, syndrome_coefficients) in coefficients.iter_mut().zip(plan.combine) {
                 *row = [0; DATA_SHARDS];
-                row[..PARITY_SHARDS].copy_from_slice(&combine);
+                row[..PARITY_SHARDS].copy_from_slice(&syndrome_coefficients);
             }
         }
-        let mut indexes = [0; PARITY_SHARDS];
-        indexes[..requested.len()].copy_from_slice(requested);
+        let mut output_indices = [0; PARITY_SHARDS];
+        output_indices[..requested_indices.len()].copy_from_slice(requested_indices);
         Some(Self {
             kernel,
             sources: plan.sources,
-            output_indices: indexes,
-            output_count: requested.len(),
+            output_indices,
+            output_count: requested_indices.len(),
             coefficients,
         })
     }
@@ -107,8 +112,8 @@ impl Work {
         &self.output_indices[..self.output_count]
     }
 
-    /// Builds the kernel's second parameter. `Product` and `Syndrome` consist only of 32-bit words,
-    /// so they have no padding.
+    /// Builds the kernel's second parameter, a `Product` or `Syndrome` struct of `kernel/code.cu`.
+    /// Both consist only of 32-bit words, so they have no padding.
     pub(crate) fn plan_parameter(&self) -> Vec<u32> {
         let term_count = match self.kernel {
             Kernel::Encode => return Vec::new(),
@@ -118,33 +123,33 @@ impl Work {
         let mut words = Vec::new();
         for row in &self.coefficients[..self.output_count] {
             for bit in 0..8 {
-                let mask = |coefficient: &u8| {
+                let bit_mask = |coefficient: &u8| {
                     if coefficient >> bit & 1 == 1 {
                         u32::MAX
                     } else {
                         0
                     }
                 };
-                words.extend(row[..term_count].iter().map(mask));
+                words.extend(row[..term_count].iter().map(bit_mask));
             }
         }
-        let requested = self.output_indices().iter().map(|shard| *shard as u32);
+        let output_indices = self.output_indices().iter().map(|shard| *shard as u32);
         if term_count == DATA_SHARDS {
             words.extend(
                 self.sources
                     .iter()
                     .map(|shard| *shard as u32)
-                    .chain(requested),
+                    .chain(output_indices),
             );
         } else {
-            words.extend(requested);
+            words.extend(output_indices);
             words.push(self.sources.iter().fold(0, |mask, shard| mask | 1 << shard));
         }
         words
     }
 }
 
-/// The kernels' `Stripe`: addresses in the device's memory.
+/// The device addresses of a stripe's shards. Matches `Stripe` in `kernel/code.cu`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Stripe {
@@ -153,11 +158,11 @@ pub(crate) struct Stripe {
 }
 
 impl Stripe {
-    /// Lays out the sources and outputs of `work` from `base`.
-    pub(crate) fn for_work(base: u64, shard_bytes: usize, work: &Work) -> Self {
+    /// Places the sources of `work`, then its outputs, consecutively from `base_address`.
+    pub(crate) fn for_work(base_address: u64, shard_bytes: usize, work: &Work) -> Self {
         let mut shards = [0; TOTAL_SHARDS];
         for (position, shard) in work.sources.iter().chain(work.output_indices()).enumerate() {
-            shards[*shard] = base + (position * shard_bytes) as u64;
+            shards[*shard] = base_address + (position * shard_bytes) as u64;
         }
         Self {
             shards,
@@ -166,8 +171,8 @@ impl Stripe {
     }
 
     /// Lays out fourteen consecutive shards in index order.
-    pub(crate) fn in_order(base: u64, shard_bytes: usize) -> Self {
-        let shards = std::array::from_fn(|shard| base + (shard * shard_bytes) as u64);
+    pub(crate) fn in_index_order(base_address: u64, shard_bytes: usize) -> Self {
+        let shards = std::array::from_fn(|shard| base_address + (shard * shard_bytes) as u64);
         Self {
             shards,
             vector_count: (shard_bytes / VECTOR_BYTES) as u64,
@@ -175,8 +180,8 @@ impl Stripe {
     }
 
     /// Returns the number of thread blocks needed.
-    fn blocks(&self) -> u32 {
-        self.vector_count.div_ceil(u64::from(THREADS)) as u32
+    fn block_count(&self) -> u32 {
+        self.vector_count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32
     }
 }
 
@@ -200,18 +205,18 @@ impl Batch {
 /// The grid size and stripes of one kernel launch.
 #[derive(Debug)]
 pub(crate) struct Launch {
-    pub(crate) blocks: u32,
+    pub(crate) block_count: u32,
     pub(crate) stripes: u32,
     pub(crate) batch: Box<Batch>,
 }
 
 /// Splits stripes into as few launches as possible.
-pub(crate) fn launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
+pub(crate) fn split_into_launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
     stripes.chunks(STRIPES_MAX).map(|group| {
         let mut batch = Box::new(Batch([Stripe::default(); STRIPES_MAX]));
         batch.0[..group.len()].copy_from_slice(group);
         Launch {
-            blocks: group.iter().map(Stripe::blocks).max().unwrap_or(0),
+            block_count: group.iter().map(Stripe::block_count).max().unwrap_or(0),
             stripes: group.len() as u32,
             batch,
         }
@@ -225,17 +230,17 @@ mod tests {
     /// The driver accepts at most 4 KiB of parameters.
     #[test]
     fn parameters_fit_the_launch_limit() {
-        let present = std::array::from_fn(|shard| shard >= 4);
+        let is_present = std::array::from_fn(|shard| shard >= 4);
         for lost_count in 1..=4 {
-            let lost: Vec<usize> = (0..lost_count).collect();
-            let work = Work::rebuild(present, &lost).unwrap();
+            let lost_shards: Vec<usize> = (0..lost_count).collect();
+            let work = Work::rebuild(is_present, &lost_shards).unwrap();
             assert!(
                 size_of::<Batch>() + 4 * work.plan_parameter().len() <= 4096,
                 "{lost_count}"
             );
         }
-        assert_eq!(Work::rebuild(present, &[]), None);
-        assert_eq!(Work::rebuild(present, &[0, 1, 2, 3, 4]), None);
+        assert_eq!(Work::rebuild(is_present, &[]), None);
+        assert_eq!(Work::rebuild(is_present, &[0, 1, 2, 3, 4]), None);
     }
 
     #[test]
@@ -244,11 +249,11 @@ mod tests {
         let stripes: Vec<Stripe> = (1..=30)
             .map(|number| Stripe::for_work(4096, number * 64 * 100, &work))
             .collect();
-        let launches: Vec<Launch> = launches(&stripes).collect();
+        let launches: Vec<Launch> = split_into_launches(&stripes).collect();
         assert_eq!(launches.len(), 2);
         assert_eq!((launches[0].stripes, launches[1].stripes), (24, 6));
         assert_eq!(
-            (launches[0].blocks, launches[1].blocks),
+            (launches[0].block_count, launches[1].block_count),
             ((24 * 400_u32).div_ceil(256), 30 * 400 / 256 + 1)
         );
         assert_eq!(stripes[0].shards[13], 4096 + 13 * 6400);

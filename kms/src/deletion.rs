@@ -1,4 +1,5 @@
-//! Schedules a key's deletion after a waiting period, measured in cluster time.
+//! Schedules the deletion of a key after a waiting period. The period is measured in cluster time
+//! (kept by the metadata service), not by this machine's clock.
 
 use crate::KeyError;
 use crate::keyring::{DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring};
@@ -7,28 +8,29 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::{Instant, sleep};
 
-/// How long to wait for cluster time to advance. It advances every 30 seconds while a majority of
-/// the nodes is up.
+/// How long to wait for cluster time to advance. Cluster time advances every 30 seconds while a
+/// majority of the nodes is up.
 const CLUSTER_TIME_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Disables a key at once, and schedules its deletion after `waiting_period`.
+/// Disables a key immediately, and schedules its deletion after `waiting_period`.
 ///
-/// The cluster advances its time only while something depends on it, so the current value may be
-/// arbitrarily stale. The key is therefore marked first, and the waiting period starts once the
-/// time has advanced. If this call is interrupted before then, the key stays disabled and is not
-/// deleted.
+/// Cluster time advances only while something depends on it, so its current value may be
+/// arbitrarily stale. This function therefore first marks the key as pending deletion, which makes
+/// cluster time advance. It waits for that, and only then starts the waiting period. If the call is
+/// interrupted before the period starts, the key stays disabled but is not deleted.
 pub async fn delete_after(
     store: &dyn KeyringStore,
-    id: &str,
+    key_id: &str,
     waiting_period: Duration,
 ) -> Result<(), KeyError> {
-    schedule_deletion(store, id, waiting_period, CLUSTER_TIME_TIMEOUT.scaled()).await
+    schedule_deletion_with_timeout(store, key_id, waiting_period, CLUSTER_TIME_TIMEOUT.scaled())
+        .await
 }
 
-async fn schedule_deletion(
+async fn schedule_deletion_with_timeout(
     store: &dyn KeyringStore,
-    id: &str,
+    key_id: &str,
     waiting_period: Duration,
     timeout: Duration,
 ) -> Result<(), KeyError> {
@@ -36,7 +38,7 @@ async fn schedule_deletion(
     update_keyring(store, |keyring| {
         Ok(keyring.put_changes(
             &keyring
-                .find(id)?
+                .find(key_id)?
                 .scheduled_for_deletion(DELETION_TIME_UNSET)?,
         ))
     })
@@ -45,20 +47,22 @@ async fn schedule_deletion(
     let delete_at_s = now_s
         .saturating_add(waiting_period.as_secs())
         .min(DELETION_TIME_UNSET - 1);
-    update_keyring(store, |keyring| set_deletion_time(keyring, id, delete_at_s))
-        .await
-        .map(drop)
+    update_keyring(store, |keyring| {
+        set_deletion_time(keyring, key_id, delete_at_s)
+    })
+    .await
+    .map(drop)
 }
 
 fn set_deletion_time(
     keyring: &Keyring,
-    id: &str,
+    key_id: &str,
     delete_at_s: u64,
 ) -> Result<DocumentChanges, KeyError> {
-    let key = keyring.find(id)?;
+    let key = keyring.find(key_id)?;
     if (key.state, key.delete_at_s) != (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) {
         return Err(KeyError::Rejected(format!(
-            "the key {id} was changed concurrently; that change is kept"
+            "the deletion of the key {key_id} was not scheduled, because the key was changed concurrently"
         )));
     }
     Ok(keyring.put_changes(&key.scheduled_for_deletion(delete_at_s)?))
@@ -93,7 +97,8 @@ mod tests {
     use std::sync::Arc;
     use tenfour_metadata_client::api::Config;
 
-    /// A store that reports the given cluster times in turn, and then repeats the last.
+    /// A store that returns the given cluster times one per call, and then keeps returning the last
+    /// one.
     struct MockClockStore(MemoryStore, Mutex<Vec<Option<u64>>>);
 
     #[async_trait]
@@ -127,7 +132,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_period_starts_after_cluster_time_advances() {
         let (waiting_period, long_timeout) = (Duration::from_secs(100), Duration::from_secs(60));
-        // Cluster time is stale, was never set, or does not advance.
+        // The three cases: cluster time is stale, has never been set, or does not advance.
         for (times, expected_delete_at_s, timeout) in [
             (
                 vec![Some(1000), Some(1000), Some(90_000)],
@@ -148,7 +153,7 @@ mod tests {
             );
             assert!(store.commit_changes(0, vec![key_document]).await.unwrap());
             assert_eq!(
-                schedule_deletion(&store, "a", waiting_period, timeout)
+                schedule_deletion_with_timeout(&store, "a", waiting_period, timeout)
                     .await
                     .is_ok(),
                 expected_delete_at_s.is_some()

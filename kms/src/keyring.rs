@@ -1,8 +1,9 @@
-//! The cluster's keyring: one JSON document per key, stored with the IAM documents, with its key
-//! material sealed by a master key.
+//! The cluster's keyring. Each key is a JSON document that is stored with the IAM documents. Its
+//! key material is sealed (encrypted) with a master key.
 //!
-//! This module computes changes from one version of the documents; [`super::store`] commits them.
-//! Fields may be added, and take their defaults in older documents.
+//! This module computes the changes to a given version of the documents, and [`super::store`]
+//! commits those changes. New fields may be added; in older documents they take their default
+//! values.
 
 use crate::KeyError;
 use crate::master::{MasterKey, MasterKeys};
@@ -36,7 +37,8 @@ pub enum KeyState {
     Enabled,
     /// Unusable until it is enabled again.
     Disabled,
-    /// Unusable, and will be deleted permanently unless the deletion is cancelled in time.
+    /// Unusable, and will be deleted permanently unless the deletion is cancelled before
+    /// `delete_at_s`.
     PendingDeletion,
 }
 
@@ -50,8 +52,8 @@ pub struct KeyringKey {
     /// Creation time, in Unix seconds.
     pub created_s: u64,
     pub state: KeyState,
-    /// Scheduled deletion time, in Unix seconds. The metadata service looks for this field name to
-    /// learn that cluster time is needed.
+    /// Scheduled deletion time, in Unix seconds. The metadata service searches the documents for
+    /// this field's name, and keeps cluster time advancing while it finds the name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delete_at_s: Option<u64>,
     /// If set, using the key with SSE-KMS requires a policy that allows it.
@@ -80,14 +82,15 @@ pub struct KeyVersion {
 pub struct Keyring {
     keys: BTreeMap<String, KeyringKey>,
     /// Ids of keys whose documents cannot be parsed.
-    unreadable_ids: BTreeSet<String>,
+    unparsable_ids: BTreeSet<String>,
 }
 
 /// Document changes by name. `None` deletes the document.
 pub type DocumentChanges = Vec<(String, Option<String>)>;
 
 impl Keyring {
-    /// Returns the configuration's keyring, which is parsed once per version.
+    /// Returns the keyring stored in `config`. It is parsed once per configuration version, and
+    /// cached.
     pub fn from_config(config: &Config) -> Arc<Self> {
         config
             .memo
@@ -102,7 +105,7 @@ impl Keyring {
             };
             match serde_json::from_str::<KeyringKey>(text) {
                 Ok(key) if key.id == id => drop(keyring.keys.insert(id.to_owned(), key)),
-                _ => drop(keyring.unreadable_ids.insert(id.to_owned())),
+                _ => drop(keyring.unparsable_ids.insert(id.to_owned())),
             }
         }
         keyring
@@ -127,12 +130,12 @@ impl Keyring {
 
     /// Returns the ids of keys whose documents cannot be parsed, perhaps because a newer release
     /// wrote them.
-    pub fn unreadable_ids(&self) -> impl Iterator<Item = &str> {
-        self.unreadable_ids.iter().map(String::as_str)
+    pub fn unparsable_ids(&self) -> impl Iterator<Item = &str> {
+        self.unparsable_ids.iter().map(String::as_str)
     }
 
     pub fn find(&self, id: &str) -> Result<&KeyringKey, KeyError> {
-        if self.unreadable_ids.contains(id) {
+        if self.unparsable_ids.contains(id) {
             let reason =
                 format!("this version of tenfour cannot parse the document of the key {id}");
             return Err(KeyError::Unavailable(reason));
@@ -163,15 +166,18 @@ impl Keyring {
         self.keys.values().flat_map(|key| &key.versions)
     }
 
-    /// Returns the master key for sealing new material: the master key that sealed the newest
-    /// existing version. A new master key, which some gateways may still lack, is thus not used
-    /// until the keyring is resealed.
-    fn sealing_key<'a>(&self, master_keys: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
+    /// Returns the master key to seal new key material with: the one that sealed the newest
+    /// existing version. Some gateways may still lack a newly added master key, so that key is not
+    /// used until the keyring is resealed.
+    fn master_key_for_sealing<'a>(
+        &self,
+        master_keys: &'a MasterKeys,
+    ) -> Result<&'a MasterKey, KeyError> {
         let newest_version = self.versions().max_by_key(|version| version.created_s);
         match newest_version {
             Some(version) => master_keys
                 .find(&version.master)
-                .ok_or_else(|| missing_master_error(master_keys, &version.master)),
+                .ok_or_else(|| missing_master_key_error(master_keys, &version.master)),
             None => master_keys.iter().next().ok_or(KeyError::NoMasterKey),
         }
     }
@@ -191,7 +197,7 @@ impl Keyring {
             );
             return Err(KeyError::Rejected(reason));
         }
-        if self.keys.contains_key(id) || self.unreadable_ids.contains(id) {
+        if self.keys.contains_key(id) || self.unparsable_ids.contains(id) {
             return Err(KeyError::Rejected(format!("the key {id} already exists")));
         }
         let mut key = KeyringKey {
@@ -200,12 +206,12 @@ impl Keyring {
             ..KeyringKey::default()
         };
         key.set_description(description)?;
-        key.add_version(self.sealing_key(master_keys)?, now_s)?;
+        key.add_version(self.master_key_for_sealing(master_keys)?, now_s)?;
         Ok(vec![key.to_document()])
     }
 
-    /// Adds a new version to a key. The new version wraps data keys from now on; older versions can
-    /// still unwrap.
+    /// Returns the changes that add a new version to a key. The new version will wrap all new data
+    /// keys; older versions can still unwrap existing ones.
     pub fn rotate(
         &self,
         master_keys: &MasterKeys,
@@ -213,18 +219,18 @@ impl Keyring {
         now_s: u64,
     ) -> Result<DocumentChanges, KeyError> {
         let mut key = self.find_enabled(id)?.clone();
-        key.add_version(self.sealing_key(master_keys)?, now_s)?;
+        key.add_version(self.master_key_for_sealing(master_keys)?, now_s)?;
         Ok(vec![key.to_document()])
     }
 
-    /// Reseals all key material with `new_master`. The master keys that currently seal it must be
-    /// in `master_keys`.
+    /// Returns the changes that reseal all key material with `new_master_key`. `master_keys` must
+    /// contain the master keys that currently seal the material.
     pub fn reseal(
         &self,
         master_keys: &MasterKeys,
-        new_master: &MasterKey,
+        new_master_key: &MasterKey,
     ) -> Result<DocumentChanges, KeyError> {
-        if let Some(id) = self.unreadable_ids().next() {
+        if let Some(id) = self.unparsable_ids().next() {
             return self.find(id).map(|_| Vec::new());
         }
         let mut changes = Vec::new();
@@ -234,10 +240,10 @@ impl Keyring {
             for version in key
                 .versions
                 .iter_mut()
-                .filter(|version| version.master != new_master.name())
+                .filter(|version| version.master != new_master_key.name())
             {
                 let material = version.unseal(&id, master_keys)?;
-                version.seal(&id, &material, new_master);
+                version.seal(&id, &material, new_master_key);
             }
             if self.keys.get(&id) != Some(&key) {
                 changes.push(key.to_document());
@@ -252,8 +258,8 @@ impl Keyring {
     }
 
     /// Returns the changes that remove keys whose deletion time has passed.
-    pub fn overdue_removal_changes(&self, now_s: u64) -> DocumentChanges {
-        let is_due = |key: &&KeyringKey| {
+    pub fn changes_to_remove_overdue_keys(&self, now_s: u64) -> DocumentChanges {
+        let is_overdue = |key: &&KeyringKey| {
             key.state == KeyState::PendingDeletion
                 && key.delete_at_s.is_some_and(|delete_at_s| {
                     delete_at_s <= now_s && delete_at_s != DELETION_TIME_UNSET
@@ -261,7 +267,7 @@ impl Keyring {
         };
         self.keys
             .values()
-            .filter(is_due)
+            .filter(is_overdue)
             .map(|key| (document_name(&key.id), None))
             .collect()
     }
@@ -315,9 +321,9 @@ impl KeyringKey {
     }
 
     /// Returns a copy with the `restricted` flag set or cleared.
-    pub fn with_restricted(&self, restricted: bool) -> Self {
+    pub fn with_restricted(&self, is_restricted: bool) -> Self {
         Self {
-            restricted,
+            restricted: is_restricted,
             ..self.clone()
         }
     }
@@ -340,7 +346,7 @@ impl KeyringKey {
             .try_for_each(|version| version.unseal(&self.id, master_keys).map(drop))
     }
 
-    fn add_version(&mut self, master: &MasterKey, now_s: u64) -> Result<(), KeyError> {
+    fn add_version(&mut self, master_key: &MasterKey, now_s: u64) -> Result<(), KeyError> {
         if self.versions.len() >= VERSIONS_MAX {
             return Err(KeyError::Rejected(format!(
                 "the key {} has reached the limit of {VERSIONS_MAX} versions; create a new key",
@@ -348,15 +354,15 @@ impl KeyringKey {
             )));
         }
         let is_taken = |id: &u32| self.versions.iter().any(|version| version.id == *id);
-        let id = std::iter::repeat_with(rand::random)
+        let version_id = std::iter::repeat_with(rand::random)
             .find(|id| !is_taken(id))
             .unwrap_or_default();
         let mut version = KeyVersion {
-            id,
+            id: version_id,
             created_s: now_s,
             ..KeyVersion::default()
         };
-        version.seal(&self.id, &DataKey::random(), master);
+        version.seal(&self.id, &DataKey::random(), master_key);
         self.versions.push(version);
         Ok(())
     }
@@ -376,10 +382,13 @@ impl KeyringKey {
     /// Unseals the version with this id.
     pub(super) fn unseal_version(
         &self,
-        id: u32,
+        version_id: u32,
         master_keys: &MasterKeys,
     ) -> Result<WrappingKey, KeyError> {
-        let version = self.versions.iter().find(|version| version.id == id);
+        let version = self
+            .versions
+            .iter()
+            .find(|version| version.id == version_id);
         let version = version.ok_or_else(|| KeyError::NoSuchKey(self.id.clone()))?;
         Ok(WrappingKey::from_data_key(
             version.unseal(&self.id, master_keys)?,
@@ -399,24 +408,28 @@ impl KeyVersion {
         format!("tenfour keyring v1\0{key_id}\0{}", self.id).into_bytes()
     }
 
-    fn seal(&mut self, key_id: &str, material: &DataKey, master: &MasterKey) {
-        self.sealed = hex::encode(master.key().wrap(material, &self.associated_data(key_id)));
-        master.name().clone_into(&mut self.master);
+    fn seal(&mut self, key_id: &str, material: &DataKey, master_key: &MasterKey) {
+        self.sealed = hex::encode(
+            master_key
+                .key()
+                .wrap(material, &self.associated_data(key_id)),
+        );
+        master_key.name().clone_into(&mut self.master);
     }
 
     fn unseal(&self, key_id: &str, master_keys: &MasterKeys) -> Result<DataKey, KeyError> {
-        let master = master_keys
+        let master_key = master_keys
             .find(&self.master)
-            .ok_or_else(|| missing_master_error(master_keys, &self.master))?;
+            .ok_or_else(|| missing_master_key_error(master_keys, &self.master))?;
         let sealed_material = hex::decode(&self.sealed).map_err(|_| KeyError::Damaged)?;
-        master
+        master_key
             .key()
             .unwrap(&sealed_material, &self.associated_data(key_id))
             .map_err(|_| KeyError::Damaged)
     }
 }
 
-fn missing_master_error(master_keys: &MasterKeys, master_name: &str) -> KeyError {
+fn missing_master_key_error(master_keys: &MasterKeys, master_name: &str) -> KeyError {
     if master_keys.is_empty() {
         KeyError::NoMasterKey
     } else {

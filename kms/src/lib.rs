@@ -1,12 +1,12 @@
-//! Key management: generates and wraps an object's data key when the object is stored, and unwraps
-//! it when the object is read.
+//! Key management. Generates and wraps an object's data key when the object is stored, and unwraps
+//! the data key when the object is read.
 //!
-//! Start with [`KeyManager`]. The cluster's own keys form a [`keyring`], stored with the IAM
-//! documents and sealed by [`master`] keys that operators supply to the gateways. External keys, in
-//! Vault or AWS KMS, are used through [`service`].
+//! Start with [`KeyManager`]. The cluster's own keys form a [`keyring`], which is stored with the
+//! IAM documents. The keyring is sealed (encrypted) with [`master`] keys that operators supply to
+//! the gateways. External keys, in Vault or AWS KMS, are used through [`service`].
 //!
-//! Keyring keys are unsealed for each use and then dropped. A gateway keeps only the master keys in
-//! memory, and data keys while they are in use.
+//! Keyring keys are unsealed for each use and then dropped. The only keys in a gateway's memory are
+//! the master keys and the data keys that are in use.
 
 pub mod deletion;
 pub mod keyring;
@@ -71,7 +71,7 @@ pub enum EncryptionRequest {
         /// The encryption context, as the JSON that the client sent.
         context: Option<String>,
         /// `BucketKeyEnabled`, as reported to clients.
-        bucket_key: bool,
+        is_bucket_key_enabled: bool,
     },
     /// SSE-C, with a key sent in each request.
     Customer(CustomerKey),
@@ -87,7 +87,7 @@ impl fmt::Debug for CustomerKey {
     }
 }
 
-/// Why a key is unavailable. No object data was stored or read.
+/// Why a key operation failed. No object data was stored or read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KeyError {
     #[error(
@@ -96,7 +96,7 @@ pub enum KeyError {
     )]
     NoMasterKey,
     #[error(
-        "this gateway does not have the master key {0} that seals this key; add it to the file \
+        "this gateway does not have the master key {0}, which is needed to decrypt the requested key; add that master key to the file \
          named by `master_key_file`"
     )]
     WrongMasterKey(String),
@@ -117,8 +117,8 @@ pub enum KeyError {
          request"
     )]
     CustomerKeyNeeded,
-    /// A wrapped key failed authentication under the key that should have wrapped it.
-    #[error("the wrapped key of the object is damaged")]
+    /// A wrapped key failed authentication when it was unwrapped with the expected key.
+    #[error("the object's data key cannot be decrypted: the stored key is damaged")]
     Damaged,
     /// The requested key operation is invalid.
     #[error("{0}")]
@@ -151,9 +151,9 @@ impl Default for KeyManager {
 
 impl KeyManager {
     /// For tests: creates a manager with one master key and an in-memory keyring.
-    pub fn new(master: &DataKey) -> Self {
+    pub fn new(master_key: &DataKey) -> Self {
         Self {
-            master_keys: MasterKeys::single(master),
+            master_keys: MasterKeys::single(master_key),
             ..Self::default()
         }
     }
@@ -173,8 +173,8 @@ impl KeyManager {
         })
     }
 
-    /// Returns the ARN of the key that wraps an object's data key, if that key is restricted by
-    /// policy.
+    /// Returns the ARN of the keyring key that wraps an object's data key, but only if that keyring
+    /// key is restricted. A restricted key may be used only if a policy allows it.
     pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
         let Encryption {
             kind,
@@ -196,19 +196,19 @@ impl KeyManager {
     /// Returns whether the key that wraps an object's data key is disabled or pending deletion.
     pub fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
         matches!(
-            self.check_cached(config, encryption),
+            self.check_key_usable_cached(config, encryption),
             Err(KeyError::Disabled(_))
         )
     }
 
-    /// Rejects an unusable keyring key as [`KeyManager::unwrap_data_key`] would, but without
-    /// unwrapping, so it needs no master key or key service.
+    /// Fails if the object's keyring key is unusable, as [`KeyManager::unwrap_data_key`] would.
+    /// This check unwraps nothing, so it needs no master key or key service.
     pub async fn check_key_usable(
         &self,
         config: &Config,
         encryption: &Encryption,
     ) -> Result<(), KeyError> {
-        match self.check_cached(config, encryption) {
+        match self.check_key_usable_cached(config, encryption) {
             // The key may be newer than the cached keyring.
             Err(KeyError::NoSuchKey(_)) => {
                 Keyring::from_config(&*self.store.latest_config().await?)
@@ -219,8 +219,12 @@ impl KeyManager {
         }
     }
 
-    /// Like `check_key_usable`, using only the cached keyring.
-    pub fn check_cached(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
+    /// Like `check_key_usable`, but uses only the cached keyring.
+    pub fn check_key_usable_cached(
+        &self,
+        config: &Config,
+        encryption: &Encryption,
+    ) -> Result<(), KeyError> {
         let Encryption {
             kind,
             data_key,
@@ -239,21 +243,21 @@ impl KeyManager {
         config: &Config,
         request: &EncryptionRequest,
     ) -> Result<(DataKey, Encryption), KeyError> {
-        let key = DataKey::random();
+        let data_key = DataKey::random();
         let encryption = match request {
             EncryptionRequest::S3 => {
-                self.wrap(config, &key, EncryptionKind::S3, None, None, true)
+                self.wrap_data_key(config, &data_key, EncryptionKind::S3, None, None, true)
                     .await?
             }
             EncryptionRequest::Kms {
                 key_id,
                 context,
-                bucket_key,
+                is_bucket_key_enabled: bucket_key,
             } => {
                 let (key_id, context) = (key_id.as_deref(), context.as_deref());
-                self.wrap(
+                self.wrap_data_key(
                     config,
-                    &key,
+                    &data_key,
                     EncryptionKind::Kms,
                     key_id,
                     context,
@@ -263,18 +267,18 @@ impl KeyManager {
             }
             EncryptionRequest::Customer(customer_key) => {
                 let kind = EncryptionKind::Customer;
-                let data_key = WrappingKey::from_data_key(customer_key.0.clone())
-                    .wrap(&key, &associated_data(kind, "", None));
+                let wrapped_data_key = WrappingKey::from_data_key(customer_key.0.clone())
+                    .wrap(&data_key, &associated_data(kind, "", None));
                 Encryption {
                     kind,
-                    data_key,
+                    data_key: wrapped_data_key,
                     key_id: String::new(),
                     context: None,
                     bucket_key: false,
                 }
             }
         };
-        Ok((key, encryption))
+        Ok((data_key, encryption))
     }
 
     /// Unwraps the data key of an existing object.
@@ -330,109 +334,114 @@ impl KeyManager {
         }
     }
 
-    async fn wrap(
+    async fn wrap_data_key(
         &self,
         config: &Config,
-        key: &DataKey,
+        data_key: &DataKey,
         kind: EncryptionKind,
         key_name: Option<&str>,
         context: Option<&str>,
         uses_bucket_key: bool,
     ) -> Result<Encryption, KeyError> {
-        let (id, service_key) = match key_name {
+        let (wrapping_key_id, service_key) = match key_name {
             None => match self.services.default_key() {
                 Some(service_key) => (service_key.id, Some(service_key)),
                 None => (DEFAULT_KEY_ID, None),
             },
             Some(key_name) => self.resolve_key(config, key_name),
         };
-        let aad = associated_data(kind, id, context);
-        let data_key = match service_key {
+        let aad = associated_data(kind, wrapping_key_id, context);
+        let wrapped_data_key = match service_key {
             Some(service_key) => {
                 let wrapped_key = service_key
-                    .wrap(key, &aad, context, uses_bucket_key)
+                    .wrap(data_key, &aad, context, uses_bucket_key)
                     .await?;
                 [&[SERVICE_TAG][..], &wrapped_key].concat()
             }
-            None => self.wrap_with_keyring(config, id, key, &aad).await?,
+            None => {
+                self.wrap_with_keyring(config, wrapping_key_id, data_key, &aad)
+                    .await?
+            }
         };
-        let (key_id, context) = (id.to_owned(), context.map(str::to_owned));
+        let (key_id, context) = (wrapping_key_id.to_owned(), context.map(str::to_owned));
         // `BucketKeyEnabled` is not reported for SSE-S3.
         Ok(Encryption {
             kind,
-            data_key,
+            data_key: wrapped_data_key,
             key_id,
             context,
             bucket_key: uses_bucket_key && kind == EncryptionKind::Kms,
         })
     }
 
-    /// Resolves a key name to its id and, unless the keyring has it, its key service. Uses the
-    /// cached keyring, to avoid a metadata query per write; a new key reaches all gateways before
-    /// its creation is acknowledged.
+    /// Resolves a key name to the key's id and, for an external key, its key service.
+    ///
+    /// Uses the cached keyring to avoid a metadata query per write. That is safe because the
+    /// creation of a key is acknowledged only after the key has reached all gateways.
     fn resolve_key<'a>(
         &'a self,
         config: &Config,
         key_name: &'a str,
     ) -> (&'a str, Option<ServiceKey<'a>>) {
-        let id = key_id_from_name(key_name);
-        if let Some(service_key) = self.services.find(key_name, id) {
+        let key_id = key_id_from_name(key_name);
+        if let Some(service_key) = self.services.find(key_name, key_id) {
             return (service_key.id, Some(service_key));
         }
         let is_not_in_keyring = matches!(
-            self.cached_keyring(config).find(id),
+            self.cached_keyring(config).find(key_id),
             Err(KeyError::NoSuchKey(_))
         );
         match self
             .services
-            .find_wildcard(key_name, id)
+            .find_wildcard(key_name, key_id)
             .filter(|_| is_not_in_keyring)
         {
             Some(service_key) => (service_key.id, Some(service_key)),
-            None => (id, None),
+            None => (key_id, None),
         }
     }
 
     async fn wrap_with_keyring(
         &self,
         config: &Config,
-        id: &str,
-        key: &DataKey,
+        key_id: &str,
+        data_key: &DataKey,
         associated_data: &[u8],
     ) -> Result<Vec<u8>, KeyError> {
-        let keyring = match self.keyring_containing(config, id).await {
+        let keyring = match self.keyring_containing(config, key_id).await {
             Err(KeyError::NoSuchKey(missing_id)) if missing_id == DEFAULT_KEY_ID => {
                 self.ensure_default_key().await?
             }
             result => result?,
         };
-        let (version_id, wrapping_key) =
-            keyring.find_enabled(id)?.unseal_newest(&self.master_keys)?;
+        let (version_id, wrapping_key) = keyring
+            .find_enabled(key_id)?
+            .unseal_newest(&self.master_keys)?;
         Ok([
             &[KEYRING_TAG][..],
             &version_id.to_be_bytes(),
-            &wrapping_key.wrap(key, associated_data),
+            &wrapping_key.wrap(data_key, associated_data),
         ]
         .concat())
     }
 
-    /// Unseals a key version, refreshing the keyring if the version is newer than the cached one.
+    /// Unseals a key version. Fetches the latest keyring if the cached one lacks that version.
     async fn unseal_version(
         &self,
         config: &Config,
-        id: &str,
+        key_id: &str,
         version_id: u32,
     ) -> Result<WrappingKey, KeyError> {
-        let keyring = self.keyring_containing(config, id).await?;
+        let keyring = self.keyring_containing(config, key_id).await?;
         match keyring
-            .find_enabled(id)?
+            .find_enabled(key_id)?
             .unseal_version(version_id, &self.master_keys)
         {
             Err(KeyError::NoSuchKey(_)) => {}
             result => return result,
         }
         Keyring::from_config(&*self.store.latest_config().await?)
-            .find_enabled(id)?
+            .find_enabled(key_id)?
             .unseal_version(version_id, &self.master_keys)
     }
 
@@ -450,15 +459,15 @@ impl KeyManager {
     async fn keyring_containing(
         &self,
         config: &Config,
-        id: &str,
+        key_id: &str,
     ) -> Result<Arc<Keyring>, KeyError> {
         let keyring = self.cached_keyring(config);
-        match keyring.find(id) {
+        match keyring.find(key_id) {
             Err(KeyError::NoSuchKey(_)) => {}
             result => return result.map(|_| keyring.clone()),
         }
         let keyring = Keyring::from_config(&*self.store.latest_config().await?);
-        keyring.find(id)?;
+        keyring.find(key_id)?;
         Ok(keyring)
     }
 
@@ -483,7 +492,7 @@ impl KeyManager {
 pub fn now_s() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |now| now.as_secs())
+        .map_or(0, |time_since_epoch| time_since_epoch.as_secs())
 }
 
 /// Extracts the key id from a key name, which may be an ARN or an alias.
@@ -499,7 +508,8 @@ pub fn key_id_from_name(key_name: &str) -> &str {
         .unwrap_or(resource)
 }
 
-/// Returns the associated data of a wrapped key, so that it cannot be unwrapped in another context.
+/// Returns the associated data that binds a wrapped key to its encryption kind, key id and client
+/// context. Unwrapping fails if any of them differs.
 fn associated_data(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
     let kind = match kind {
         EncryptionKind::S3 => "s3",

@@ -1,5 +1,5 @@
-//! Periodic key maintenance: clears expired cache entries, and removes keys whose waiting period
-//! has ended.
+//! Periodic key maintenance: evicts expired cache entries, and deletes keys whose deletion waiting
+//! period has ended.
 
 use crate::keyring::Keyring;
 use crate::{KeyError, KeyManager, store};
@@ -17,7 +17,7 @@ enum MasterKeyState {
     Missing {
         key_count: usize,
     },
-    /// Master keys are configured, but not the one named `missing_name`.
+    /// Master keys are configured, but they do not include `missing_name`, which the keyring needs.
     Wrong {
         missing_name: String,
     },
@@ -38,7 +38,7 @@ impl KeyManager {
             ),
             MasterKeyState::Missing { key_count: keys } => tracing::error!(
                 keys,
-                "THIS GATEWAY HAS NO MASTER KEY, but the cluster has encryption keys: it cannot \
+                "THIS GATEWAY HAS NO MASTER KEY, but the cluster has encryption keys: the gateway cannot \
                  read objects encrypted with them. Set `master_key_file`"
             ),
             MasterKeyState::Wrong {
@@ -69,8 +69,8 @@ impl KeyManager {
         })
     }
 
-    /// Returns two 0/1 gauges by name: whether the master key is missing, and whether it is the
-    /// wrong one.
+    /// Returns the names and values (0 or 1) of two gauges: whether this gateway has no master key,
+    /// and whether it has the wrong one.
     pub fn master_key_metrics(&self) -> [(String, u64); 2] {
         let state = self.master_key_state();
         let is_missing = matches!(state, MasterKeyState::Missing { .. });
@@ -79,16 +79,16 @@ impl KeyManager {
             ("master_key_missing", is_missing),
             ("master_key_wrong", is_wrong),
         ]
-        .map(|(name, flag)| (name.to_owned(), flag.into()))
+        .map(|(name, is_set)| (name.to_owned(), is_set.into()))
     }
 
     /// Permanently removes keys whose deletion time has passed. Any gateway may do this.
-    pub(super) async fn remove_overdue(&self) {
-        match self.try_remove_overdue().await {
+    pub(super) async fn remove_overdue_keys(&self) {
+        match self.try_remove_overdue_keys().await {
             Ok(false) => {}
             Ok(true) => {
                 tracing::warn!(
-                    "permanently deleted the encryption keys whose waiting period has ended"
+                    "permanently deleted the encryption keys whose deletion waiting period has ended"
                 );
             }
             Err(error) => {
@@ -101,11 +101,11 @@ impl KeyManager {
         }
     }
 
-    /// Returns whether any keys were overdue. Uses cluster time and never the local clock, because
-    /// deletion is irreversible.
-    async fn try_remove_overdue(&self) -> Result<bool, KeyError> {
+    /// Removes the overdue keys, and returns whether there were any. Deletion is irreversible, so
+    /// this uses cluster time rather than the local clock, which may be wrong.
+    async fn try_remove_overdue_keys(&self) -> Result<bool, KeyError> {
         let overdue_removals = |now_s| {
-            Keyring::from_config(&self.store.cached_config()).overdue_removal_changes(now_s)
+            Keyring::from_config(&self.store.cached_config()).changes_to_remove_overdue_keys(now_s)
         };
         if overdue_removals(u64::MAX).is_empty() {
             return Ok(false);
@@ -117,7 +117,7 @@ impl KeyManager {
             return Ok(false);
         }
         store::update_keyring(&*self.store, |keyring| {
-            Ok(keyring.overdue_removal_changes(now_s))
+            Ok(keyring.changes_to_remove_overdue_keys(now_s))
         })
         .await
         .map(|_| true)
@@ -131,6 +131,6 @@ async fn maintenance_loop(manager: Weak<KeyManager>) {
             return;
         };
         manager.services.evict_expired();
-        manager.remove_overdue().await;
+        manager.remove_overdue_keys().await;
     }
 }

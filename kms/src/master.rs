@@ -1,5 +1,5 @@
-//! Master keys, which seal the keyring. The cluster never stores them; operators supply them to
-//! each gateway.
+//! Master keys, which seal (encrypt) the keyring. The cluster never stores a master key; operators
+//! supply them to each gateway.
 
 use std::fmt;
 use tenfour_encryption::data_key::KEY_BYTES;
@@ -7,27 +7,29 @@ use tenfour_encryption::{DataKey, WrappingKey};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-/// Maximum number of master keys. Rotation needs two; the rest leaves space for the master keys of
-/// restored keyrings.
+/// Maximum number of master keys. Rotation needs two; the rest are for keyrings that were restored
+/// from a backup and sealed with older master keys.
 const MASTER_KEYS_MAX: usize = 16;
 const NAME_DERIVATION_CONTEXT: &str = "tenfour 2026 names of master keys v1";
-/// Length of a master key's name: long enough to avoid collisions within a cluster, and too short
-/// to help guess the key.
+/// Length of the hash prefix that names a master key. It is long enough to avoid collisions within
+/// a cluster, and too short to help an attacker guess the key.
 const NAME_BYTES: usize = 6;
 
 /// Why master keys could not be parsed. The error never includes the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MasterKeyError {
-    /// The word at this 1-based position is not a valid key.
-    #[error("key {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`")]
+    /// The entry at this 1-based position is not a valid key.
+    #[error(
+        "master key number {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`"
+    )]
     InvalidKey(usize),
-    #[error("it contains no key; generate one with `openssl rand -hex 32`")]
+    #[error("no master key was found; generate one with `openssl rand -hex 32`")]
     Empty,
-    #[error("it contains more than {MASTER_KEYS_MAX} keys")]
+    #[error("too many master keys; at most {MASTER_KEYS_MAX} are allowed")]
     TooMany,
 }
 
-/// The configured master keys, in their given order. Empty by default.
+/// The configured master keys, in the order in which they were listed. Empty by default.
 #[derive(Clone, Default)]
 pub struct MasterKeys(Vec<MasterKey>);
 

@@ -1,5 +1,5 @@
-//! Storage for the keyring's documents. Changes use optimistic concurrency: each is computed from
-//! the latest revision, and committed only if that is still the latest.
+//! Storage for the keyring's documents. Updates use optimistic concurrency: a change is computed
+//! from the latest revision, and is committed only if that revision is still the latest.
 
 use crate::keyring::{DocumentChanges, Keyring};
 use crate::{KeyError, now_s};
@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::{
 };
 use tenfour_types::ConfigVersion;
 
-/// Maximum number of attempts when a change conflicts with others.
+/// Maximum number of attempts to commit a change that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 10;
 
 /// Stores the keyring's documents.
@@ -25,38 +25,39 @@ pub trait KeyringStore: Send + Sync {
     /// Fetches the latest configuration.
     async fn latest_config(&self) -> Result<Arc<Config>, KeyError>;
 
-    /// Returns the cluster time, as agreed by a majority of machines, in Unix seconds. `None` if it
-    /// is not known yet.
+    /// Returns the cluster time in Unix seconds, as agreed by a majority of the cluster's machines.
+    /// Returns `None` if the time is not known yet.
     async fn cluster_time_s(&self) -> Result<Option<u64>, KeyError>;
 
-    /// Applies the changes if the documents are still at `revision`, and otherwise returns false.
-    /// Returns once the change is in effect on all gateways.
+    /// Commits the changes if the documents are still at `revision`. Returns `true` once the
+    /// changes are in effect on all gateways, or `false` if the revision has changed.
     async fn commit_changes(
         &self,
         revision: u64,
-        documents: DocumentChanges,
+        changes: DocumentChanges,
     ) -> Result<bool, KeyError>;
 }
 
-/// Applies the changes that `compute_changes` computes from the latest keyring, retrying on
-/// conflicts. An empty change is not submitted.
+/// Calls `compute_changes` on the latest keyring and commits the result, retrying on conflicts.
+/// Commits nothing if there are no changes. Returns the latest configuration.
 pub async fn update_keyring(
     store: &dyn KeyringStore,
     compute_changes: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
 ) -> Result<Arc<Config>, KeyError> {
     for _ in 0..ATTEMPTS_MAX {
         let config = store.latest_config().await?;
-        let documents = compute_changes(&Keyring::from_config(&config))?;
-        if documents.is_empty()
+        let changes = compute_changes(&Keyring::from_config(&config))?;
+        if changes.is_empty()
             || store
-                .commit_changes(config.identities.revision, documents)
+                .commit_changes(config.identities.revision, changes)
                 .await?
         {
             return store.latest_config().await;
         }
     }
     Err(KeyError::Unavailable(
-        "too many concurrent changes to users and keys; try again".to_owned(),
+        "failed to update the keyring: too many concurrent changes to users and keys; try again"
+            .to_owned(),
     ))
 }
 

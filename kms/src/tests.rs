@@ -12,14 +12,14 @@ const NEW_MASTER: &str = "020202020202020202020202020202020202020202020202020202
 /// Creates key managers that share one keyring, each with the given master keys.
 fn key_managers<const N: usize>(master_key_texts: [&str; N]) -> [KeyManager; N] {
     let store = Arc::<MemoryStore>::default();
-    let new_manager = |text: &str| {
-        let masters = if text.is_empty() {
+    let new_manager = |master_key_text: &str| {
+        let master_keys = if master_key_text.is_empty() {
             MasterKeys::default()
         } else {
-            MasterKeys::parse(text).unwrap()
+            MasterKeys::parse(master_key_text).unwrap()
         };
         KeyManager {
-            master_keys: masters,
+            master_keys,
             store: store.clone(),
             ..KeyManager::default()
         }
@@ -31,7 +31,7 @@ fn kms_request(key_id: Option<&str>, context: Option<&str>) -> EncryptionRequest
     EncryptionRequest::Kms {
         key_id: key_id.map(str::to_owned),
         context: context.map(str::to_owned),
-        bucket_key: false,
+        is_bucket_key_enabled: false,
     }
 }
 
@@ -54,9 +54,9 @@ impl KeyManager {
         Keyring::from_config(&self.store.latest_config().await.unwrap())
     }
 
-    async fn set_key_state(&self, id: &str, state: KeyState, delete_at_s: Option<u64>) {
+    async fn set_key_state(&self, key_id: &str, state: KeyState, delete_at_s: Option<u64>) {
         let set_state = |keyring: &Keyring| {
-            let key = keyring.find(id)?.clone();
+            let key = keyring.find(key_id)?.clone();
             Ok(keyring.put_changes(&keyring::KeyringKey {
                 state,
                 delete_at_s,
@@ -68,7 +68,7 @@ impl KeyManager {
 }
 
 #[tokio::test]
-async fn first_object_creates_shared_default_key() {
+async fn first_encryption_creates_default_key_shared_by_all_gateways() {
     let [
         first_gateway,
         second_gateway,
@@ -194,7 +194,7 @@ async fn old_data_keys_unwrap_after_rotation() {
     assert_ne!(
         old_encryption.data_key[1..5],
         new_encryption.data_key[1..5],
-        "the newest version should wrap"
+        "new data keys should be wrapped with the newest key version"
     );
     assert_eq!(
         key_manager.unwrap_key(&old_encryption).await.unwrap(),
@@ -203,7 +203,7 @@ async fn old_data_keys_unwrap_after_rotation() {
 }
 
 #[tokio::test]
-async fn disabled_pending_and_deleted_keys_are_rejected() {
+async fn keys_that_are_disabled_pending_deletion_or_deleted_are_rejected() {
     let [key_manager] = key_managers([OLD_MASTER]);
     let (key, encryption) = key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     let disabled_error = KeyError::Disabled(DEFAULT_KEY_ID.to_owned());
@@ -214,7 +214,7 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
         key_manager
             .set_key_state(DEFAULT_KEY_ID, state, delete_at_s)
             .await;
-        key_manager.remove_overdue().await;
+        key_manager.remove_overdue_keys().await;
         assert_eq!(
             key_manager.unwrap_key(&encryption).await,
             Err(disabled_error.clone())
@@ -243,27 +243,27 @@ async fn disabled_pending_and_deleted_keys_are_rejected() {
     key_manager
         .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(now_s()))
         .await;
-    key_manager.remove_overdue().await;
-    let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
+    key_manager.remove_overdue_keys().await;
+    let no_such_key_error = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
     assert_eq!(
         key_manager.unwrap_key(&encryption).await,
-        Err(no_such_key.clone())
+        Err(no_such_key_error.clone())
     );
     assert_eq!(
         key_manager
             .check_key_usable(&Config::default(), &encryption)
             .await,
-        Err(no_such_key.clone())
+        Err(no_such_key_error.clone())
     );
     key_manager.generate(&EncryptionRequest::S3).await.unwrap();
     assert_eq!(
         key_manager.unwrap_key(&encryption).await,
-        Err(no_such_key),
+        Err(no_such_key_error),
         "a recreated key must not unwrap old data keys"
     );
 }
 
-/// A view of the keyring with a stale cache and a fixed or unknown cluster time.
+/// Wraps a store, but returns a stale cached configuration and a fixed (or unknown) cluster time.
 struct StaleStore {
     inner: Arc<dyn KeyringStore>,
     stale_config: Arc<Config>,
@@ -300,7 +300,7 @@ async fn key_deletion_uses_only_cluster_time() {
     key_manager
         .set_key_state(DEFAULT_KEY_ID, KeyState::PendingDeletion, Some(1000))
         .await;
-    for (cluster_time_s, survives) in [(None, true), (Some(999), true), (Some(1000), false)] {
+    for (cluster_time_s, should_survive) in [(None, true), (Some(999), true), (Some(1000), false)] {
         let store = Arc::new(StaleStore {
             inner: key_manager.store.clone(),
             stale_config: key_manager.store.cached_config(),
@@ -310,11 +310,11 @@ async fn key_deletion_uses_only_cluster_time() {
             store,
             ..KeyManager::default()
         }
-        .remove_overdue()
+        .remove_overdue_keys()
         .await;
         assert_eq!(
             key_manager.keyring().await.find(DEFAULT_KEY_ID).is_ok(),
-            survives,
+            should_survive,
             "{cluster_time_s:?}"
         );
     }
@@ -356,10 +356,10 @@ async fn key_material_newer_than_cache_is_fetched() {
         ..KeyManager::default()
     };
     let config = Config::default();
-    let no_such_key = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
+    let no_such_key_error = KeyError::NoSuchKey(DEFAULT_KEY_ID.to_owned());
     assert_eq!(
-        empty_cache_manager.check_cached(&config, &encryption),
-        Err(no_such_key)
+        empty_cache_manager.check_key_usable_cached(&config, &encryption),
+        Err(no_such_key_error)
     );
     assert_eq!(
         empty_cache_manager
@@ -371,7 +371,7 @@ async fn key_material_newer_than_cache_is_fetched() {
 }
 
 #[tokio::test]
-async fn master_key_rotates_during_rolling_restart() {
+async fn master_key_can_be_rotated_with_rolling_restart() {
     let both_master_keys = format!("{OLD_MASTER}\n{NEW_MASTER}");
     let [old_gateway, dual_key_gateway, new_gateway] =
         key_managers([OLD_MASTER, &both_master_keys, NEW_MASTER]);
@@ -386,8 +386,8 @@ async fn master_key_rotates_during_rolling_restart() {
         .generate(&kms_request(Some("b"), None))
         .await
         .unwrap();
-    let new_master = dual_key_gateway.master_keys.iter().next_back().unwrap();
-    let reseal = |keyring: &Keyring| keyring.reseal(&dual_key_gateway.master_keys, new_master);
+    let new_master_key = dual_key_gateway.master_keys.iter().next_back().unwrap();
+    let reseal = |keyring: &Keyring| keyring.reseal(&dual_key_gateway.master_keys, new_master_key);
     update_keyring(&*dual_key_gateway.store, reseal)
         .await
         .unwrap();
@@ -405,7 +405,7 @@ async fn master_key_rotates_during_rolling_restart() {
         dual_key_gateway
             .keyring()
             .await
-            .reseal(&dual_key_gateway.master_keys, new_master)
+            .reseal(&dual_key_gateway.master_keys, new_master_key)
             .unwrap()
             .is_empty(),
         "a second reseal should change nothing"
@@ -451,14 +451,14 @@ async fn customer_key_needs_no_master_key() {
 #[tokio::test]
 async fn unparsable_key_documents_are_preserved() {
     let [key_manager] = key_managers([OLD_MASTER]);
-    let future_document = (
+    let newer_format_document = (
         "key/default".to_owned(),
         Some("[\"of a newer version\"]".to_owned()),
     );
     assert!(
         key_manager
             .store
-            .commit_changes(0, vec![future_document])
+            .commit_changes(0, vec![newer_format_document])
             .await
             .unwrap()
     );
@@ -466,12 +466,12 @@ async fn unparsable_key_documents_are_preserved() {
         key_manager.generate(&EncryptionRequest::S3).await,
         Err(KeyError::Unavailable(_))
     ));
-    let master = key_manager.master_keys.iter().next().unwrap();
+    let master_key = key_manager.master_keys.iter().next().unwrap();
     assert!(
         key_manager
             .keyring()
             .await
-            .reseal(&key_manager.master_keys, master)
+            .reseal(&key_manager.master_keys, master_key)
             .is_err()
     );
     assert!(
@@ -485,13 +485,13 @@ async fn unparsable_key_documents_are_preserved() {
 
 #[test]
 fn key_id_is_extracted_from_arn_or_alias() {
-    for (key_name, id) in [
+    for (key_name, expected_id) in [
         ("orders", "orders"),
         ("alias/orders", "orders"),
         ("arn:aws:kms:us-east-1:000000000000:key/orders", "orders"),
         ("arn:aws:kms:us-east-1:000000000000:alias/orders", "orders"),
         ("arn:aws:kms:orders", "orders"),
     ] {
-        assert_eq!(key_id_from_name(key_name), id);
+        assert_eq!(key_id_from_name(key_name), expected_id);
     }
 }

@@ -39,7 +39,7 @@ async fn run() {
             .expect("failed to create a temporary directory");
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
     let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-    let root = tenfour_metadata_client::api::User {
+    let root_user = tenfour_metadata_client::api::User {
         access_key: "bench".to_owned(),
         secret_key: "bench".to_owned(),
         display_name: "bench".to_owned(),
@@ -56,12 +56,12 @@ async fn run() {
             peers[&id],
             replica_dir,
         );
-        (config.bootstrap, config.root_user) = (id == 1, Some(root.clone()));
+        (config.bootstrap, config.root_user) = (id == 1, Some(root_user.clone()));
         MetadataServer::start(config)
     });
     let servers = futures::future::try_join_all(servers)
         .await
-        .expect("replicas");
+        .expect("failed to start the replicas");
     let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
     let metadata = loop {
         match Metadata::connect(config.clone()).await {
@@ -102,18 +102,18 @@ async fn run() {
 
     println!(
         "{:>8} {:>8} {:>12} {:>10} {:>12}",
-        "what", "callers", "ops/s", "p50 us", "CPU us/op"
+        "op", "callers", "ops/s", "p50 us", "CPU us/op"
     );
     let caller = Arc::new(Caller {
         metadata,
         lease,
         bucket: bucket.id,
     });
-    for callers in [1, 16, 64] {
-        measure("commit", callers, &caller, Caller::commit).await;
+    for caller_count in [1, 16, 64] {
+        measure("commit", caller_count, &caller, Caller::commit).await;
     }
-    for callers in [1, 16, 64] {
-        measure("read", callers, &caller, Caller::read).await;
+    for caller_count in [1, 16, 64] {
+        measure("read", caller_count, &caller, Caller::read).await;
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak_memory = status
@@ -146,15 +146,15 @@ struct Caller {
 
 impl Caller {
     /// Commits a 4 KiB PUT: one stripe and one object.
-    async fn commit(self: Arc<Self>, caller_id: usize, round: u64) {
-        let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", round % 64))
+    async fn commit(self: Arc<Self>, caller_id: usize, iteration: u64) {
+        let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 64))
             .expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
         let (command_ticket, mut stripe_ticket) = (
             self.lease.allocate_command(),
             self.lease.allocate_stripe(group),
         );
-        let row = StripeRow {
+        let stripe_row = StripeRow {
             id: stripe_ticket.id(),
             group: PlacementGroupId(1),
             epoch: Epoch(0),
@@ -163,7 +163,7 @@ impl Caller {
             digests: [Digest([5; 16]); 14],
             overrides: Vec::new(),
         };
-        let command = put_command(self.bucket, key, command_ticket.id(), row);
+        let command = put_command(self.bucket, key, command_ticket.id(), stripe_row);
         let envelope = Envelope {
             id: command_ticket.id(),
             config: self.metadata.config().version,
@@ -179,9 +179,9 @@ impl Caller {
         stripe_ticket.mark_committed();
     }
 
-    async fn read(self: Arc<Self>, caller_id: usize, round: u64) {
-        let key =
-            ObjectKey::new(&format!("caller-{caller_id}/object-{}", round % 8)).expect("valid key");
+    async fn read(self: Arc<Self>, caller_id: usize, iteration: u64) {
+        let key = ObjectKey::new(&format!("caller-{caller_id}/object-{}", iteration % 8))
+            .expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
         let query = IndexQuery::Object {
             bucket: self.bucket,
@@ -197,9 +197,14 @@ impl Caller {
     }
 }
 
-fn put_command(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) -> IndexCommand {
+fn put_command(
+    bucket: BucketId,
+    key: ObjectKey,
+    command_id: CommandId,
+    stripe_row: StripeRow,
+) -> IndexCommand {
     let manifest = Manifest {
-        version: id,
+        version: command_id,
         size: 4096,
         etag: ETag {
             md5: [3; 16],
@@ -212,7 +217,7 @@ fn put_command(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) 
             "application/octet-stream".to_owned(),
         )]),
         body: Body::Extents(vec![Extent {
-            stripe: row.id,
+            stripe: stripe_row.id,
             offset: 0,
             bytes: 4096,
         }]),
@@ -222,17 +227,17 @@ fn put_command(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) 
         key,
         precondition: Precondition::None,
         manifest,
-        stripes: vec![row],
+        stripes: vec![stripe_row],
     }
 }
 
-async fn measure<F, R>(label: &str, callers: usize, caller: &Arc<Caller>, operation: F)
+async fn measure<F, R>(label: &str, caller_count: usize, caller: &Arc<Caller>, operation: F)
 where
     F: Fn(Arc<Caller>, usize, u64) -> R + Copy + Send + 'static,
     R: Future<Output = ()> + Send,
 {
     let (cpu_before, started) = (cpu_time(), Instant::now());
-    let tasks = (0..callers).map(|caller_id| {
+    let tasks = (0..caller_count).map(|caller_id| {
         let caller = Arc::clone(caller);
         tokio::spawn(async move {
             let mut latencies = Vec::new();
@@ -244,16 +249,20 @@ where
             latencies
         })
     });
-    let latencies = futures::future::try_join_all(tasks).await.expect("callers");
+    let latencies = futures::future::try_join_all(tasks)
+        .await
+        .expect("a caller task panicked");
     let (elapsed, cpu_elapsed) = (started.elapsed(), cpu_time() - cpu_before);
     let mut latencies: Vec<Duration> = latencies.into_iter().flatten().collect();
     latencies.sort_unstable();
-    let count = latencies.len().max(1);
+    let operation_count = latencies.len().max(1);
     println!(
-        "{label:>8} {callers:>8} {:>12.0} {:>10} {:>12.0}",
-        count as f64 / elapsed.as_secs_f64(),
-        latencies.get(count / 2).map_or(0, Duration::as_micros),
-        cpu_elapsed.as_secs_f64() * 1e6 / count as f64,
+        "{label:>8} {caller_count:>8} {:>12.0} {:>10} {:>12.0}",
+        operation_count as f64 / elapsed.as_secs_f64(),
+        latencies
+            .get(operation_count / 2)
+            .map_or(0, Duration::as_micros),
+        cpu_elapsed.as_secs_f64() * 1e6 / operation_count as f64,
     );
 }
 

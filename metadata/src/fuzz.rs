@@ -30,28 +30,29 @@ use tenfour_types::limits::MESSAGE_BYTES_MAX;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ClusterId, ConfigVersion, Epoch, Wire};
 
-/// A stream yields the same frames however it is split, and each frame re-encodes to its original
-/// bytes.
+/// Checks that a stream yields the same frames wherever it is split, and that each frame re-encodes
+/// to its original bytes.
 pub fn frames(bytes: &[u8]) -> bool {
-    let Some((&split_at, stream)) = bytes.split_first() else {
+    let Some((&split_offset, stream)) = bytes.split_first() else {
         return false;
     };
-    let (unsplit_frames, consumed) = take_frames(stream, stream.len());
-    let (split_frames, _) = take_frames(stream, usize::from(split_at) % (stream.len() + 1));
-    assert_eq!(unsplit_frames, split_frames, "split at {split_at}");
+    let (unsplit_frames, consumed_bytes) = parse_in_two_chunks(stream, stream.len());
+    let (split_frames, _) =
+        parse_in_two_chunks(stream, usize::from(split_offset) % (stream.len() + 1));
+    assert_eq!(unsplit_frames, split_frames, "split at {split_offset}");
     assert_eq!(
         unsplit_frames.concat(),
-        stream.get(..consumed).unwrap_or_default()
+        stream.get(..consumed_bytes).unwrap_or_default()
     );
     !unsplit_frames.is_empty()
 }
 
 /// Parses a stream that arrives in two chunks. Returns the re-encoded frames and their total size.
-fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
+fn parse_in_two_chunks(stream: &[u8], split_offset: usize) -> (Vec<Vec<u8>>, usize) {
     let mut frames = Vec::new();
     let mut buffer = BytesMut::new();
-    let (first, second) = stream.split_at(split_at);
-    let mut chunks = [first, second].into_iter();
+    let (first_chunk, second_chunk) = stream.split_at(split_offset);
+    let mut chunks = [first_chunk, second_chunk].into_iter();
     loop {
         match take_frame(&mut buffer, MESSAGE_BYTES_MAX) {
             // The first invalid frame ends the stream.
@@ -66,18 +67,18 @@ fn take_frames(stream: &[u8], split_at: usize) -> (Vec<Vec<u8>>, usize) {
                 group,
                 body,
             })) => {
-                let mut encoded = Vec::new();
+                let mut encoded_frame = Vec::new();
                 let write_body = |out: &mut Vec<u8>| {
                     out.extend_from_slice(&body);
                     Ok(())
                 };
-                assert!(Frame::write_with(&mut encoded, id, kind, group, write_body).is_ok());
-                frames.push(encoded);
+                assert!(Frame::write_with(&mut encoded_frame, id, kind, group, write_body).is_ok());
+                frames.push(encoded_frame);
             }
         }
     }
-    let consumed = frames.iter().map(Vec::len).sum();
-    (frames, consumed)
+    let consumed_bytes = frames.iter().map(Vec::len).sum();
+    (frames, consumed_bytes)
 }
 
 /// Fuzzes the decoder of the hello that a peer sends during the handshake.
@@ -122,30 +123,35 @@ pub fn messages(bytes: &[u8]) -> bool {
         |bytes| round_trips::<Entry>(bytes) | round_trips::<StoredMembership>(bytes),
         check_batch,
     ];
-    let Some((kind, body)) = bytes.split_first() else {
+    let Some((type_selector, body)) = bytes.split_first() else {
         return false;
     };
     checks
-        .get(usize::from(*kind))
+        .get(usize::from(*type_selector))
         .is_some_and(|check| check(body))
 }
 
-/// A decoded value must re-encode to no more bytes, and that encoding must be stable.
+/// Checks that a decoded value re-encodes to at most its original length, and that a second round
+/// trip gives the same bytes.
 fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else {
         return false;
     };
-    let name = std::any::type_name::<T>();
-    let encode =
-        |value: &T| postcard::to_stdvec(value).unwrap_or_else(|error| panic!("{name}: {error}"));
+    let type_name = std::any::type_name::<T>();
+    let encode = |value: &T| {
+        postcard::to_stdvec(value).unwrap_or_else(|error| panic!("{type_name}: {error}"))
+    };
     let encoded = encode(&value);
-    assert!(encoded.len() <= bytes.len(), "{name} grew");
+    assert!(
+        encoded.len() <= bytes.len(),
+        "{type_name} re-encoded to more bytes than the input"
+    );
     let reencoded = postcard::from_bytes(&encoded).map(|value| encode(&value));
-    assert_eq!(reencoded.as_ref(), Ok(&encoded), "{name}");
+    assert_eq!(reencoded.as_ref(), Ok(&encoded), "{type_name}");
     true
 }
 
-/// A batch of envelopes that decodes completely must be rebuilt identically from them.
+/// Checks that rebuilding a valid batch from its envelopes gives the same batch.
 fn check_batch(bytes: &[u8]) -> bool {
     let Ok((batch, [])) = postcard::take_from_bytes::<Batch>(bytes) else {
         return false;
@@ -164,21 +170,21 @@ fn check_batch(bytes: &[u8]) -> bool {
 /// Fuzzes the decoder of the durability mark, which records how far the Raft log is durable.
 pub fn marks(bytes: &[u8]) -> bool {
     let check_block = |block: &[u8]| {
-        mark::decode(block).is_some_and(|groups| {
-            let encoded = postcard::to_stdvec(&groups).unwrap_or_default();
-            assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&groups));
+        mark::decode(block).is_some_and(|marks_by_group| {
+            let encoded = postcard::to_stdvec(&marks_by_group).unwrap_or_default();
+            assert_eq!(postcard::from_bytes(&encoded).as_ref(), Ok(&marks_by_group));
             true
         })
     };
     check_block(&mark::with_checksum(bytes)) | check_block(bytes)
 }
 
-/// fjall's journal must be truncated at a batch boundary, and truncation must be idempotent.
+/// Checks that fjall's journal is truncated at a batch boundary, and that truncation is idempotent.
 pub fn journal(bytes: &[u8]) -> bool {
     let intact_prefix_len = |bytes: &[u8]| {
         intact_prefix_bytes(bytes)
             .ok()
-            .and_then(|intact| usize::try_from(intact).ok())
+            .and_then(|prefix_bytes| usize::try_from(prefix_bytes).ok())
     };
     let intact_len = intact_prefix_len(bytes).unwrap_or(usize::MAX);
     assert!(intact_len <= bytes.len());
@@ -189,10 +195,10 @@ pub fn journal(bytes: &[u8]) -> bool {
     intact_len > 0
 }
 
-/// Fuzzes snapshot installation, with the raw input, and with the input as the rows of an otherwise
-/// valid stream.
+/// Fuzzes snapshot installation. The input is tried both as a whole stream, and as the rows of an
+/// otherwise valid stream.
 pub fn snapshot(bytes: &[u8]) -> bool {
-    check_snapshot_install(&snapshot_of_rows(bytes)) | check_snapshot_install(bytes)
+    check_snapshot_install(&build_snapshot_stream(bytes)) | check_snapshot_install(bytes)
 }
 
 fn check_snapshot_install(stream: &[u8]) -> bool {
@@ -207,7 +213,7 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
     };
     assert_eq!(
         (summary.rows, summary.bytes),
-        (count_rows(&store), stream_bytes(stream))
+        (count_rows(&store), snapshot_stream_len(stream))
     );
     let second_store = MemoryStore::new();
     let mut first_stream = Vec::new();
@@ -230,10 +236,10 @@ fn check_snapshot_install(stream: &[u8]) -> bool {
 /// Fuzzes the formats of incremental backups. The first byte selects change log records, an
 /// increment, or a catalogue.
 pub fn increments(bytes: &[u8]) -> bool {
-    let Some((&kind, bytes)) = bytes.split_first() else {
+    let Some((&format_selector, bytes)) = bytes.split_first() else {
         return false;
     };
-    match kind % 3 {
+    match format_selector % 3 {
         0 => {
             let (record_count, key_count) = read_records(bytes);
             assert!(
@@ -243,12 +249,12 @@ pub fn increments(bytes: &[u8]) -> bool {
             record_count > 0
         }
         1 => {
-            let mut rows = 0;
+            let mut row_count = 0;
             let result = read_increment(&mut &*bytes, &mut |changes| {
-                rows += changes.len() as u64;
+                row_count += changes.len() as u64;
                 Ok(())
             });
-            assert!(result.as_ref().is_ok_and(|read| rows <= read.rows) || result.is_err());
+            assert!(result.as_ref().is_ok_and(|read| row_count <= read.rows) || result.is_err());
             result.is_ok()
         }
         _ => {
@@ -268,40 +274,40 @@ pub fn increments(bytes: &[u8]) -> bool {
 }
 
 /// Returns the length of a snapshot stream, ignoring trailing bytes.
-fn stream_bytes(stream: &[u8]) -> u64 {
+fn snapshot_stream_len(stream: &[u8]) -> u64 {
     let mut offset = 16;
     loop {
-        let length = stream
+        let chunk_len = stream
             .get(offset..offset + 4)
             .and_then(|length| length.try_into().ok())
             .map_or(0, u32::from_le_bytes);
-        offset += if length == 0 {
+        offset += if chunk_len == 0 {
             4 + 8 + 16
         } else {
-            4 + length as usize + 16
+            4 + chunk_len as usize + 16
         };
-        if length == 0 {
+        if chunk_len == 0 {
             return offset as u64;
         }
     }
 }
 
 fn count_rows(store: &MemoryStore) -> u64 {
-    let mut rows = 0;
+    let mut row_count = 0;
     let scan_result = store.read(|table: &dyn Table| {
         Space::ALL.into_iter().try_for_each(|space| {
             table.scan(space, &[], &mut |_, _| {
-                rows += 1;
+                row_count += 1;
                 Ok(ScanControl::Continue)
             })
         })
     });
     assert!(scan_result.is_ok());
-    rows
+    row_count
 }
 
-/// Builds a valid stream around one arbitrary chunk.
-fn snapshot_of_rows(chunk: &[u8]) -> Vec<u8> {
+/// Builds a valid snapshot stream around one arbitrary chunk of rows.
+fn build_snapshot_stream(chunk: &[u8]) -> Vec<u8> {
     let mut hasher = blake3::Hasher::new();
     let mut out = Vec::new();
     let mut emit = |out: &mut Vec<u8>, bytes: &[u8], appends_checksum: bool| {
@@ -323,20 +329,20 @@ fn snapshot_of_rows(chunk: &[u8]) -> Vec<u8> {
 
 /// Counts the rows of a chunk, up to the first invalid length.
 fn count_chunk_rows(mut chunk: &[u8]) -> u64 {
-    let mut rows = 0;
+    let mut row_count = 0;
     while let Some((header, rest)) = chunk.split_first_chunk::<9>() {
         let [_, k0, k1, k2, k3, v0, v1, v2, v3] = *header;
         let row_len = u64::from(u32::from_le_bytes([k0, k1, k2, k3]))
             + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
         let Some(remaining) = usize::try_from(row_len)
             .ok()
-            .and_then(|bytes| rest.get(bytes..))
+            .and_then(|row_len| rest.get(row_len..))
         else {
             break;
         };
-        (chunk, rows) = (remaining, rows + 1);
+        (chunk, row_count) = (remaining, row_count + 1);
     }
-    rows
+    row_count
 }
 
 #[cfg(test)]
@@ -378,7 +384,7 @@ mod tests {
     }
 
     fn membership() -> StoredMembership {
-        let replica = |id: u64| {
+        let make_replica = |id: u64| {
             (
                 id,
                 Replica {
@@ -387,7 +393,7 @@ mod tests {
                 },
             )
         };
-        let nodes: BTreeMap<u64, Replica> = (1..=3).map(replica).collect();
+        let nodes: BTreeMap<u64, Replica> = (1..=3).map(make_replica).collect();
         let voters = nodes.keys().copied().collect();
         StoredMembership::new(Some(log_id(1)), Membership::new(vec![voters], nodes))
     }
@@ -410,7 +416,7 @@ mod tests {
         }
     }
 
-    fn batch_of(envelope_count: usize) -> Batch {
+    fn batch_with_envelopes(envelope_count: usize) -> Batch {
         let mut builder = BatchBuilder::new();
         for _ in 0..envelope_count {
             assert!(builder.push(&postcard::to_stdvec(&envelope()).unwrap()));
@@ -419,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_parse_identically_at_any_split() {
+    fn frames_parse_identically_wherever_stream_is_split() {
         let mut stream = vec![20];
         Frame::write(&mut stream, 300, Kind::Commit, 1, &envelope()).unwrap();
         Frame::write(&mut stream, u64::MAX, Kind::Busy, 0, &()).unwrap();
@@ -435,7 +441,7 @@ mod tests {
     #[test]
     fn hello_corpus_passes() {
         let encode_hello = |role| Hello::new(ClusterId([9; 16]), role).to_bytes();
-        let replica = Role::Replica {
+        let replica_role = Role::Replica {
             id: 3,
             incarnation: u128::MAX,
         };
@@ -444,7 +450,7 @@ mod tests {
             hello,
             &[
                 ("client", encode_hello(Role::Client)),
-                ("replica", encode_hello(replica)),
+                ("replica", encode_hello(replica_role)),
             ],
         );
     }
@@ -457,7 +463,7 @@ mod tests {
     fn version_messages() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
-        let version = VersionId {
+        let version_id = VersionId {
             order: 300,
             nonce: 1 << 40,
         };
@@ -466,26 +472,26 @@ mod tests {
             until_ms: 1 << 40,
         });
         let attributes = Attributes {
-            id: version,
+            id: version_id,
             retention,
             legal_hold: true,
             ..Attributes::default()
         };
         let kind = EventKind::Deleted;
-        let [user, address, request, bucket_name, owner, rule, target] =
+        let [user, address, request_id, bucket_name, owner, rule, target] =
             ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
         let notification = EventNotification {
             kind,
             user,
             address,
-            request_id: request,
+            request_id,
             timestamp_ms: 300,
             bucket: bucket_name,
             owner,
             rule,
             target: target.clone(),
         };
-        let marker = NewVersion {
+        let delete_marker = NewVersion {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes: attributes.clone(),
@@ -507,9 +513,9 @@ mod tests {
         let command = IndexCommand::DeleteVersion {
             bucket,
             key: key.clone(),
-            version: Some(VersionRef::Id(version)),
+            version: Some(VersionRef::Id(version_id)),
             conditions,
-            marker,
+            marker: delete_marker,
             deleted_ms: 300,
             bypass_governance: true,
         };
@@ -519,13 +525,13 @@ mod tests {
             delivered_below: 2,
             error: "away".to_owned(),
         };
-        let after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
+        let start_after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
         let (prefix, delimiter) = ("photos/".to_owned(), Some("/".to_owned()));
         let list_request = VersionsRequest {
             bucket,
             prefix,
             delimiter,
-            after,
+            after: start_after,
             limit: 300,
             with_tags: true,
         };
@@ -566,7 +572,7 @@ mod tests {
             entry,
             VersionListEntry::CommonPrefix("photos/2026/".to_owned()),
         ];
-        let view = ObjectView {
+        let object_view = ObjectView {
             manifest,
             part_count: None,
             segments: Vec::new(),
@@ -576,13 +582,13 @@ mod tests {
             number: 300,
             bucket,
             key,
-            version,
+            version: version_id,
             size: 5,
             etag: None,
             notification,
         };
         let deleted_reply: IndexReply = Ok(IndexDone::VersionDeleted {
-            id: Some(version),
+            id: Some(version_id),
             is_marker: true,
         });
         let object_lock_change = BucketChange::ObjectLock(ObjectLock {
@@ -633,7 +639,7 @@ mod tests {
             ),
             (
                 "object-answer",
-                encode_response(IndexResponse::Object(Some(view))),
+                encode_response(IndexResponse::Object(Some(object_view))),
             ),
             (
                 "versions-answer",
@@ -660,20 +666,20 @@ mod tests {
     #[test]
     fn message_corpus_passes() {
         let vote = Vote::new_committed(4, 2);
-        let entry = |payload| Entry {
+        let make_entry = |payload| Entry {
             log_id: log_id(9),
             payload,
         };
-        let append = AppendEntriesRequest::<TypeConfig> {
+        let append_request = AppendEntriesRequest::<TypeConfig> {
             vote,
             prev_log_id: Some(log_id(8)),
             entries: vec![
-                entry(EntryPayload::Normal(batch_of(2))),
-                entry(EntryPayload::Blank),
+                make_entry(EntryPayload::Normal(batch_with_envelopes(2))),
+                make_entry(EntryPayload::Blank),
             ],
             leader_commit: Some(log_id(7)),
         };
-        let group = GroupStatus {
+        let group_status = GroupStatus {
             group: MetaGroupId(1),
             leader: Some(2),
             term: 4,
@@ -704,7 +710,7 @@ mod tests {
             rack: "r1".into(),
             disks: vec![(DiskId(7), 300)],
         };
-        let repair = RepairProgress {
+        let repair_progress = RepairProgress {
             shards_left: 300,
             bytes_rebuilt: 1 << 33,
             ..RepairProgress::default()
@@ -714,7 +720,7 @@ mod tests {
             disks_suspended: 1,
             ..GcProgress::default()
         };
-        let scrub = ScrubProgress {
+        let scrub_progress = ScrubProgress {
             disks_in_progress: 1,
             ended_seconds_ago: Some(300),
             ..ScrubProgress::default()
@@ -740,9 +746,9 @@ mod tests {
             node,
             epoch,
             poisoned_disks,
-            repair,
+            repair: repair_progress,
             gc: gc_progress,
-            scrub,
+            scrub: scrub_progress,
             is_opening,
             disks,
             offline_disks,
@@ -853,12 +859,12 @@ mod tests {
                     11,
                     &ReplicaStatus {
                         replica: 1,
-                        groups: vec![group],
+                        groups: vec![group_status],
                     },
                 ),
             ),
             ("plan", encode_with_kind(12, &nodes)),
-            ("append", encode_with_kind(13, &append)),
+            ("append", encode_with_kind(13, &append_request)),
             (
                 "appended",
                 encode_with_kind(
@@ -883,11 +889,11 @@ mod tests {
                 "entry",
                 encode_with_kind(
                     18,
-                    &entry(EntryPayload::Membership(membership().membership().clone())),
+                    &make_entry(EntryPayload::Membership(membership().membership().clone())),
                 ),
             ),
             ("membership", encode_with_kind(18, &membership())),
-            ("batch", encode_with_kind(19, &batch_of(3))),
+            ("batch", encode_with_kind(19, &batch_with_envelopes(3))),
         ];
         let seeds: Vec<_> = seeds.into_iter().chain(version_messages()).collect();
         replay("metadata_messages", messages, &seeds);
@@ -895,7 +901,7 @@ mod tests {
 
     #[test]
     fn mark_corpus_passes() {
-        let groups: BTreeMap<u16, mark::Mark> = [
+        let marks_by_group: BTreeMap<u16, mark::Mark> = [
             (
                 0,
                 mark::Mark {
@@ -912,13 +918,13 @@ mod tests {
             ),
         ]
         .into();
-        let block = mark::with_checksum(&postcard::to_extend(&groups, vec![0; 4]).unwrap());
+        let block = mark::with_checksum(&postcard::to_extend(&marks_by_group, vec![0; 4]).unwrap());
         replay("metadata_marks", marks, &[("two-groups", block)]);
     }
 
     #[test]
     fn journal_is_truncated_after_last_intact_batch() {
-        let batch = |items: &[Vec<u8>]| {
+        let encode_batch = |items: &[Vec<u8>]| {
             let body = items.concat();
             let mut out = vec![1];
             out.extend_from_slice(&(items.len() as u32).to_le_bytes());
@@ -929,7 +935,7 @@ mod tests {
             out.extend_from_slice(b"FJL\x03");
             out
         };
-        let item = |key: &[u8], value: &[u8]| {
+        let encode_item = |key: &[u8], value: &[u8]| {
             let mut out = vec![2, 0, 0];
             out.extend_from_slice(&5u64.to_le_bytes());
             out.extend_from_slice(&(key.len() as u16).to_le_bytes());
@@ -939,16 +945,20 @@ mod tests {
             out.extend_from_slice(value);
             out
         };
-        let clear = || [&[4][..], &5u64.to_le_bytes()].concat();
-        let intact_batch = batch(&[item(b"key", b"value"), clear(), item(b"k", b"")]);
+        let encode_clear = || [&[4][..], &5u64.to_le_bytes()].concat();
+        let intact_batch = encode_batch(&[
+            encode_item(b"key", b"value"),
+            encode_clear(),
+            encode_item(b"k", b""),
+        ]);
         let torn_journal = [
             &intact_batch[..],
-            &batch(&[item(b"key", b"value")])[..30],
+            &encode_batch(&[encode_item(b"key", b"value")])[..30],
             &[0; 40],
         ]
         .concat();
         let seeds = [
-            ("empty-batch", batch(&[])),
+            ("empty-batch", encode_batch(&[])),
             ("batch", intact_batch.clone()),
             ("torn", torn_journal),
         ];
@@ -981,7 +991,7 @@ mod tests {
             created_ms: 1 << 40,
             snapshots,
         };
-        let increment = Backup {
+        let incremental_backup = Backup {
             series: 7 << 99,
             parent: 2,
             base_log_indexes: vec![(MetaGroupId(1), 200)],
@@ -992,7 +1002,10 @@ mod tests {
             ("notes", encode_with_kind(0, records)),
             ("increment", encode_with_kind(1, stream)),
             ("first-catalogue", encode_with_kind(2, catalogue.to_bytes())),
-            ("catalogue", encode_with_kind(2, increment.to_bytes())),
+            (
+                "catalogue",
+                encode_with_kind(2, incremental_backup.to_bytes()),
+            ),
         ];
         replay("metadata_increments", increments, &seeds);
     }
@@ -1007,7 +1020,7 @@ mod tests {
         write_snapshot(&table, &mut stream).unwrap();
         let mut empty_stream = Vec::new();
         write_snapshot(&MemoryTable::default(), &mut empty_stream).unwrap();
-        assert_eq!(snapshot_of_rows(b""), empty_stream);
+        assert_eq!(build_snapshot_stream(b""), empty_stream);
         let rows = [
             &[1, 1, 0, 0, 0, 3, 0, 0, 0][..],
             b"aone",

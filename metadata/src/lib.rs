@@ -15,7 +15,7 @@ mod state;
 mod store;
 mod table;
 
-pub use raft::{RaftTiming, count_index_groups};
+pub use raft::{RaftTiming, count_object_metadata_groups};
 pub use server::{
     JoinDenied, JoinHandler, JoinRequest, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer,
     MetadataServerConfig, StartError,

@@ -1,12 +1,15 @@
 //! Rebuilds the replicas of a stopped metadata service, from a backup or from a surviving replica.
 //!
-//! Each rebuilt replica gets a full copy: the first is loaded from the source and prepared for
-//! restart, and the others are copied from it. Replicas that are not rebuilt count as members with
-//! lost stores, and rejoin when they start with empty directories. Replicas are built in staging
-//! directories, and installed when all are complete ([`StagedRestore::install`]). An interrupted
-//! restore starts over, or resumes if only the installation was left. Invariant: a directory that
-//! holds a replica is never written to, and existing contents stay in place until all new replicas
-//! are complete.
+//! Each rebuilt replica gets a full copy of the state. The first replica is loaded from the source
+//! and prepared for restart, and the others are copied from it. Replicas that are not rebuilt count
+//! as members with lost stores, and rejoin when they start with empty directories.
+//!
+//! Replicas are built in staging directories, and installed when all are complete
+//! ([`StagedRestore::install`]). An interrupted restore starts over, or resumes if only the
+//! installation was left.
+//!
+//! Invariant: a directory that holds a replica is never written to, and its contents stay in place
+//! until all new replicas are complete.
 //!
 //! The cluster keeps its id. The replicas get new incarnations, so that no old replica is accepted
 //! if it comes back.
@@ -21,7 +24,7 @@ mod tests;
 
 pub use compare::{ComparisonTotals, Mismatch};
 pub use load::OpenSnapshot;
-pub use survivor::{Survivor, running_replicas};
+pub use survivor::{Survivor, query_running_replicas};
 
 use crate::raft_types::Replica;
 use crate::store::{Database, Identity, IdentityError, StoreError};
@@ -36,11 +39,12 @@ use tenfour_metadata_client::backup::{Chain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
-/// Included in the marker of a restore from a replica rather than a backup.
+/// Appended to the marker file's text if the source is a surviving replica rather than a backup.
 const FROM_REPLICA_SUFFIX: &str = " of a replica";
-/// Error text for a location with neither the replica nor its staging directory. The staging
-/// directory is inside the replica's directory if that is a mount point, and next to it otherwise.
-const STAGING_MISSING: &str = "its staging directory is missing: a disk may have been mounted or unmounted there during the \
+/// Error text for a location where neither the restored replica nor its staging directory exists. A
+/// mount or unmount can cause this, because the staging directory is inside the replica's directory
+/// if that is a mount point, and next to it otherwise.
+const STAGING_MISSING_MESSAGE: &str = "the restore's staging directory is missing: a disk may have been mounted or unmounted there during the \
      restore. Nothing was installed. Run the command again";
 
 /// The address and directory of a replica to restore.
@@ -58,17 +62,19 @@ pub enum RestoreError {
     #[error("{} already contains a replica of the metadata service; it was not modified", .0.display())]
     Occupied(PathBuf),
     /// Reading the backup failed.
-    #[error("failed to restore the backup of group {group}: {error}")]
+    #[error("failed to restore the backup of metadata group {group}: {error}")]
     Backup { group: u16, error: TableError },
     /// The directory holds no replica of this cluster.
     #[error("{} does not contain a metadata replica of this cluster", .0.display())]
     NoReplica(PathBuf),
     /// Reading the surviving replica failed.
-    #[error("failed to recover group {group} from the replica: {error}. Restore a backup instead")]
+    #[error(
+        "failed to recover metadata group {group} from the surviving replica: {error}. Restore a backup instead"
+    )]
     Survivor { group: u16, error: TableError },
     /// The surviving replica's groups are not from the same point in time.
     #[error(
-        "the replica was still catching up: its copy of group {0} is inconsistent with the other \
+        "the surviving replica was still catching up: its copy of metadata group {0} is inconsistent with the other \
          groups. Restore a backup instead"
     )]
     SurvivorLagging(MetaGroupId),
@@ -84,7 +90,7 @@ pub enum RestoreError {
 /// The source of the restored state.
 pub enum RestoreSource<'a> {
     Backup {
-        /// The backup and those that it builds on.
+        /// The backup to restore, and the earlier backups that it depends on.
         chain: &'a Chain,
         /// Opens a group's snapshot within a backup.
         open_snapshot: &'a mut OpenSnapshot<'a>,
@@ -101,8 +107,9 @@ impl RestoreSource<'_> {
     }
 
     /// Returns the number of metadata groups, not counting group 0. For a surviving replica, this
-    /// is the number at bootstrap; groups created by later splits are found in its group 0.
-    fn index_group_count(&self) -> u16 {
+    /// is the number at bootstrap; groups created by later splits are read from its copy of group
+    /// 0.
+    fn object_metadata_group_count(&self) -> u16 {
         match self {
             Self::Backup { chain, .. } => {
                 chain.newest().catalogue.snapshots.len().saturating_sub(1) as u16
@@ -117,7 +124,7 @@ pub struct RestoreInput<'a, 's> {
     pub source: RestoreSource<'s>,
     /// The replicas that are not rebuilt, by id. They join when they start with empty directories.
     pub other_replicas: &'a BTreeMap<u64, HostPort>,
-    /// The ids that were in use when the cluster stopped.
+    /// The ids that were in use when the cluster stopped, and that must not be issued again.
     pub used_ids: &'a UsedIds,
     /// All shards on the disks, in stripe order. `None` skips the comparison.
     pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
@@ -125,7 +132,7 @@ pub struct RestoreInput<'a, 's> {
     pub on_mismatch: &'a mut dyn FnMut(Mismatch),
 }
 
-/// Complete replicas in their staging directories.
+/// Fully built replicas that wait in their staging directories to be installed.
 #[must_use]
 #[derive(Debug)]
 pub struct StagedRestore {
@@ -140,8 +147,8 @@ impl StagedRestore {
     }
 
     /// Returns when staging completed, in milliseconds since the Unix epoch. The staged replicas
-    /// lack anything that the cluster has done since.
-    pub fn completed_ms(&self) -> Result<u64, RestoreError> {
+    /// lack any changes that the cluster made after that time.
+    pub fn completed_at_ms(&self) -> Result<u64, RestoreError> {
         let locations = self.uninstalled_locations()?;
         locations.first().map_or(Ok(0), |location| {
             marker_time_ms(&staging_dir(&location.dir))
@@ -179,7 +186,10 @@ impl StagedRestore {
             if read_marker(&staging_dir(&location.dir))?.as_ref() == Some(&self.marker) {
                 locations.push(location);
             } else if read_marker(&location.dir)?.as_ref() != Some(&self.marker) {
-                return Err(dir_error(&location.dir, io::Error::other(STAGING_MISSING)));
+                return Err(dir_error(
+                    &location.dir,
+                    io::Error::other(STAGING_MISSING_MESSAGE),
+                ));
             }
         }
         Ok(locations)
@@ -235,7 +245,7 @@ pub fn restore(
             (*id, replica)
         })
         .collect();
-    let (mut first_replica, mut comparison, mut shards): (Option<StagedReplica>, _, _) =
+    let (mut first_replica, mut comparison_totals, mut shards): (Option<StagedReplica>, _, _) =
         (None, ComparisonTotals::default(), shards);
     for (id, dir) in locations.keys().zip(&staging_dirs) {
         let mut staged_replica = StagedReplica::create(dir, *id, &members, &source)?;
@@ -243,7 +253,7 @@ pub fn restore(
             None => {
                 staged_replica.load(&mut source)?;
                 staged_replica.prepare_state(&source, used_ids, locations, &members)?;
-                comparison = staged_replica.compare(shards.take(), on_mismatch)?;
+                comparison_totals = staged_replica.compare(shards.take(), on_mismatch)?;
             }
             Some(first_replica) => staged_replica.copy_from(first_replica)?,
         }
@@ -268,7 +278,7 @@ pub fn restore(
             locations: locations.clone(),
             marker,
         },
-        comparison,
+        comparison_totals,
     ))
 }
 
@@ -285,11 +295,13 @@ fn unfinished_marker(
             None => markers.extend(read_marker(&location.dir)?),
         }
     }
-    let all_match = markers.len() == locations.len()
+    let all_markers_match = markers.len() == locations.len()
         && markers
             .windows(2)
             .all(|pair| matches!(pair, [a, b] if a == b));
-    Ok(markers.pop().filter(|_| has_uninstalled && all_match))
+    Ok(markers
+        .pop()
+        .filter(|_| has_uninstalled && all_markers_match))
 }
 
 fn staging_dir(dir: &Path) -> PathBuf {
@@ -297,7 +309,7 @@ fn staging_dir(dir: &Path) -> PathBuf {
 }
 
 /// Whether an interrupted restore has left a staging directory for `dir`.
-pub fn is_unfinished(dir: &Path) -> bool {
+pub fn has_unfinished_restore(dir: &Path) -> bool {
     staging_dir(dir).exists()
 }
 
@@ -306,8 +318,8 @@ pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
     ReplicaDir::new(dir).is_vacant()
 }
 
-/// Whether `dir` is vacant, or holds a store in which no group ever started. Replicas that start
-/// after all stores were lost leave such stores behind. Blocks.
+/// Whether `dir` is vacant, or holds a store in which no group ever started. Such a store results
+/// if replicas are started after all of them lost their stores. Blocks.
 pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
     let log_dir = dir.join("log");
     let Some(identity) = Identity::read_unchecked(dir).filter(|_| log_dir.join("db").exists())

@@ -30,7 +30,7 @@ fn main() {
         "{:>9} {:>6} {:>11} {:>9} {:>10} {:>9} {:>12} {:>10}",
         "payload", "depth", "appends/s", "MB/s", "per flush", "us/op", "CPU us/op", "CPU s/GiB"
     );
-    for (payload_bytes, count, queue_depth) in [
+    for (payload_bytes, append_count, queue_depth) in [
         (3904, 5_000, 1),
         (3904, 40_000, 16),
         (3904, 60_000, 64),
@@ -50,7 +50,7 @@ fn main() {
         let store: DiskStore<AlignedBuffer> =
             DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
         std::thread::sleep(Duration::from_millis(300));
-        let keys = bench_appends(&store, payload_bytes, count, queue_depth);
+        let keys = bench_appends(&store, payload_bytes, append_count, queue_depth);
         if queue_depth > 1 {
             bench_reads(&store, &keys, payload_bytes, queue_depth);
         }
@@ -67,7 +67,7 @@ fn main() {
 fn bench_appends(
     store: &DiskStore<AlignedBuffer>,
     payload_bytes: usize,
-    count: u64,
+    append_count: u64,
     queue_depth: usize,
 ) -> Vec<ShardKey> {
     let payload: Vec<u8> = (0..payload_bytes)
@@ -82,13 +82,14 @@ fn bench_appends(
             .copy_from_slice(&payload);
         completion_sender.send(FreeBuffer(memory)).unwrap();
     }
-    let (flushes_before, cpu_before, start) = (store.status().flushes, cpu_time(), Instant::now());
-    for number in 0..count {
+    let (initial_flush_count, initial_cpu_time, started_at) =
+        (store.status().flushes, cpu_time(), Instant::now());
+    for stripe_counter in 0..append_count {
         let FreeBuffer(memory) = completion_receiver.recv().unwrap();
         keys.push(append(
             store,
             memory,
-            number,
+            stripe_counter,
             &checksums,
             payload_bytes,
             &completion_sender,
@@ -97,15 +98,15 @@ fn bench_appends(
     for _ in 0..queue_depth {
         completion_receiver.recv().unwrap();
     }
-    let flushes = store.status().flushes - flushes_before;
+    let flush_count = store.status().flushes - initial_flush_count;
     report(
         "",
         payload_bytes,
         queue_depth,
-        count,
-        Some(flushes),
-        start.elapsed(),
-        cpu_time() - cpu_before,
+        append_count,
+        Some(flush_count),
+        started_at.elapsed(),
+        cpu_time() - initial_cpu_time,
     );
     keys
 }
@@ -116,28 +117,29 @@ struct FreeBuffer(AlignedBuffer);
 fn append(
     store: &DiskStore<AlignedBuffer>,
     mut memory: AlignedBuffer,
-    number: u64,
+    stripe_counter: u64,
     checksums: &[u64],
-    bytes: usize,
+    payload_bytes: usize,
     completion_sender: &Sender<FreeBuffer>,
 ) -> ShardKey {
     let stripe = StripeId {
         meta_group: MetaGroupId(1),
         lease: LeaseId(1),
-        counter: number,
+        counter: stripe_counter,
     };
     let index = ShardIndex::new(0).unwrap();
-    let digest = shard_digest(stripe, index, bytes as u32, checksums);
+    let digest = shard_digest(stripe, index, payload_bytes as u32, checksums);
     let header = ShardHeader {
         stripe,
         index,
-        payload_bytes: bytes as u32,
+        payload_bytes: payload_bytes as u32,
         epoch: Epoch(1),
         disk: DISK_ID,
         digest,
     };
-    assert!(header.write(checksums, crc64, &mut memory[..header_bytes(bytes)]));
-    let Ok(record) = VerifiedRecord::verify(memory, header_bytes(bytes) + bytes) else {
+    assert!(header.write(checksums, crc64, &mut memory[..header_bytes(payload_bytes)]));
+    let Ok(record) = VerifiedRecord::verify(memory, header_bytes(payload_bytes) + payload_bytes)
+    else {
         panic!("the record failed verification")
     };
     let completion_sender = completion_sender.clone();
@@ -154,34 +156,34 @@ fn append(
 fn bench_reads(
     store: &DiskStore<AlignedBuffer>,
     keys: &[ShardKey],
-    bytes: usize,
+    payload_bytes: usize,
     queue_depth: usize,
 ) {
     let (completion_sender, completion_receiver) = channel();
     for _ in 0..queue_depth {
         completion_sender
-            .send(AlignedBuffer::zeroed(fetch_buffer_bytes(bytes)))
+            .send(AlignedBuffer::zeroed(fetch_buffer_bytes(payload_bytes)))
             .unwrap();
     }
-    let count = keys.len().min(20_000) as u64;
-    let (cpu_before, start) = (cpu_time(), Instant::now());
-    for number in 0..count {
+    let read_count = keys.len().min(20_000) as u64;
+    let (initial_cpu_time, started_at) = (cpu_time(), Instant::now());
+    for read_index in 0..read_count {
         let memory = completion_receiver.recv().unwrap();
         let completion_sender = completion_sender.clone();
         // Use a stride coprime to every count, so that reads are not in write order.
-        let key = keys[(number as usize * 7919) % keys.len()];
+        let key = keys[(read_index as usize * 7919) % keys.len()];
         store.fetch(
             FetchRange {
                 key,
                 offset: 0,
-                bytes: bytes as u32,
+                bytes: payload_bytes as u32,
             },
             memory,
             Box::new(move |result| {
-                let Ok(fetched) = result else {
+                let Ok(fetched_shard) = result else {
                     panic!("failed to read a stored shard")
                 };
-                let _ = completion_sender.send(fetched.memory);
+                let _ = completion_sender.send(fetched_shard.memory);
             }),
         );
     }
@@ -190,40 +192,40 @@ fn bench_reads(
     }
     report(
         "read",
-        bytes,
+        payload_bytes,
         queue_depth,
-        count,
+        read_count,
         None,
-        start.elapsed(),
-        cpu_time() - cpu_before,
+        started_at.elapsed(),
+        cpu_time() - initial_cpu_time,
     );
 }
 
 fn report(
     label: &str,
-    bytes: usize,
+    payload_bytes: usize,
     queue_depth: usize,
     count: u64,
     flushes: Option<u64>,
     elapsed: Duration,
     cpu_elapsed: Duration,
 ) {
-    let (seconds, ops) = (elapsed.as_secs_f64(), count as f64);
-    let total_bytes = ops * bytes as f64;
-    let per_flush = flushes.map_or(label.to_owned(), |flushes| {
-        format!("{:.1}", ops / flushes as f64)
+    let (seconds, operation_count) = (elapsed.as_secs_f64(), count as f64);
+    let total_bytes = operation_count * payload_bytes as f64;
+    let appends_per_flush = flushes.map_or(label.to_owned(), |flushes| {
+        format!("{:.1}", operation_count / flushes as f64)
     });
     println!(
-        "{bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {per_flush:>10} {:>9.1} {:>12.1} {:>10.2}",
-        ops / seconds,
+        "{payload_bytes:>9} {queue_depth:>6} {:>11.0} {:>9.1} {appends_per_flush:>10} {:>9.1} {:>12.1} {:>10.2}",
+        operation_count / seconds,
         total_bytes / seconds / 1e6,
-        seconds * 1e6 / ops,
-        cpu_elapsed.as_secs_f64() * 1e6 / ops,
+        seconds * 1e6 / operation_count,
+        cpu_elapsed.as_secs_f64() * 1e6 / operation_count,
         cpu_elapsed.as_secs_f64() * (1u64 << 30) as f64 / total_bytes
     );
 }
 
-/// User and system time of this process, in ticks of 10 ms.
+/// Returns the user plus system CPU time of this process, with a resolution of 10 ms.
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields: Vec<&str> = stat

@@ -3,7 +3,7 @@
 use std::future::Future;
 use tokio::task::{JoinError, JoinHandle};
 
-/// A task that is aborted on drop, at any await point.
+/// A task that is aborted when this handle is dropped. The task may then stop at any await point.
 pub(crate) struct BackgroundTask<T = ()>(JoinHandle<T>);
 
 impl<T: Send + 'static> BackgroundTask<T> {

@@ -1,9 +1,9 @@
-//! Deletes the shards of obsolete metadata backups, complete or not, that a later backup has
-//! superseded.
+//! Deletes the shards of metadata backups, complete or not, that a later backup has made obsolete.
 //!
-//! The cluster configuration group (group 0) decides which backups are retained. A backup unknown
-//! to that group is either newer or from another incarnation of the cluster, and is kept. After a
-//! restore that no operator has confirmed yet, only backups started after the restore are deleted.
+//! Metadata group 0 decides which backups are retained. A backup that is missing from group 0's
+//! history is kept: it either started after the list was fetched, or belongs to another incarnation
+//! of the metadata. After a restore, only backups started since the restore are deleted, until an
+//! operator confirms the restored state.
 
 use crate::OpenDisks;
 use crate::background::BackgroundTask;
@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// Number of copies scanned and deleted per batch.
+/// Number of shard copies scanned per batch.
 const BATCH_COPIES: usize = 1024;
 
 /// Deletes obsolete backups in the background until dropped.
@@ -31,13 +31,13 @@ pub struct BackupRetention {
 impl BackupRetention {
     pub(crate) fn start(open_disks: watch::Receiver<OpenDisks>, metadata: Metadata) -> Self {
         let _task = BackgroundTask::spawn(async move {
-            let mut removals = Removals::new();
+            let mut removal_tasks = RemovalTasks::new();
             loop {
                 sleep(POLL_INTERVAL.scaled()).await;
                 let Some(series) = fetch_backup_series(&metadata).await else {
                     continue;
                 };
-                let last_before_restore = match metadata
+                let last_backup_before_restore = match metadata
                     .cluster_query(ClusterQuery::BackupsBeforeRestore)
                     .await
                 {
@@ -49,10 +49,10 @@ impl BackupRetention {
                 {
                     start_removals(
                         &open_disks.borrow(),
-                        &mut removals,
+                        &mut removal_tasks,
                         series,
                         state_mark.mark,
-                        last_before_restore,
+                        last_backup_before_restore,
                     );
                 }
             }
@@ -80,49 +80,55 @@ async fn fetch_backup_series(metadata: &Metadata) -> Option<BackupSeries> {
 }
 
 /// Removal tasks in progress, one per disk, so that a hung disk does not block the others.
-type Removals = HashMap<DiskId, BackgroundTask<usize>>;
+type RemovalTasks = HashMap<DiskId, BackgroundTask<usize>>;
 
 /// Starts a removal task on each disk that has none running.
 fn start_removals<M: RecordMemory>(
     disks: &HashMap<DiskId, Arc<DiskStore<M>>>,
-    removals: &mut Removals,
-    backups: BackupSeries,
+    removal_tasks: &mut RemovalTasks,
+    series: BackupSeries,
     state_mark: u128,
-    last_before_restore: Option<u64>,
+    last_backup_before_restore: Option<u64>,
 ) {
-    removals.retain(|_, removal| !removal.is_finished());
-    let backups = Arc::new(backups);
-    for (id, store) in disks {
+    removal_tasks.retain(|_, task| !task.is_finished());
+    let backups = Arc::new(series);
+    for (disk_id, store) in disks {
         let (store, backups) = (Arc::clone(store), Arc::clone(&backups));
-        let removal =
-            async move { remove_obsolete(&store, &backups, state_mark, last_before_restore).await };
-        removals
-            .entry(*id)
+        let removal = async move {
+            remove_obsolete_backups(&store, &backups, state_mark, last_backup_before_restore).await
+        };
+        removal_tasks
+            .entry(*disk_id)
             .or_insert_with(|| BackgroundTask::spawn(removal));
     }
 }
 
-/// Deletes all copies of obsolete backups, and returns their number. If the disk does not know this
-/// metadata incarnation, only backups numbered above `last_before_restore` are deleted, and none if
-/// it is `None`. A reinitialised service numbers backups from 1, and would otherwise delete the
-/// backups needed to restore the lost metadata.
-async fn remove_obsolete<M: RecordMemory>(
+/// Deletes the disk's shards of obsolete backups, and returns the number deleted.
+///
+/// Deletes the disk's shards of obsolete backups, and returns the number deleted.
+///
+/// `state_mark` identifies the current incarnation of the metadata. If the disk has stored a
+/// different mark, only backups numbered above `last_backup_before_restore` are deleted, or none if
+/// that is `None`. This protects the backups needed to restore lost metadata, because a
+/// reinitialised metadata service numbers its backups from 1 again.
+async fn remove_obsolete_backups<M: RecordMemory>(
     store: &Arc<DiskStore<M>>,
     backups: &BackupSeries,
     state_mark: u128,
-    last_before_restore: Option<u64>,
+    last_backup_before_restore: Option<u64>,
 ) -> usize {
     let incarnation = store.run_blocking(DiskStore::metadata_incarnation).await;
-    let is_known =
-        matches!(incarnation, Ok(Ok(Some(incarnation))) if incarnation.mark == state_mark);
-    let Some(keep_up_to) = (if is_known {
+    let is_metadata_trusted =
+        matches!(incarnation, Ok(Ok(Some(incarnation))) if incarnation.state_mark == state_mark);
+    let Some(last_protected_backup) = (if is_metadata_trusted {
         Some(0)
     } else {
-        last_before_restore
+        last_backup_before_restore
     }) else {
         return 0;
     };
-    let is_obsolete = |backup| backup > keep_up_to && backups.is_obsolete(backup);
+    let is_obsolete =
+        |backup_number| backup_number > last_protected_backup && backups.is_obsolete(backup_number);
     let lowest_key = |index| ShardKey {
         stripe: chunk_stripe_id(0, 0),
         index,
@@ -142,16 +148,16 @@ async fn remove_obsolete<M: RecordMemory>(
             keys.filter(|key| key.stripe.is_backup() && is_obsolete(key.stripe.lease.0));
         let obsolete_keys: Vec<ShardKey> = obsolete_keys.collect();
         if !obsolete_keys.is_empty() {
-            let count = obsolete_keys.len();
+            let obsolete_count = obsolete_keys.len();
             if let Err(error) = store.delete_async(obsolete_keys).await {
                 tracing::warn!(
                     target_id = %store.id(),
                     %error,
-                    "failed to remove an old metadata backup; will retry"
+                    "failed to delete the shards of an obsolete metadata backup; will retry"
                 );
                 break;
             }
-            removed_count += count;
+            removed_count += obsolete_count;
         }
         cursor = next;
         if cursor.is_none() {
@@ -173,8 +179,8 @@ mod tests {
     use tenfour_types::{ClusterId, Epoch, NodeId};
 
     /// Builds a shard of a backup's catalogue.
-    fn backup_shard_record(backup: u64) -> VerifiedRecord<AlignedBuffer> {
-        let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup, 0));
+    fn backup_shard_record(backup_number: u64) -> VerifiedRecord<AlignedBuffer> {
+        let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup_number, 0));
         let (checksums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
         let digest = shard_digest(stripe, index, 4096, &checksums);
         let header = ShardHeader {
@@ -186,10 +192,11 @@ mod tests {
             digest,
         };
         let mut memory = AlignedBuffer::zeroed(record_bytes(4096));
-        let start = header_bytes(4096);
-        assert!(header.write(&checksums, crc64, &mut memory[..start]));
-        memory[start..start + 4096].copy_from_slice(&payload);
-        VerifiedRecord::verify(memory, start + 4096).unwrap_or_else(|(_, error)| panic!("{error}"))
+        let payload_offset = header_bytes(4096);
+        assert!(header.write(&checksums, crc64, &mut memory[..payload_offset]));
+        memory[payload_offset..payload_offset + 4096].copy_from_slice(&payload);
+        VerifiedRecord::verify(memory, payload_offset + 4096)
+            .unwrap_or_else(|(_, error)| panic!("{error}"))
     }
 
     /// Creates a disk with one shard of each of backups 2 to 5.
@@ -202,9 +209,9 @@ mod tests {
             segment_bytes: 1 << 20,
         };
         let store = Arc::new(DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap());
-        for backup in [2, 3, 4, 5] {
+        for backup_number in [2, 3, 4, 5] {
             store
-                .store_async(backup_shard_record(backup))
+                .store_async(backup_shard_record(backup_number))
                 .await
                 .unwrap();
         }
@@ -242,21 +249,26 @@ mod tests {
             flush_delay: Duration::from_secs(100),
             ..Faults::default()
         });
-        let mut removals = Removals::new();
+        let mut removal_tasks = RemovalTasks::new();
         for _ in 0..2 {
-            start_removals(&disks, &mut removals, backup_series(), 1, Some(0));
-            while !removals[&DiskId(2)].is_finished() {
+            start_removals(&disks, &mut removal_tasks, backup_series(), 1, Some(0));
+            while !removal_tasks[&DiskId(2)].is_finished() {
                 sleep(Duration::from_millis(10)).await;
             }
         }
         let remaining_shards = [1, 2].map(|id| disks[&DiskId(id)].status().shards);
         assert_eq!(
-            (remaining_shards, removals[&DiskId(1)].is_finished()),
+            (remaining_shards, removal_tasks[&DiskId(1)].is_finished()),
             ([4, 1], false)
         );
         hung_disk.set_faults(Faults::default());
         assert_eq!(
-            removals.get_mut(&DiskId(1)).unwrap().join().await.unwrap(),
+            removal_tasks
+                .get_mut(&DiskId(1))
+                .unwrap()
+                .join()
+                .await
+                .unwrap(),
             3
         );
     }
@@ -269,34 +281,40 @@ mod tests {
             backup_series(),
         );
         assert_eq!(
-            remove_obsolete(&store, &backups, 1, None).await,
+            remove_obsolete_backups(&store, &backups, 1, None).await,
             0,
-            "the disk knows no metadata incarnation"
+            "nothing should be removed while the disk has no stored metadata incarnation"
         );
         store
             .save_incarnation(&MetadataIncarnation {
-                mark: 2,
+                state_mark: 2,
                 applied_indexes: BTreeMap::new(),
             })
             .unwrap();
         assert_eq!(
-            remove_obsolete(&store, &backups, 1, None).await,
+            remove_obsolete_backups(&store, &backups, 1, None).await,
             0,
-            "the disk knows a different incarnation"
+            "nothing should be removed while the disk stores a different metadata incarnation"
         );
         assert_eq!(
-            remove_obsolete(&store, &backups, 1, Some(3)).await,
+            remove_obsolete_backups(&store, &backups, 1, Some(3)).await,
             1,
-            "backups started after the restore are removed"
+            "obsolete backups started after the restore should be removed"
         );
         backups.full.last_started = 3;
         assert_eq!(
-            remove_obsolete(&store, &backups, 2, Some(3)).await,
+            remove_obsolete_backups(&store, &backups, 2, Some(3)).await,
             1,
-            "a full backup in progress is kept"
+            "a full backup in progress should be kept"
         );
         backups.full.last_started = 6;
-        assert_eq!(remove_obsolete(&store, &backups, 2, Some(3)).await, 1);
-        assert_eq!(remove_obsolete(&store, &backups, 2, Some(3)).await, 0);
+        assert_eq!(
+            remove_obsolete_backups(&store, &backups, 2, Some(3)).await,
+            1
+        );
+        assert_eq!(
+            remove_obsolete_backups(&store, &backups, 2, Some(3)).await,
+            0
+        );
     }
 }

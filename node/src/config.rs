@@ -5,34 +5,36 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{ClusterKey, ListenEndpoint, Tunables};
-use tenfour_types::limits::{NODE_OUT_AFTER_MS, SLOTS_PER_PEER};
+use tenfour_types::limits::{NODE_OUT_AFTER_MS, STAGING_SLOTS_PER_PEER};
 use tenfour_types::{ClusterId, DiskId, NodeId};
 
-/// Default size of a node's staging memory.
+/// Default size of a node's staging memory, the buffers through which shards are received and sent.
 pub const STAGING_BYTES_DEFAULT: usize = 256 << 20;
 /// Default segment size.
 pub const SEGMENT_BYTES_DEFAULT: u32 = 64 << 20;
 
-/// Minimum registered memory for repair: one stripe with the largest shards.
+/// Minimum registered memory for repair: enough for one stripe with the largest shards.
 pub const REPAIR_BYTES_MIN: usize = 32 << 20;
-/// Default repair memory; 0 sizes it by the number of disks.
+/// Default repair memory; 0 means that the size is derived from the number of disks.
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
 /// Upper limit of the automatically sized repair memory.
 const REPAIR_BYTES_AUTO_MAX: usize = 512 << 20;
-/// Default read rate of repair; 0 uses the spare bandwidth of disks and links.
+/// Default read rate of repair; 0 means that repair uses the spare bandwidth of disks and links.
 pub const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 0;
-/// Default read rate for moving shards that are not lost.
+/// Default read rate for rebalancing, which moves shards that are not lost.
 pub const REBALANCE_BYTES_PER_SECOND_DEFAULT: u64 = 128 << 20;
 
 /// Resource limits of repair.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RepairConfig {
-    /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`], or 0 for that amount
-    /// per disk.
+    /// Registered memory used during repair: at least [`REPAIR_BYTES_MIN`]. The value 0 selects
+    /// [`REPAIR_BYTES_MIN`] per disk, up to a fixed limit.
     pub memory_bytes: usize,
-    /// Read rate from other nodes; 0 uses the spare bandwidth of disks and links.
+    /// Maximum rate at which repair reads from other nodes; 0 means that repair uses the spare
+    /// bandwidth of disks and links.
     pub bytes_per_second: u64,
-    /// Read rate for moving shards that are not lost, unless an operator sets a cluster-wide pace.
+    /// Maximum read rate for rebalancing (moving shards that are not lost), unless an operator sets
+    /// a cluster-wide rate.
     pub rebalance_bytes_per_second: u64,
 }
 
@@ -59,30 +61,32 @@ impl RepairConfig {
 }
 
 /// Default scan rate of garbage collection.
-pub const COLLECT_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
+pub const GC_COPIES_PER_SECOND_DEFAULT: u64 = 20_000;
 
 /// Default compaction rate per disk.
 pub const COMPACTION_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 /// Default pause between garbage collection rounds.
-pub const COLLECT_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
+pub const GC_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Resource limits of garbage collection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct GcConfig {
     /// Copies checked against the metadata per second, over all disks; 0 for unlimited.
     pub copies_per_second: u64,
-    /// Compaction rate per disk while it is not nearly full; 0 for unlimited.
+    /// Maximum compaction rate per disk; 0 for unlimited. Does not apply while the disk is nearly
+    /// full.
     pub compaction_bytes_per_second: u64,
-    /// Pause between rounds, and between checks whether a round is needed.
+    /// Pause between rounds (passes over all copies). Also the interval at which the collector
+    /// checks whether a round is needed.
     pub pause: Duration,
 }
 
 impl Default for GcConfig {
     fn default() -> Self {
         Self {
-            copies_per_second: COLLECT_COPIES_PER_SECOND_DEFAULT,
+            copies_per_second: GC_COPIES_PER_SECOND_DEFAULT,
             compaction_bytes_per_second: COMPACTION_BYTES_PER_SECOND_DEFAULT,
-            pause: COLLECT_PAUSE_DEFAULT,
+            pause: GC_PAUSE_DEFAULT,
         }
     }
 }
@@ -95,7 +99,7 @@ pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 64 << 20;
 /// Configuration of periodic scrubbing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubConfig {
-    /// Time in which every shard is verified; `None` scrubs only on an operator's request.
+    /// Period within which every shard is verified; `None` scrubs only on an operator's request.
     pub cycle: Option<Duration>,
     /// Maximum read rate per disk; 0 for unlimited.
     pub bytes_per_second: u64,
@@ -116,29 +120,30 @@ pub const HUNG_DISK_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3600);
 /// A node's identity, endpoints, disks and limits.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Peers and directories of other clusters are rejected.
+    /// The node's cluster. Peers and disk directories of other clusters are rejected.
     pub cluster: ClusterId,
     /// The key with which peers authenticate.
     pub cluster_key: ClusterKey,
     pub node: NodeId,
-    /// Where the shard service listens, in order of preference; connections of every provider share
-    /// the registered memory.
+    /// The endpoints on which the shard service listens, in order of preference. Connections of all
+    /// providers share the registered memory.
     pub fabric: Vec<ListenEndpoint>,
     pub disks: Vec<DiskConfig>,
-    /// The newest known map, applied before the first peer is served. [`crate::Node::set_map`]
-    /// supplies later ones.
+    /// The newest known cluster map, which is applied before the first peer is served.
+    /// [`crate::Node::set_map`] supplies later maps.
     pub map: Arc<ClusterMap>,
     /// Registered memory: three quarters for staging slots, the rest for reads.
     pub staging_bytes: usize,
-    /// Staging slots per peer while memory lasts; later peers get fewer, down to one.
+    /// Number of staging slots per peer. When staging memory runs short, newly connected peers get
+    /// fewer, but at least one.
     pub slots_per_peer: u16,
     /// Segment size of new disks.
     pub segment_bytes: u32,
-    /// How long a known disk may be missing after startup before it is marked lost. By default, the
-    /// time after which an unresponsive node is marked out.
+    /// How long a known disk may be missing after startup before it is marked lost. Defaults to the
+    /// timeout after which an unresponsive node is marked out.
     pub missing_disk_timeout: Duration,
-    /// How long a disk may be unresponsive while being opened before it is marked lost. A disk that
-    /// makes progress has no time limit.
+    /// How long opening a disk may go without progress before the disk is marked lost. There is no
+    /// time limit as long as opening makes progress.
     pub hung_disk_timeout: Duration,
     /// Serve only metadata backups, for a restore while the metadata service is down
     /// ([`crate::offline_recovery`]).
@@ -156,11 +161,11 @@ pub struct DiskConfig {
     pub id: DiskId,
     /// The disk's directory, which must exist.
     pub dir: PathBuf,
-    /// Maximum total size of its segments.
+    /// Maximum total size of the disk's segments.
     pub capacity_bytes: u64,
-    /// Set if the id was never used, so that an empty directory may be initialised as this disk.
-    /// Otherwise an empty directory is rejected, since it could be a wiped or unmounted disk. A
-    /// directory that already holds this disk id is always opened.
+    /// Whether an empty directory may be initialised as this disk. Set only if the id has never
+    /// been used. Otherwise an empty directory is rejected, since it could be a wiped or unmounted
+    /// disk. A directory that already holds this disk id is always opened.
     pub may_create: bool,
 }
 
@@ -175,7 +180,7 @@ impl NodeConfig {
             disks: Vec::new(),
             map: Arc::default(),
             staging_bytes: STAGING_BYTES_DEFAULT,
-            slots_per_peer: SLOTS_PER_PEER,
+            slots_per_peer: STAGING_SLOTS_PER_PEER,
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             missing_disk_timeout: Duration::from_millis(NODE_OUT_AFTER_MS),
             hung_disk_timeout: HUNG_DISK_TIMEOUT_DEFAULT,

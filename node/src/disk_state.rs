@@ -1,21 +1,23 @@
-//! Why a configured disk is not in service. The disk opener records it, and the service uses it in
-//! responses.
+//! Why a configured disk is not in service. The disk opener records the reason, and the shard
+//! service uses it when it responds to requests for the disk.
 
 use crate::store::Progress;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tenfour_types::DiskId;
 
-/// The state of a configured disk that is not open. The reasons omit the disk's name.
+/// The state of a configured disk that is not open. The reason strings do not include the disk's
+/// name.
 #[derive(Clone, Debug)]
 pub(crate) enum DiskOpenState {
     /// Opening is in progress.
     Opening(Arc<Progress>),
     /// Still opening, but unresponsive for so long that the disk counts as lost.
     Hung,
-    /// The disk may not be mounted yet, or may need an operator's attention.
+    /// Opening failed. The disk may not be mounted yet, or may need an operator's attention.
     OpenFailed(String),
-    /// The directory holds a different disk, of this node or another.
+    /// The directory holds a different disk, of this node or another. The fields are that disk's id
+    /// and the reason.
     Misplaced(DiskId, String),
 }
 

@@ -1,15 +1,17 @@
-//! Opens a node's disks independently: an open disk is served however long the others take, and a
-//! missing disk is awaited.
+//! Opens a node's disks independently of each other. An open disk is served however long the others
+//! take, and the node waits for missing disks to appear.
 //!
-//! Opening takes seconds, or many minutes if all segment headers must be read. A disk is marked as
-//! lost only after a long time without a response, and without affecting the others. Invariant: a
-//! disk that appears in time is never reported as lost, since a lost disk is never trusted again.
+//! Opening takes seconds, or many minutes if all segment headers must be read. A disk that does not
+//! respond is marked as lost only after a long timeout, and the other disks are not affected.
+//!
+//! Invariant: a disk that appears in time is never reported as lost. This matters because a lost
+//! disk is never trusted again.
 
 use crate::StartError;
 use crate::config::{DiskConfig, NodeConfig};
 use crate::disk::Disk;
 use crate::disk_state::{DiskOpenState, DiskOpenStates};
-use crate::missing::{is_missing, wait_for_any_disk};
+use crate::missing::{is_missing_disk_error, wait_for_any_disk};
 use crate::service::NodeState;
 use crate::store::{DiskSettings, DiskStore, OnPoison, OpenError, Progress, SUPERBLOCK};
 use std::collections::BTreeMap;
@@ -25,26 +27,26 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// How long to retry a disk that is locked: the node's previous process may not have released it
-/// yet.
+/// How long to retry a locked disk at `FAST_RETRY_INTERVAL`. The node's previous process may not
+/// have released the lock yet.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Retry interval after `IN_USE_TIMEOUT`. A killed process exits, and releases its disks, only once
-/// all of its disks have responded.
-const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
+const FAST_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Retry interval once `IN_USE_TIMEOUT` has passed. A disk can stay locked for a long time, because
+/// a killed process exits only after all its disk I/O has returned.
+const SLOW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Once the first disk is open, the node waits this long for the others before it starts serving.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
-/// If no disk is open after this long, the node starts without one. A node that cannot start and is
-/// being restarted in a loop exits sooner.
+/// If no disk is open after this long, the node starts without one. If every disk fails before
+/// then, startup fails at once.
 pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to wait for the other disks to open before a disk is marked lost, since it may turn up
-/// in one of their directories.
+/// How long to wait for the other disks to open before a disk is marked lost. Opening them may show
+/// that the disk is mounted in another disk's directory.
 const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// If the index lacks more segments than this, the disk is served while they are replayed. A crash
-/// alone never leaves this many segments unindexed.
+/// If more segments than this are missing from the index, they are replayed in the background while
+/// the disk is served. A crash alone never leaves this many segments unindexed.
 const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
-/// Maximum length of a disk's reason in a heartbeat.
+/// Maximum length of the text in a heartbeat that says why a disk is offline.
 const REASON_CHARS_MAX: usize = 300;
 
 type OpenFn = dyn Fn(&DiskConfig, &Progress) -> Result<DiskStore<Buffer>, OpenError> + Send + Sync;
@@ -104,7 +106,9 @@ fn offline_disk(disk_config: &DiskConfig, is_opening: bool, reason: String) -> O
 fn describe_progress(activity: &str, progress: &Progress) -> String {
     match progress.segments() {
         (_, 0) => activity.to_owned(),
-        (segments_read, total) => format!("{activity}: {segments_read} of {total} segments read"),
+        (segments_read, total_segments) => {
+            format!("{activity}: {segments_read} of {total_segments} segments read")
+        }
     }
 }
 
@@ -116,7 +120,8 @@ pub(crate) struct DiskOpener {
 
 struct Shared {
     node_state: Arc<NodeState>,
-    /// Open errors by position in the configuration; reported if no disk opens.
+    /// The error of each disk that failed to open, by the disk's position in the configuration. One
+    /// of them is reported if no disk opens.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
     open_disk: Box<OpenFn>,
     on_poison: OnPoison,
@@ -160,8 +165,9 @@ impl DiskOpener {
         }
     }
 
-    /// Resolves when the node can serve: all disks have opened or failed, or one is open and the
-    /// others are slow, or none is open after `first_disk_timeout`.
+    /// Resolves when the node can start serving. That is when every disk has opened or failed, when
+    /// `STRAGGLER_TIMEOUT` has passed since the first disk opened, or after `first_disk_timeout`.
+    /// Fails if every disk has failed.
     pub(crate) async fn wait_until_ready(
         &self,
         first_disk_timeout: Duration,
@@ -184,7 +190,7 @@ impl DiskOpener {
         }
     }
 
-    /// Resolves if no disk can be opened.
+    /// Resolves once every disk has failed to open. Never resolves if any disk opens.
     pub(crate) async fn wait_until_all_failed(&self) -> StartError {
         self.shared.wait_until_settled().await;
         match self.shared.startup_error() {
@@ -196,7 +202,7 @@ impl DiskOpener {
     fn opening_disks(&self) -> Vec<DiskId> {
         let disk_states = self.shared.node_state.disk_states.borrow();
         let opening_disks = disk_states.iter().filter(|(_, state)| state.is_opening());
-        opening_disks.map(|(id, _)| *id).collect()
+        opening_disks.map(|(disk_id, _)| *disk_id).collect()
     }
 
     /// Stops opening disks.
@@ -221,19 +227,20 @@ impl Shared {
 
     /// Resolves when no disk is being opened.
     async fn wait_until_settled(&self) {
-        let is_settled = |states: &DiskOpenStates| !states.values().any(DiskOpenState::is_opening);
+        let is_none_opening =
+            |states: &DiskOpenStates| !states.values().any(DiskOpenState::is_opening);
         // Cannot fail: `self` holds the sender.
         let _ = self
             .node_state
             .disk_states
             .subscribe()
-            .wait_for(is_settled)
+            .wait_for(is_none_opening)
             .await;
     }
 
     /// Opens a disk, retrying while it is missing, read-only or in use.
     async fn open_with_retries(self: Arc<Self>, position: usize, disk_config: DiskConfig) {
-        let (mut read_only_since, mut is_transient) = (None, false);
+        let (mut first_read_only_at, mut is_transient) = (None, false);
         loop {
             let error = match self.open_in_thread(&disk_config, is_transient).await {
                 Ok(store) => {
@@ -242,14 +249,16 @@ impl Shared {
                 Err(error) => error,
             };
             let is_missing = !disk_config.may_create && error.is_missing();
-            // A read-only disk may merely be mounted wrongly, so it gets the same grace period as a
-            // missing one.
+            // A read-only disk may merely be mounted with the wrong options, so it gets the same
+            // grace period as a missing disk.
             let is_in_grace_period = error.is_read_only()
-                && read_only_since.get_or_insert_with(Instant::now).elapsed()
+                && first_read_only_at
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
                     < self.missing_disk_timeout;
             is_transient = is_in_grace_period || error.is_retryable();
             let is_lost =
-                !disk_config.may_create && !is_missing && !is_transient && error.is_loss();
+                !disk_config.may_create && !is_missing && !is_transient && error.is_disk_lost();
             tracing::error!(
                 target_id = %disk_config.id,
                 %error,
@@ -271,7 +280,7 @@ impl Shared {
                 self.mark_lost(&disk_config).await;
             }
             if is_transient {
-                sleep(REOPEN_INTERVAL.scaled()).await;
+                sleep(SLOW_RETRY_INTERVAL.scaled()).await;
                 continue;
             }
             if !is_missing || !self.wait_for_disk(&disk_config).await {
@@ -291,8 +300,8 @@ impl Shared {
             .send_modify(|states| drop(states.insert(disk_config.id, state)));
     }
 
-    /// Returns whether a missing disk appears in time. If not, marks it as lost, unless it is in
-    /// another disk's directory.
+    /// Waits for a missing disk, and returns whether it appeared in time. On timeout, calls
+    /// `mark_lost`.
     async fn wait_for_disk(&self, disk_config: &DiskConfig) -> bool {
         if timeout(
             self.missing_disk_timeout,
@@ -307,8 +316,8 @@ impl Shared {
         false
     }
 
-    /// Marks a disk as lost, unless it is in another disk's directory. Waits briefly for the other
-    /// disks to open, which reveals such a mix-up.
+    /// Marks a disk as lost, unless it is found in another disk's directory. First waits briefly
+    /// for the other disks to open, since only opening them reveals such a mix-up.
     async fn mark_lost(&self, disk_config: &DiskConfig) {
         let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
         let is_misplaced = |state: &DiskOpenState| matches!(state, DiskOpenState::Misplaced(found_disk, _) if *found_disk == disk_config.id);
@@ -322,28 +331,28 @@ impl Shared {
             tracing::error!(
                 target_id = %disk_config.id,
                 folder = %disk_config.dir.display(),
-                "marking a disk as lost: it is still missing"
+                "marking a disk as lost: it is still missing, or failed to open with a permanent error"
             );
             (self.on_poison)(disk_config.id);
         }
     }
 
-    /// Opens a disk on its own thread, with no time limit while it makes progress. A disk that
-    /// hangs is marked as lost, but is still served if it opens later, since it may hold the last
+    /// Opens a disk on its own thread, with no time limit while opening makes progress. A disk that
+    /// hangs is marked as lost. It is still served if it opens later, since it may hold the last
     /// good copy of a shard.
     async fn open_in_thread(
         self: &Arc<Self>,
         disk_config: &DiskConfig,
-        was_in_use: bool,
+        is_retry: bool,
     ) -> Result<DiskStore<Buffer>, StartError> {
         let progress = Arc::<Progress>::default();
         let _cancel_guard = CancelOnDrop(Arc::clone(&progress));
         let (sender, mut receiver) = oneshot::channel();
-        let (this, target_config, thread_progress) =
+        let (shared, thread_disk_config, thread_progress) =
             (Arc::clone(self), disk_config.clone(), Arc::clone(&progress));
-        let open_task =
-            move || drop(sender.send((this.open_disk)(&target_config, &thread_progress)));
-        let start_error = |source: OpenError| {
+        let open_fn =
+            move || drop(sender.send((shared.open_disk)(&thread_disk_config, &thread_progress)));
+        let to_start_error = |source: OpenError| {
             let (disk_id, dir) = (disk_config.id, disk_config.dir.clone());
             StartError::Disk {
                 disk: disk_id,
@@ -353,33 +362,34 @@ impl Shared {
         };
         std::thread::Builder::new()
             .name(format!("open-{}", disk_config.id))
-            .spawn(open_task)
-            .map_err(|error| start_error(error.into()))?;
-        // A disk that was in use stays reported as out of service, not as opening, until it
-        // responds. Otherwise each retry would reset the alert.
+            .spawn(open_fn)
+            .map_err(|error| to_start_error(error.into()))?;
+        // On a retry after a transient error, keep reporting the disk as out of service, rather
+        // than as opening, until opening makes progress. Otherwise each retry would reset the
+        // alert.
         let deadline = Instant::now()
-            + if was_in_use {
-                REOPEN_INTERVAL.scaled()
+            + if is_retry {
+                SLOW_RETRY_INTERVAL.scaled()
             } else {
                 Duration::ZERO
             };
-        while progress.steps() == 0 && Instant::now() < deadline {
-            if let Ok(result) = timeout(RETRY_INTERVAL, &mut receiver).await {
+        while progress.step_count() == 0 && Instant::now() < deadline {
+            if let Ok(result) = timeout(FAST_RETRY_INTERVAL, &mut receiver).await {
                 return result
                     .map_err(|_| StartError::Panicked)?
-                    .map_err(start_error);
+                    .map_err(to_start_error);
             }
         }
         self.set_state(disk_config, DiskOpenState::Opening(Arc::clone(&progress)));
-        let (mut last_step_count, mut is_lost) = (progress.steps(), false);
+        let (mut last_step_count, mut is_lost) = (progress.step_count(), false);
         loop {
             match timeout(self.hung_disk_timeout, &mut receiver).await {
                 Ok(result) => {
                     return result
                         .map_err(|_| StartError::Panicked)?
-                        .map_err(start_error);
+                        .map_err(to_start_error);
                 }
-                Err(_) if !is_lost && progress.steps() == last_step_count => {
+                Err(_) if !is_lost && progress.step_count() == last_step_count => {
                     tracing::error!(
                         target_id = %disk_config.id,
                         folder = %disk_config.dir.display(),
@@ -390,7 +400,7 @@ impl Shared {
                     self.set_state(disk_config, DiskOpenState::Hung);
                     (self.on_poison)(disk_config.id);
                 }
-                Err(_) => last_step_count = progress.steps(),
+                Err(_) => last_step_count = progress.step_count(),
             }
         }
     }
@@ -412,11 +422,13 @@ fn open_disk_with_retries<D: Disk>(
     on_poison: &OnPoison,
     progress: &Progress,
 ) -> Result<DiskStore<Buffer>, OpenError> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         match try_open(config, disk_config, open_device, on_poison, progress) {
-            Err(error) if error.is_retryable() && started.elapsed() < IN_USE_TIMEOUT.scaled() => {
-                std::thread::sleep(RETRY_INTERVAL);
+            Err(error)
+                if error.is_retryable() && started_at.elapsed() < IN_USE_TIMEOUT.scaled() =>
+            {
+                std::thread::sleep(FAST_RETRY_INTERVAL);
             }
             result => return result,
         }
@@ -438,7 +450,7 @@ fn try_open<D: Disk>(
         segment_bytes: config.segment_bytes,
     };
     let disk = open_device(disk_config).map_err(|error| {
-        match !disk_config.may_create && is_missing(disk_config, &error) {
+        match !disk_config.may_create && is_missing_disk_error(disk_config, &error) {
             true => OpenError::Missing,
             false => error.into(),
         }
@@ -482,10 +494,10 @@ mod tests {
             may_create: true,
         }];
         let node_state = Arc::new(NodeState::new(&config));
-        let (gate_sender, gate) = mpsc::channel::<()>();
-        let gate = parking_lot::Mutex::new(gate);
+        let (gate_sender, gate_receiver) = mpsc::channel::<()>();
+        let gate_receiver = parking_lot::Mutex::new(gate_receiver);
         let open_device = move |disk_config: &DiskConfig| {
-            gate.lock().recv().map_err(io::Error::other)?;
+            gate_receiver.lock().recv().map_err(io::Error::other)?;
             RealDisk::open(&disk_config.dir)
         };
         let opener = DiskOpener::open(&config, &node_state, open_device, Arc::new(|_| {}));
@@ -493,10 +505,12 @@ mod tests {
             .wait_until_ready(Duration::from_millis(50))
             .await
             .unwrap();
-        let offline_list = offline_disks(&config, &node_state);
+        let reported_disks = offline_disks(&config, &node_state);
         assert!(
-            offline_list.len() == 1 && offline_list[0].is_opening && offline_list[0].disk == id,
-            "{offline_list:?}"
+            reported_disks.len() == 1
+                && reported_disks[0].is_opening
+                && reported_disks[0].disk == id,
+            "{reported_disks:?}"
         );
         gate_sender.send(()).unwrap();
         node_state.wait_for_any_open_disk().await;

@@ -1,14 +1,20 @@
 //! The storage node: shards on disk, and the shard service.
 //!
-//! Start at `service` for the handling of requests, and at [`store`] for the storage of shards.
+//! To read the code, start at `service` for the handling of requests, and at [`store`] for the
+//! storage of shards. Only `disk` accesses files, only `store` knows their formats, and only
+//! `service` accepts requests from peers.
 //!
 //! [`Node::start`] opens the disks, registers staging memory, listens, and serves gateways and
-//! repairing nodes until [`Node::shutdown`]. Only `disk` accesses files, only `store` knows their
-//! formats, and only `service` accepts requests from peers. `repair` rebuilds shards
-//! ([`Node::start_repair`]), `collect` removes garbage ([`Node::start_gc`]), `backups` removes old
-//! metadata backups ([`Node::start_backup_retention`]), and `scrub` periodically verifies all
-//! shards ([`Node::start_scrub`]). `offline_recovery` reads disks without the metadata service. The
-//! crate knows nothing of buckets, users or S3; the caller registers the node and sends its
+//! repairing nodes until [`Node::shutdown`]. Background work is started separately:
+//!
+//! - `repair` rebuilds shards ([`Node::start_repair`]).
+//! - `collect` removes garbage ([`Node::start_gc`]).
+//! - `backups` removes old metadata backups ([`Node::start_backup_retention`]).
+//! - `scrub` periodically verifies all shards ([`Node::start_scrub`]).
+//!
+//! `offline_recovery` reads disks without the metadata service.
+//!
+//! The crate knows nothing of buckets, users or S3. The caller registers the node and sends its
 //! heartbeats, using [`Node::disk_statuses`], [`Node::watch_poisoned_disks`] and [`Node::set_map`].
 
 mod background;
@@ -30,7 +36,7 @@ mod stripe_table;
 mod topology;
 
 pub use backups::BackupRetention;
-pub use collect::Collector;
+pub use collect::GarbageCollector;
 pub use config::{DiskConfig, GcConfig, NodeConfig, RepairConfig, ScrubConfig};
 pub use missing::wait_for_any_disk;
 pub use repair::Repair;
@@ -81,9 +87,10 @@ impl Node {
         open_device: impl Fn(&DiskConfig) -> io::Result<D> + Send + Sync + 'static,
     ) -> Result<Self, StartError> {
         service::validate_config(&config)?;
-        let (poisoned_sender, poisoned_disks) = watch::channel(Vec::new());
-        let on_poison: OnPoison =
-            Arc::new(move |disk_id| poisoned_sender.send_modify(|disk_ids| disk_ids.push(disk_id)));
+        let (poisoned_disks_sender, poisoned_disks) = watch::channel(Vec::new());
+        let on_poison: OnPoison = Arc::new(move |disk_id| {
+            poisoned_disks_sender.send_modify(|disk_ids| disk_ids.push(disk_id));
+        });
         let state = Arc::new(NodeState::new(&config));
         state.epoch_check.set_map(&config.map);
         let disk_opener = DiskOpener::open(&config, &state, open_device, on_poison);
@@ -129,13 +136,13 @@ impl Node {
             None => self
                 .unopened_disks()
                 .into_iter()
-                .find(|(id, _)| *id == disk_id)
+                .find(|(unopened_disk_id, _)| *unopened_disk_id == disk_id)
                 .map(|(_, reason)| reason),
         }
     }
 
-    /// Returns the disks that failed to open, with the reasons. Those whose shards are lost are
-    /// also in [`Node::watch_poisoned_disks`]; the others wait to be mounted, or for a corrected
+    /// Returns the disks that failed to open, with the reasons. Disks whose shards are lost also
+    /// appear in [`Node::watch_poisoned_disks`]. The others need to be mounted, or need a corrected
     /// configuration and a restart.
     pub fn unopened_disks(&self) -> Vec<(DiskId, String)> {
         let failed_disks = self
@@ -143,18 +150,18 @@ impl Node {
             .into_iter()
             .filter(|disk| !disk.is_opening);
         let unopened_disks = failed_disks.filter(|disk| self.state.disk(disk.disk).is_none());
-        let describe =
+        let describe_disk =
             |OfflineDisk {
-                 disk: target,
+                 disk: disk_id,
                  dir,
                  reason,
                  ..
-             }| { (target, format!("disk {target} in {dir}: {reason}")) };
-        unopened_disks.map(describe).collect()
+             }| { (disk_id, format!("disk {disk_id} in {dir}: {reason}")) };
+        unopened_disks.map(describe_disk).collect()
     }
 
-    /// Returns disks found in directories that are configured for other disks. They are neither
-    /// served nor lost.
+    /// Returns the disks that were found in a directory configured for another disk. Such disks are
+    /// neither served nor marked as lost.
     pub fn misplaced_disks(&self) -> Vec<DiskId> {
         let disk_states = self.state.disk_states.borrow();
         let disk_ids = disk_states.values().filter_map(|state| match state {
@@ -169,8 +176,8 @@ impl Node {
         disks::offline_disks(&self.config, &self.state)
     }
 
-    /// Returns whether no disk is served yet but some are opening, so that requests to this node
-    /// are pointless for now.
+    /// Returns true if no disk is served yet but some are still opening. Until one opens, the node
+    /// cannot serve any request.
     pub fn is_opening(&self) -> bool {
         let is_any_served = self
             .state
@@ -190,14 +197,15 @@ impl Node {
         self.state.watch_open_disks()
     }
 
-    /// Watches the disks that were lost at startup or poisoned since. A missing disk counts as lost
-    /// only after [`NodeConfig::missing_disk_timeout`].
+    /// Watches the disks that were lost at startup, or later poisoned (taken out of service after a
+    /// fatal error). A missing disk counts as lost only after [`NodeConfig::missing_disk_timeout`].
     pub fn watch_poisoned_disks(&self) -> watch::Receiver<Vec<DiskId>> {
         self.poisoned_disks.clone()
     }
 
-    /// Applies a newer map; older maps are ignored. Requests based on older maps are then rejected
-    /// where that saves work, and disks that were marked out stop serving.
+    /// Applies a newer cluster map; older maps are ignored. From then on, disks that the map marks
+    /// out stop serving. A request based on an older map is rejected if executing it would be
+    /// wasted work.
     pub fn set_map(&self, map: &Arc<ClusterMap>) {
         self.state.epoch_check.set_map(map);
     }
@@ -210,9 +218,9 @@ impl Node {
             .for_each(|store| store.set_feature_level(feature_level));
     }
 
-    /// Returns a disk that served this cluster before, but is unknown to a metadata service that
-    /// was reinitialized. If there is such a disk, the node must not join that service or keep
-    /// running with it.
+    /// Detects a reinitialized metadata service: returns a disk that has served this cluster before
+    /// but is unknown to the service. If there is such a disk, the node must not join that service
+    /// or keep running with it.
     pub async fn find_disk_unknown_to_metadata(
         &self,
         metadata: &Metadata,
@@ -221,36 +229,36 @@ impl Node {
     }
 
     /// Returns an open disk, for scrub, repair and garbage collection.
-    pub fn disk(&self, id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
-        self.state.disk(id)
+    pub fn disk(&self, disk_id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
+        self.state.disk(disk_id)
     }
 
-    /// Starts repairing this node's shards, and reconstructing shards for other nodes, until the
-    /// result is dropped.
+    /// Starts repairing this node's shards, and reconstructing shards for other nodes. Runs until
+    /// the returned handle is dropped.
     pub fn start_repair(&self, metadata: Metadata) -> Repair {
         let repair = Repair::start(&self.config, self.state.watch_open_disks(), metadata);
-        self.state.set_helper(repair.helper());
+        self.state.set_reconstructor(repair.helper());
         repair
     }
 
-    /// Runs garbage collection until the result is dropped.
-    pub fn start_gc(&self, metadata: Metadata) -> Collector {
-        Collector::start(&self.config, self.state.watch_open_disks(), metadata)
+    /// Runs garbage collection until the returned handle is dropped.
+    pub fn start_gc(&self, metadata: Metadata) -> GarbageCollector {
+        GarbageCollector::start(&self.config, self.state.watch_open_disks(), metadata)
     }
 
-    /// Removes old metadata backups from the node's disks, until the result is dropped.
+    /// Removes old metadata backups from the node's disks, until the returned handle is dropped.
     pub fn start_backup_retention(&self, metadata: Metadata) -> BackupRetention {
         BackupRetention::start(self.state.watch_open_disks(), metadata)
     }
 
-    /// Records the addresses of all nodes and metadata replicas on the node's disks, until the
-    /// result is dropped.
+    /// Records the addresses of all nodes and metadata replicas on this node's disks, until the
+    /// returned handle is dropped.
     pub fn start_topology_recorder(&self, metadata: Metadata) -> TopologyRecorder {
         TopologyRecorder::start(Arc::clone(&self.state), metadata)
     }
 
-    /// Periodically verifies all shards, until the result is dropped. [`Node::start_repair`]
-    /// rebuilds the bad ones.
+    /// Periodically verifies all shards, until the returned handle is dropped.
+    /// [`Node::start_repair`] rebuilds the damaged shards.
     pub fn start_scrub(&self, metadata: &Metadata) -> Scrub {
         Scrub::start(&self.config, self.state.watch_open_disks(), metadata)
     }
@@ -268,7 +276,7 @@ impl Node {
             state.open_disks().values().for_each(|store| store.close());
         });
         if close_task.await.is_err() {
-            tracing::error!("panicked while closing the disks");
+            tracing::error!("the thread that closes the node's disks panicked");
         }
     }
 }
@@ -276,8 +284,8 @@ impl Node {
 /// Why a node cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// No disk can be opened. This is the first error, preferring disks that are not merely
-    /// missing.
+    /// No disk can be opened. Holds the error of the first configured disk that is not merely
+    /// missing, or else that of the first disk.
     #[error("failed to open disk {disk} in {}: {source}", dir.display())]
     Disk {
         disk: DiskId,
@@ -297,7 +305,7 @@ pub enum StartError {
         source: tenfour_rdma::ListenError,
     },
     /// A bug: opening a disk panicked.
-    #[error("panicked while opening a disk")]
+    #[error("internal error: the thread that opens a disk panicked")]
     Panicked,
 }
 
@@ -307,16 +315,16 @@ impl StartError {
         matches!(self, Self::Disk { source, .. } if source.is_retryable())
     }
 
-    fn is_loss(&self) -> bool {
-        matches!(self, Self::Disk { source, .. } if source.is_loss())
+    fn is_disk_lost(&self) -> bool {
+        matches!(self, Self::Disk { source, .. } if source.is_data_loss())
     }
 
     fn is_read_only(&self) -> bool {
         matches!(self, Self::Disk { source, .. } if source.is_read_only())
     }
 
-    /// Returns whether all disks are merely missing, as when they are not mounted yet.
-    /// [`wait_for_any_disk`] waits for them.
+    /// Returns whether the error is a missing disk. For an error from [`Node::start`], all disks
+    /// are then missing, as when they are not mounted yet. [`wait_for_any_disk`] waits for them.
     pub fn is_missing(&self) -> bool {
         matches!(
             self,

@@ -17,7 +17,8 @@ pub async fn wait_for_any_disk(disks: &[DiskConfig]) {
     }
 }
 
-/// Writes nothing, since the directory may be a mount point that is about to be mounted over.
+/// Returns whether any of these disks has a superblock. Writes nothing, since the directory may be
+/// a mount point whose disk is about to be mounted.
 async fn is_any_present(disks: Vec<DiskConfig>) -> bool {
     let is_present = |disk: &DiskConfig| disk.dir.join(SUPERBLOCK).exists();
     tokio::task::spawn_blocking(move || disks.iter().any(is_present))
@@ -27,7 +28,7 @@ async fn is_any_present(disks: Vec<DiskConfig>) -> bool {
 
 /// Returns whether an error means that the disk is absent: the directory does not exist, or is an
 /// empty, write-protected mount point.
-pub(crate) fn is_missing(disk: &DiskConfig, error: &io::Error) -> bool {
+pub(crate) fn is_missing_disk_error(disk: &DiskConfig, error: &io::Error) -> bool {
     match error.kind() {
         ErrorKind::NotFound => true,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {

@@ -48,8 +48,8 @@ enum RecoverySourceError {
 /// A disk that can be read without metadata. All methods block.
 trait RecoverySource: Send + Sync {
     fn id(&self) -> (NodeId, DiskId);
-    /// Returns about `limit` copies after the key `after`, in order.
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError>;
+    /// Returns a page of about `limit` shard copies that follow `cursor`, in key order.
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError>;
     /// Reads and verifies a shard's payload.
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError>;
 }
@@ -58,15 +58,15 @@ impl RecoverySource for OfflineDiskStore {
     fn id(&self) -> (NodeId, DiskId) {
         (self.superblock().node, self.superblock().disk_id)
     }
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
-        Self::copies(self, after, limit).map_err(RecoverySourceError::Index)
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
+        Self::copies(self, cursor, limit).map_err(RecoverySourceError::Index)
     }
     fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, RecoverySourceError> {
         Self::read(self, &copy.key).map_err(RecoverySourceError::Shard)
     }
 }
 
-/// The disks of a cluster without metadata.
+/// A cluster's disks, opened for reading without the metadata service.
 pub struct RecoveryDisks {
     cluster: ClusterId,
     key: ClusterKey,
@@ -86,11 +86,11 @@ pub enum RecoveryError {
     #[error(transparent)]
     Seal(#[from] SealError),
     /// The shards contradict each other, because of a bug or tampering.
-    #[error("its shards are inconsistent with each other")]
+    #[error("the stripe's shards are inconsistent with each other")]
     InconsistentShards,
 }
 
-/// A backup that was found.
+/// A metadata backup that was found on the disks.
 #[derive(Debug)]
 pub struct FoundBackup {
     /// The newest backup has the highest number.
@@ -102,11 +102,11 @@ pub struct FoundBackup {
 /// Why a backup cannot be restored.
 #[derive(Debug, Error)]
 pub enum IncompleteBackup {
-    /// It was interrupted, or is being removed.
-    #[error("it was never finished, or has been partly removed")]
+    /// The backup was interrupted, or is being removed.
+    #[error("the backup was never finished, or has been partly removed")]
     Unfinished,
-    /// Its catalogue cannot be read.
-    #[error("failed to read its catalogue: {0}")]
+    /// The backup's catalogue cannot be read.
+    #[error("failed to read the backup's catalogue: {0}")]
     Catalogue(#[from] RecoveryError),
     /// Some chunks have too few shards on the available disks.
     #[error("{chunks} of its chunks have too few shards on these disks")]
@@ -114,10 +114,11 @@ pub enum IncompleteBackup {
 }
 
 impl RecoveryDisks {
-    /// Opens the disks in these directories; also returns those that failed to open. Blocks.
+    /// Opens the disks in these directories. Also returns the directories that failed to open, with
+    /// their errors. This call blocks.
     pub fn open(
         cluster: ClusterId,
-        key: ClusterKey,
+        cluster_key: ClusterKey,
         dirs: &[PathBuf],
     ) -> (Self, Vec<(PathBuf, OpenError)>) {
         let (mut sources, mut failures) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
@@ -130,7 +131,7 @@ impl RecoveryDisks {
         (
             Self {
                 cluster,
-                key,
+                key: cluster_key,
                 sources,
             },
             failures,
@@ -142,7 +143,7 @@ impl RecoveryDisks {
         self.sources.len()
     }
 
-    /// Returns all backups, newest first. Blocks.
+    /// Returns all backups, newest first. This call blocks.
     pub fn list_backups(&self) -> Vec<FoundBackup> {
         let mut shard_masks: BTreeMap<StripeId, u16> = BTreeMap::new();
         for source in &self.sources {
@@ -182,7 +183,9 @@ impl RecoveryDisks {
         };
         match backup.catalogue.chunk_stripe_ids().filter(is_lost).count() {
             0 => Ok(backup),
-            chunks => Err(IncompleteBackup::Missing { chunks }),
+            missing_chunk_count => Err(IncompleteBackup::Missing {
+                chunks: missing_chunk_count,
+            }),
         }
     }
 
@@ -200,36 +203,37 @@ impl RecoveryDisks {
             .unwrap_or(Shape::FULL)
     }
 
-    /// Returns a reader for one group's snapshot.
+    /// Returns a reader for one metadata group's snapshot within a backup.
     pub fn snapshot_reader(
         self: &Arc<Self>,
         backup_number: u64,
         snapshot: &GroupSnapshot,
     ) -> Box<dyn Read + Send> {
-        let chunks =
+        let chunk_numbers =
             snapshot.first_chunk..snapshot.first_chunk.saturating_add(snapshot.chunk_count);
         Box::new(SnapshotReader {
             disks: Arc::clone(self),
             backup_number,
             shape: None,
-            chunks,
+            chunks: chunk_numbers,
             current_chunk: io::Cursor::default(),
         })
     }
 
-    /// Returns the ids that these disks show to have been used. Blocks.
+    /// Returns the disk ids, the highest lease id and the highest backup number that appear on
+    /// these disks. This call blocks.
     pub fn used_ids(&self) -> UsedIds {
         let mut used_ids = UsedIds::default();
         for source in &self.sources {
             used_ids.disks.push(source.id());
             let mut next_stripe = Some(StripeId::from_bytes([0; StripeId::BYTES]));
-            // Skip from lease to lease, and from backup to backup, since each may have millions of
-            // stripes.
-            while let Some(start) = next_stripe.take()
+            // Read only the first stripe of each lease and of each backup, since each may have
+            // millions of stripes.
+            while let Some(start_stripe) = next_stripe.take()
                 && let Some(StoredCopy {
                     key: ShardKey { stripe, .. },
                     ..
-                }) = copies_from(&**source, start, 1).next()
+                }) = copies_from(&**source, start_stripe, 1).next()
             {
                 match stripe.meta_group {
                     MetaGroupId::BACKUPS => used_ids.backup = used_ids.backup.max(stripe.lease.0),
@@ -250,20 +254,20 @@ impl RecoveryDisks {
         used_ids
     }
 
-    /// Iterates over all shards except backups, in stripe order. Index errors are logged and
-    /// skipped.
+    /// Iterates over all shards except those of backups, in stripe order. If a disk's index cannot
+    /// be read, the error is logged and the rest of that disk is skipped.
     pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
-        let mut iterators: Vec<_> = self
+        let mut shards_per_disk: Vec<_> = self
             .sources
             .iter()
             .map(|source| object_shards(&**source).peekable())
             .collect();
         std::iter::from_fn(move || {
-            let lowest_stripe = iterators
+            let lowest_stripe = shards_per_disk
                 .iter_mut()
                 .filter_map(|disk_shards| disk_shards.peek().map(|shard| shard.stripe))
                 .min()?;
-            iterators
+            shards_per_disk
                 .iter_mut()
                 .find_map(|disk_shards| disk_shards.next_if(|shard| shard.stripe == lowest_stripe))
         })
@@ -303,7 +307,7 @@ impl RecoveryDisks {
                             %index,
                             %target_id,
                             %error,
-                            "failed to read a shard"
+                            "failed to read a shard of a metadata backup; trying other shards"
                         );
                     }
                 }
@@ -319,26 +323,26 @@ impl RecoveryDisks {
     }
 }
 
-/// Iterates over a disk's copies from stripe `start` on, `batch_size` at a time. An index error is
-/// logged and ends the iteration. Blocks.
+/// Iterates over a disk's copies, starting at `start_stripe` and fetching `batch_size` copies at a
+/// time. An index error is logged and ends the iteration. The iterator blocks.
 fn copies_from(
     source: &dyn RecoverySource,
-    start: StripeId,
+    start_stripe: StripeId,
     batch_size: usize,
 ) -> impl Iterator<Item = StoredCopy> + '_ {
     let lowest_key = |index| ShardKey {
-        stripe: start,
+        stripe: start_stripe,
         index,
         digest: Digest([0; DIGEST_BYTES]),
     };
-    let (mut cursor, mut is_last) = (ShardIndex::new(0).map(lowest_key), false);
+    let (mut cursor, mut is_last_page) = (ShardIndex::new(0).map(lowest_key), false);
     let mut page = Vec::new().into_iter();
     std::iter::from_fn(move || {
         loop {
             if let Some(copy) = page.next() {
                 return Some(copy);
             }
-            if is_last {
+            if is_last_page {
                 return None;
             }
             let Page { copies, next } = source.copies(cursor, batch_size).unwrap_or_else(|error| {
@@ -349,7 +353,7 @@ fn copies_from(
                 );
                 Page::default()
             });
-            (page, cursor, is_last) = (copies.into_iter(), next, next.is_none());
+            (page, cursor, is_last_page) = (copies.into_iter(), next, next.is_none());
         }
     })
 }
@@ -397,10 +401,10 @@ fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS], shape: Shape) -> Option
     }
     let mut data = vec![0; shard_bytes * shape.data_shards()];
     let mut missing_shards = Vec::new();
-    for (index, slot) in ShardIndex::all().zip(data.chunks_mut(shard_bytes)) {
+    for (index, shard_buffer) in ShardIndex::all().zip(data.chunks_mut(shard_bytes)) {
         match shards.get(index.get()).and_then(Option::as_ref) {
-            Some(shard) => slot.copy_from_slice(shard),
-            None => missing_shards.push((index.get(), slot)),
+            Some(shard) => shard_buffer.copy_from_slice(shard),
+            None => missing_shards.push((index.get(), shard_buffer)),
         }
     }
     let present_shards = shards.each_ref().map(Option::as_deref);

@@ -1,5 +1,5 @@
-//! A connection for fetching data from another node, which WRITEs each shard into memory granted
-//! for that request.
+//! A connection for fetching shards from another node. The other node writes each shard, with an
+//! RDMA WRITE, into memory granted for that request.
 //!
 //! Invariants: no data is read before its grant is sealed, and a connection is not reused after a
 //! request has timed out.
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Timeout for connecting, and for the first message.
+/// Timeout for connecting. The same timeout then applies to the other node's first message.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for requests that need only disk I/O. On expiry, the connection is abandoned.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,7 +44,7 @@ pub(crate) enum FetchError {
 pub(crate) enum PeerError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("the peer is a different node, or belongs to another cluster")]
+    #[error("the node at this address is not the expected node, or belongs to another cluster")]
     WrongNode,
     #[error("unexpected first message from the node")]
     UnexpectedMessage,
@@ -65,7 +65,7 @@ struct PendingRequests {
 }
 
 impl Peer {
-    /// Connects to the node that `hello` is for.
+    /// Connects to the node that `hello` names.
     pub(crate) async fn connect(
         domain: &Domain,
         endpoint: &Endpoint,
@@ -76,14 +76,14 @@ impl Peer {
             timeout: CONNECT_TIMEOUT,
         };
         let connection = domain.connect(endpoint, options).await?;
-        let is_expected = |response: &Hello| {
-            response.cluster == hello.cluster
-                && (response.node == hello.node || hello.accepts_any_node())
+        let is_expected = |peer_hello: &Hello| {
+            peer_hello.cluster == hello.cluster
+                && (peer_hello.node == hello.node || hello.accepts_any_node())
         };
-        let response = Hello::from_bytes(connection.peer_private_data())
+        let peer_hello = Hello::from_bytes(connection.peer_private_data())
             .ok()
             .filter(is_expected);
-        let node = response.ok_or(PeerError::WrongNode)?.node;
+        let node = peer_hello.ok_or(PeerError::WrongNode)?.node;
         match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
             Ok(Ok(Received::Message(message)))
                 if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
@@ -117,7 +117,7 @@ impl Peer {
         &self,
         buffer: Buffer,
         range: Range<usize>,
-        max_wait: Duration,
+        response_timeout: Duration,
         make_request: impl FnOnce(u32, Remote) -> ToNode,
     ) -> Result<(Buffer, ShardTable), FetchError> {
         let grant = self
@@ -126,7 +126,9 @@ impl Peer {
         let grant = grant.map_err(|_| FetchError::ConnectionLost)?;
         let destination = grant.remote();
         match self
-            .request(max_wait, |request| make_request(request, destination))
+            .request(response_timeout, |request_id| {
+                make_request(request_id, destination)
+            })
             .await?
         {
             FromNode::Fetched { result, .. } => Ok((grant.seal().await.into_buffer(), result?)),
@@ -138,7 +140,7 @@ impl Peer {
     /// timeout abandons the connection.
     pub(crate) async fn request(
         &self,
-        max_wait: Duration,
+        response_timeout: Duration,
         make_request: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
         let (sender, receiver) = oneshot::channel();
@@ -151,7 +153,7 @@ impl Peer {
             drop(post_result.map_err(|_| FetchError::ConnectionLost)?);
             receiver.await.map_err(|_| FetchError::ConnectionLost)
         };
-        timeout(max_wait.scaled(), exchange)
+        timeout(response_timeout.scaled(), exchange)
             .await
             .unwrap_or_else(|_| {
                 self.pending.lock().response_senders = None;
@@ -196,7 +198,7 @@ async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingReq
             .lock()
             .response_senders
             .as_mut()
-            .and_then(|responses| responses.remove(&request_id));
+            .and_then(|senders| senders.remove(&request_id));
         // The caller may have been cancelled.
         sender.map(|sender| sender.send(response));
     }

@@ -6,21 +6,22 @@ use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows per page.
-const PAGE_ROWS: u32 = 512;
-/// Up to this many selected placement groups, a query by selector is cheap, whatever fraction of
-/// all placement groups they are.
-const SELECTOR_GROUPS_CHEAP: usize = 256;
+const ROWS_PER_PAGE: u32 = 512;
+/// A query by selector is always considered cheap if it selects at most this many placement groups,
+/// even if that is most of the cluster's groups.
+const CHEAP_SELECTION_GROUPS_MAX: usize = 256;
 
 /// Failure to fetch stripe rows.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RowsError {
-    #[error("metadata request failed: {0}")]
+pub(crate) enum RowFetchError {
+    #[error("failed to fetch stripe rows from the metadata service: {0}")]
     Metadata(#[from] MetadataError),
     #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
 }
 
-/// Returns the `after` cursor with which a scan starts at `stripe`.
+/// Returns the stripe id just before `stripe`. Used as the `after` cursor, it makes a scan start at
+/// `stripe`.
 pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
     let previous_id = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
     previous_id.map(|id| StripeId::from_bytes(id.to_be_bytes()))
@@ -30,15 +31,15 @@ pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
 pub(crate) async fn fetch_row(
     metadata: &Metadata,
     stripe: StripeId,
-) -> Result<Option<StripeRow>, RowsError> {
-    // The row may be in a group that was split from the stripe's original group.
-    for group in metadata.groups_with_stripes_of(stripe.meta_group) {
+) -> Result<Option<StripeRow>, RowFetchError> {
+    // The row may have moved to a metadata group that was split from the stripe's original group.
+    for meta_group in metadata.group_with_descendants(stripe.meta_group) {
         let query = IndexQuery::Stripes {
             after: predecessor(stripe),
             limit: 1,
         };
-        let IndexResponse::Stripes(page) = metadata.query(group, query).await?.response else {
-            return Err(RowsError::UnexpectedResponse);
+        let IndexResponse::Stripes(page) = metadata.query(meta_group, query).await?.response else {
+            return Err(RowFetchError::UnexpectedResponse);
         };
         if let Some(row) = page.into_iter().next().filter(|row| row.id == stripe) {
             return Ok(Some(row));
@@ -47,23 +48,25 @@ pub(crate) async fn fetch_row(
     Ok(None)
 }
 
-/// Whether a full scan is cheaper for the metadata service. Each page by selector reads every
-/// selected placement group, and would discard thousands of entries.
-fn prefers_full_scan(selectors: &[StripeSelector], total_groups: usize) -> bool {
-    let selected_groups = selectors
+/// Returns whether a full scan is cheaper for the metadata service than a query by selector. For
+/// each page, a query by selector reads from every selected placement group. With many groups, it
+/// discards thousands of entries per page.
+fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize) -> bool {
+    let selected_group_count = selectors
         .iter()
         .filter(|selector| matches!(selector, StripeSelector::Group(_)))
         .count();
-    selected_groups > SELECTOR_GROUPS_CHEAP && 8 * selected_groups > total_groups
+    selected_group_count > CHEAP_SELECTION_GROUPS_MAX
+        && 8 * selected_group_count > placement_group_count
 }
 
-/// The rows to scan when querying by selector is not possible. The result then includes unselected
-/// rows.
+/// Which rows to scan when a query by selector is not possible. The result then includes rows that
+/// no selector matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScanFallback {
     All,
     /// Rows with overrides.
-    Overridden,
+    WithOverrides,
 }
 
 /// Scans the rows that match some selectors, in id order. Each page is a separate linearizable
@@ -73,8 +76,8 @@ pub(crate) struct RowScan {
     selectors: Vec<StripeSelector>,
     fallback: ScanFallback,
     /// Metadata groups that remain to be scanned.
-    remaining_groups: Vec<MetaGroupId>,
-    known_groups: Vec<MetaGroupId>,
+    remaining_meta_groups: Vec<MetaGroupId>,
+    known_meta_groups: Vec<MetaGroupId>,
     cursor: Option<StripeId>,
 }
 
@@ -89,28 +92,28 @@ impl RowScan {
         } else {
             metadata.index_groups()
         };
-        let groups = all_groups.iter().rev().copied().collect();
+        let remaining_groups = all_groups.iter().rev().copied().collect();
         Self {
             metadata: metadata.clone(),
             selectors,
             fallback,
-            remaining_groups: groups,
-            known_groups: all_groups,
+            remaining_meta_groups: remaining_groups,
+            known_meta_groups: all_groups,
             cursor: None,
         }
     }
 
     /// Returns the next page, from a single metadata group, or `None` at the end. After an error,
     /// the next call resumes at the same position.
-    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StripeRow>>, RowsError> {
-        while let Some(group) = self.next_group() {
-            let page = match self.scan_by_selectors(group).await? {
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<StripeRow>>, RowFetchError> {
+        while let Some(meta_group) = self.next_group() {
+            let page = match self.scan_by_selectors(meta_group).await? {
                 Some(page) => page,
-                None => self.scan_fallback(group).await?,
+                None => self.scan_fallback(meta_group).await?,
             };
             self.cursor = page.up_to;
             if page.up_to.is_none() {
-                self.remaining_groups.pop();
+                self.remaining_meta_groups.pop();
             }
             if !page.items.is_empty() {
                 return Ok(Some(page.items));
@@ -119,37 +122,38 @@ impl RowScan {
         Ok(None)
     }
 
-    /// Restarts the scan if a group was split during it, since rows may have been missed in both
-    /// halves.
+    /// Returns the metadata group to scan next. At the end of the scan, starts over if a group was
+    /// split in the meantime, since rows may have been missed in both halves.
     fn next_group(&mut self) -> Option<MetaGroupId> {
-        if self.remaining_groups.is_empty() && !self.selectors.is_empty() {
+        if self.remaining_meta_groups.is_empty() && !self.selectors.is_empty() {
             let current_groups = self.metadata.index_groups();
-            if current_groups != self.known_groups {
-                (self.remaining_groups, self.known_groups) = (
+            if current_groups != self.known_meta_groups {
+                (self.remaining_meta_groups, self.known_meta_groups) = (
                     current_groups.iter().rev().copied().collect(),
                     current_groups,
                 );
             }
         }
-        self.remaining_groups.last().copied()
+        self.remaining_meta_groups.last().copied()
     }
 
-    /// Returns `None` if the cluster feature level has no secondary index, if the index is
-    /// incomplete, or if too many placement groups are selected.
+    /// Fetches a page through the metadata group's secondary index. Returns `None` if the cluster's
+    /// feature level has no such index, if the index is incomplete, or if too many placement groups
+    /// are selected.
     async fn scan_by_selectors(
         &self,
-        group: MetaGroupId,
-    ) -> Result<Option<StripePage<StripeRow>>, RowsError> {
+        meta_group: MetaGroupId,
+    ) -> Result<Option<StripePage<StripeRow>>, RowFetchError> {
         if self.metadata.level() == Level::FIRST
             || prefers_full_scan(&self.selectors, self.metadata.map().groups.len())
         {
             return Ok(None);
         }
-        let (selectors, after, limit) = (self.selectors.clone(), self.cursor, PAGE_ROWS);
+        let (selectors, after, limit) = (self.selectors.clone(), self.cursor, ROWS_PER_PAGE);
         match self
             .metadata
             .query(
-                group,
+                meta_group,
                 IndexQuery::StripesAt {
                     selectors,
                     after,
@@ -160,23 +164,27 @@ impl RowScan {
             .response
         {
             IndexResponse::StripesAt(page) => Ok(page),
-            _ => Err(RowsError::UnexpectedResponse),
+            _ => Err(RowFetchError::UnexpectedResponse),
         }
     }
 
-    async fn scan_fallback(&self, group: MetaGroupId) -> Result<StripePage<StripeRow>, RowsError> {
-        let (after, limit) = (self.cursor, PAGE_ROWS);
+    async fn scan_fallback(
+        &self,
+        meta_group: MetaGroupId,
+    ) -> Result<StripePage<StripeRow>, RowFetchError> {
+        let (after, limit) = (self.cursor, ROWS_PER_PAGE);
         let query = match self.fallback {
             ScanFallback::All => IndexQuery::Stripes { after, limit },
-            ScanFallback::Overridden => IndexQuery::StripesWithOverrides { after, limit },
+            ScanFallback::WithOverrides => IndexQuery::StripesWithOverrides { after, limit },
         };
-        let IndexResponse::Stripes(rows) = self.metadata.query(group, query).await?.response else {
-            return Err(RowsError::UnexpectedResponse);
+        let IndexResponse::Stripes(rows) = self.metadata.query(meta_group, query).await?.response
+        else {
+            return Err(RowFetchError::UnexpectedResponse);
         };
         let up_to = rows
             .last()
             .map(|row| row.id)
-            .filter(|_| rows.len() == PAGE_ROWS as usize);
+            .filter(|_| rows.len() == ROWS_PER_PAGE as usize);
         Ok(StripePage { items: rows, up_to })
     }
 }
@@ -205,7 +213,7 @@ mod tests {
             .local_addr()
             .unwrap();
         let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
-        let root = User {
+        let root_user = User {
             access_key: "root".to_owned(),
             secret_key: "secret".to_owned(),
             display_name: "root".to_owned(),
@@ -223,10 +231,10 @@ mod tests {
         );
         let config = MetadataServerConfig {
             bootstrap: true,
-            root_user: Some(root),
+            root_user: Some(root_user),
             ..config
         };
-        let (server, started) = (MetadataServer::start(config).await.unwrap(), Instant::now());
+        let (server, started_at) = (MetadataServer::start(config).await.unwrap(), Instant::now());
         loop {
             match Metadata::connect(MetadataConfig::new(
                 cluster,
@@ -236,14 +244,14 @@ mod tests {
             .await
             {
                 Ok(metadata) if !metadata.index_groups().is_empty() => return (server, metadata),
-                other => assert!(started.elapsed() < TIMEOUT, "{:?}", other.err()),
+                result => assert!(started_at.elapsed() < TIMEOUT, "{:?}", result.err()),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Puts a single-stripe object into each placement group. In every second one, shard 3 is on
-    /// disk 77.
+    /// Puts a single-stripe object into each placement group. In even-numbered groups, an override
+    /// places shard 3 on disk 77.
     async fn put_object_per_group(metadata: &Metadata, group_count: u32) {
         let name = BucketName::new("bucket").unwrap();
         let create_bucket = ClusterCommand::CreateBucket {
@@ -258,8 +266,8 @@ mod tests {
         };
         let config_version = metadata.refresh_config().await.unwrap().version;
         let lease = metadata.acquire_lease("test").await.unwrap();
-        for group in 0..group_count {
-            let key = ObjectKey::new(&format!("object-{group}")).unwrap();
+        for placement_group in 0..group_count {
+            let key = ObjectKey::new(&format!("object-{placement_group}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
             let (mut ticket, command) =
                 (lease.allocate_stripe(meta_group), lease.allocate_command());
@@ -269,12 +277,12 @@ mod tests {
             };
             let row = StripeRow {
                 id: ticket.id(),
-                group: PlacementGroupId(group),
+                group: PlacementGroupId(placement_group),
                 epoch: Epoch(0),
                 data_bytes: 5,
                 live_bytes: 0,
                 digests: [Digest([7; 16]); 14],
-                overrides: if group % 2 == 0 {
+                overrides: if placement_group % 2 == 0 {
                     vec![shard_override]
                 } else {
                     Vec::new()
@@ -297,7 +305,7 @@ mod tests {
                 }]),
             };
             let (bucket, precondition, stripes) = (bucket.id, Precondition::None, vec![row]);
-            let put = IndexCommand::PutObject {
+            let put_command = IndexCommand::PutObject {
                 bucket,
                 key,
                 precondition,
@@ -308,7 +316,7 @@ mod tests {
             let envelope = Envelope {
                 id: command.id(),
                 config: config_version,
-                command: put,
+                command: put_command,
             };
             metadata
                 .commit(meta_group, envelope)
@@ -326,9 +334,9 @@ mod tests {
         let (server, metadata) = start_metadata(dir.path()).await;
         put_object_per_group(&metadata, 40).await;
         let scanned_groups = async |selectors: &[StripeSelector]| {
-            let mut rows = RowScan::new(&metadata, selectors.to_vec(), ScanFallback::All);
+            let mut scan = RowScan::new(&metadata, selectors.to_vec(), ScanFallback::All);
             let mut groups = Vec::new();
-            while let Some(page) = rows.next_page().await.unwrap() {
+            while let Some(page) = scan.next_page().await.unwrap() {
                 groups.extend(page.iter().map(|row| row.group.0));
             }
             groups.sort_unstable();
@@ -339,10 +347,10 @@ mod tests {
             StripeSelector::OverrideFrom(PlacementGroupId(8), shard_3),
             StripeSelector::OverrideFrom(PlacementGroupId(8), shard_5),
         ];
-        let started = Instant::now();
+        let started_at = Instant::now();
         // Until the secondary index is complete, the scan returns all rows.
         while scanned_groups(&override_selectors).await != [8] {
-            assert!(started.elapsed() < TIMEOUT);
+            assert!(started_at.elapsed() < TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
@@ -358,7 +366,7 @@ mod tests {
             (0..40).step_by(2).collect::<Vec<_>>()
         );
         assert_eq!(scanned_groups(&[]).await, []);
-        // The map has no groups yet, so any count is a large share of them.
+        // The map has no placement groups yet, so any selection counts as a large share of them.
         let selectors_from_group_7 = |count: u32| {
             (7..7 + count)
                 .map(PlacementGroupId)
@@ -379,28 +387,31 @@ mod tests {
 
     #[test]
     fn wiped_node_of_small_cluster_uses_full_scan() {
-        let groups = |count| {
+        let group_selectors = |count| {
             (0..count)
                 .map(PlacementGroupId)
                 .map(StripeSelector::Group)
                 .collect::<Vec<_>>()
         };
         assert!(
-            prefers_full_scan(&groups(1433), 2048),
-            "20 nodes with ten disks each"
+            prefers_full_scan(&group_selectors(1433), 2048),
+            "a wiped node in a cluster of 20 nodes with ten disks each should use a full scan"
         );
         assert!(
-            !prefers_full_scan(&groups(143), 2048),
-            "a single disk of that cluster"
+            !prefers_full_scan(&group_selectors(143), 2048),
+            "a single lost disk in that cluster should not use a full scan"
         );
-        assert!(!prefers_full_scan(&groups(573), 8192), "200 nodes");
+        assert!(
+            !prefers_full_scan(&group_selectors(573), 8192),
+            "a wiped node in a cluster of 200 nodes should not use a full scan"
+        );
         let index = ShardIndex::new(3).unwrap();
         let override_selectors: Vec<StripeSelector> = (0..1433)
             .map(|group| StripeSelector::OverrideFrom(PlacementGroupId(group), index))
             .collect();
         assert!(
             !prefers_full_scan(&override_selectors, 2048),
-            "nearly all of these are empty"
+            "override selectors are cheap, since nearly all of them match no rows"
         );
     }
 }

@@ -10,11 +10,11 @@ use std::time::{Duration, UNIX_EPOCH};
 use tenfour_metadata_client::Metadata;
 use tenfour_rdma::Buffer;
 use tenfour_types::Scaled;
-use tenfour_types::level::STORED_TOPOLOGY;
+use tenfour_types::level::STORED_TOPOLOGY_LEVEL;
 use tenfour_types::shard_service::Topology;
 use tokio::time::sleep;
 
-/// Interval between checks for a changed topology. They read only the client's caches.
+/// Interval between checks for a changed topology. A check reads only the metadata client's caches.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -32,13 +32,14 @@ impl TopologyRecorder {
             loop {
                 let topology = current_topology(&metadata, node_state.topology());
                 node_state.set_topology(Arc::clone(&topology));
-                write_tasks.retain(|_, write| !write.is_finished());
-                for (id, target) in node_state.open_disks() {
-                    let is_stale = target.topology().as_ref() != Some(&topology);
-                    if is_stale && !target.is_poisoned() && metadata.level() >= STORED_TOPOLOGY {
+                write_tasks.retain(|_, write_task| !write_task.is_finished());
+                for (disk_id, store) in node_state.open_disks() {
+                    let is_stale = store.topology().as_ref() != Some(&topology);
+                    if is_stale && !store.is_poisoned() && metadata.level() >= STORED_TOPOLOGY_LEVEL
+                    {
                         let start_write =
-                            || BackgroundTask::spawn(write_topology(target, Arc::clone(&topology)));
-                        write_tasks.entry(id).or_insert_with(start_write);
+                            || BackgroundTask::spawn(write_topology(store, Arc::clone(&topology)));
+                        write_tasks.entry(disk_id).or_insert_with(start_write);
                     }
                 }
 
@@ -49,29 +50,35 @@ impl TopologyRecorder {
     }
 }
 
-/// Returns the topology from the metadata client's caches, or `previous` if it is unchanged.
-fn current_topology(metadata: &Metadata, previous: Option<Arc<Topology>>) -> Arc<Topology> {
-    let previous = previous.unwrap_or_default();
+/// Returns the topology from the metadata client's caches, or `previous_topology` if nothing has
+/// changed.
+fn current_topology(
+    metadata: &Metadata,
+    previous_topology: Option<Arc<Topology>>,
+) -> Arc<Topology> {
+    let previous_topology = previous_topology.unwrap_or_default();
     let nodes: BTreeMap<_, _> = metadata
         .map()
         .nodes
         .iter()
-        .map(|(id, node)| (*id, node.endpoints.clone()))
+        .map(|(node_id, node)| (*node_id, node.endpoints.clone()))
         .collect();
-    // The client knows no replicas just after it has connected, or while the membership is still
-    // the initial one.
+    // The client's replica list is empty just after it has connected, and while the Raft membership
+    // is still the initial one. Keep the previous list in that case.
     let cached_replicas = metadata.replicas().borrow().addresses.clone();
     let replicas = if cached_replicas.is_empty() {
-        previous.replicas.clone()
+        previous_topology.replicas.clone()
     } else {
         cached_replicas
     };
-    if previous.nodes == nodes && previous.replicas == replicas {
-        return previous;
+    if previous_topology.nodes == nodes && previous_topology.replicas == replicas {
+        return previous_topology;
     }
-    let now_ms = UNIX_EPOCH.elapsed().map_or(0, |now| now.as_millis() as u64);
+    let now_ms = UNIX_EPOCH
+        .elapsed()
+        .map_or(0, |since_epoch| since_epoch.as_millis() as u64);
     Arc::new(Topology {
-        changed_ms: now_ms.max(previous.changed_ms.saturating_add(1)),
+        changed_ms: now_ms.max(previous_topology.changed_ms.saturating_add(1)),
         nodes,
         replicas,
     })
@@ -85,7 +92,7 @@ async fn write_topology(store: Arc<DiskStore<Buffer>>, topology: Arc<Topology>) 
         tracing::warn!(
             target_id = %store.id(),
             %error,
-            "failed to store the cluster topology; will retry"
+            "failed to store the cluster topology on a disk; will retry"
         );
         sleep(RETRY_DELAY.scaled()).await;
     }

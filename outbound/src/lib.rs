@@ -1,7 +1,7 @@
 //! Connections from a gateway to other services.
 //!
-//! Start at [`events`], which sends messages to webhooks, NATS and Kafka. [`http_client`] is the
-//! servers' only HTTP client.
+//! The main module is [`events`], which sends messages to webhooks, NATS and Kafka. The servers
+//! make all their outgoing HTTP requests through [`http_client`].
 
 pub mod events;
 pub mod http_client;

@@ -1,7 +1,7 @@
 //! Percent-encoding and decoding.
 
-/// Decodes `%41` escapes, and optionally `+` as in queries. Returns `None` if the text is malformed
-/// or not UTF-8.
+/// Decodes escapes such as `%41`. If `plus_is_space` is set, also decodes `+` as a space, as in
+/// query strings. Returns `None` if an escape is malformed or the result is not UTF-8.
 pub fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();

@@ -12,15 +12,15 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TlsClientError {
     /// The CA file is unreadable or has no usable certificate.
-    #[error("{0} contains no usable PEM certificate")]
+    #[error("the CA file {0} is unreadable or contains no usable PEM certificate")]
     Certificates(String),
     /// The TLS library rejected the configuration.
-    #[error("TLS: {0}")]
+    #[error("invalid TLS client configuration: {0}")]
     Tls(String),
 }
 
-/// Builds a TLS configuration that trusts only the certificates in `ca_file`, or the system's if
-/// there is none. Blocks while it reads them.
+/// Builds a TLS configuration that trusts only the certificates in `ca_file`, or the system's
+/// certificates if `ca_file` is `None`. Blocks while it reads the certificates.
 pub fn config(ca_file: Option<&Path>) -> Result<ClientConfig, TlsClientError> {
     static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
         let mut roots = RootCertStore::empty();

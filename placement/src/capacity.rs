@@ -1,9 +1,9 @@
 //! Estimates how much can still be stored, given each node's free space.
 //!
-//! This is less than the total free space: a stripe has one shard on each of 14 nodes, so the nodes
-//! with the least free space limit the capacity. New stripes are spread as widely as the nodes with
-//! free space allow, down to the minimum tolerance ([`min_node_tolerance`]). After that, PUTs are
-//! rejected even if other nodes have space.
+//! The usable capacity is less than the total free space. A stripe has one shard on each of 14
+//! nodes, so the nodes with the least free space set the limit. As nodes fill up, new stripes are
+//! spread over the remaining nodes and tolerate fewer node failures. Once their tolerance would
+//! fall below [`min_node_tolerance`], PUTs are rejected even if some nodes still have space.
 
 use crate::redundancy::{min_node_tolerance, tolerance_with_even_spread};
 use crate::tolerance::Tolerance;
@@ -12,14 +12,15 @@ use tenfour_types::Shape;
 /// Bytes of shards that can still be stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct FreeCapacity {
-    /// Bytes until PUTs are rejected.
+    /// Bytes of shards that can be stored before PUTs are rejected.
     pub shard_bytes: u64,
-    /// The part of `shard_bytes` that can be stored with the same node tolerance as when no node is
-    /// full.
+    /// The part of `shard_bytes` that can be stored without reducing the number of node failures
+    /// that new stripes tolerate.
     pub full_tolerance_bytes: u64,
 }
 
-/// Returns the usable capacity, given the free bytes of each node, including full ones.
+/// Returns the usable capacity, given the free bytes of each node. `free_bytes` must have an entry
+/// for every node, including nodes that are full.
 pub fn free_capacity(free_bytes: &[u64], shape: Shape) -> FreeCapacity {
     capacity_for_tolerances(
         free_bytes,
@@ -50,21 +51,22 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
         max_tolerance.disks,
         floor.disks,
     );
-    // Each estimate ignores the other's limit, and the disks with free space may all be in one
-    // node.
+    // The node estimate ignores the limit on a stripe's shards per disk, and the disk estimate
+    // ignores the limit per node. Check both limits together, since the disks with free space may
+    // all be in one node.
     let fits = |shard_bytes: u64| {
         let bytes_for = |shards: usize| shard_bytes.saturating_mul(shards as u64);
-        let usable_on_node = |disks: &Vec<u64>| {
-            let usable_per_disk = disks
+        let usable_node_bytes = |disk_free_bytes: &Vec<u64>| {
+            let usable_disk_bytes = disk_free_bytes
                 .iter()
                 .map(|free_bytes| bytes_for(floor.max_shards_per_disk()).min(*free_bytes));
-            usable_per_disk
+            usable_disk_bytes
                 .fold(0, u64::saturating_add)
                 .min(bytes_for(floor.max_shards_per_node()))
         };
         free_bytes
             .iter()
-            .map(usable_on_node)
+            .map(usable_node_bytes)
             .fold(0, u64::saturating_add)
             >= bytes_for(shape.total_shards())
     };
@@ -79,8 +81,9 @@ pub fn free_capacity_by_disk(free_bytes: &[Vec<u64>], shape: Shape) -> FreeCapac
     }
 }
 
-/// Given the free bytes per failure domain (node or disk), returns how much fits at the maximum and
-/// at the minimum tolerance.
+/// Given the free bytes of each failure domain (node or disk), returns how many bytes fit.
+/// `full_tolerance_bytes` is the amount that fits while stripes tolerate `max_tolerance` failures,
+/// and `shard_bytes` the amount while they tolerate at least `min_tolerance`.
 fn capacity_for_tolerances(
     free_bytes: &[u64],
     shape: Shape,
@@ -118,15 +121,16 @@ fn shards_per_node(node_count: usize, shape: Shape) -> (u64, u64) {
 /// used. `remaining` holds each node's free bytes, sorted in descending order before and after.
 fn fill(remaining: &mut [u64], shape: Shape) -> u64 {
     let (base_shards, nodes_with_extra) = shards_per_node(remaining.len(), shape);
-    let (max_free, min_free) = (
+    let (max_free_bytes, min_free) = (
         remaining.first().copied().unwrap_or(0),
         remaining.last().copied().unwrap_or(0),
     );
     let total = remaining
         .iter()
         .fold(0, |sum: u64, free_bytes| sum.saturating_add(*free_bytes));
-    // A node's space beyond its base share, capped at one extra shard per stripe.
-    let excess = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
+    // Every node stores `base_shards` shards of each stripe, and may store one extra. This returns
+    // the bytes that a node can store as extra shards while keeping `water_level` bytes free.
+    let extra_shard_bytes = |free_bytes: u64, bytes_per_shard: u64, water_level: u64| {
         u128::from(
             free_bytes
                 .saturating_sub(bytes_per_shard.saturating_mul(base_shards))
@@ -137,7 +141,7 @@ fn fill(remaining: &mut [u64], shape: Shape) -> u64 {
     let fits = |bytes_per_shard: u64, water_level: u64| {
         remaining
             .iter()
-            .map(|free_bytes| excess(*free_bytes, bytes_per_shard, water_level))
+            .map(|free_bytes| extra_shard_bytes(*free_bytes, bytes_per_shard, water_level))
             .sum::<u128>()
             >= u128::from(bytes_per_shard) * u128::from(nodes_with_extra)
     };
@@ -146,13 +150,16 @@ fn fill(remaining: &mut [u64], shape: Shape) -> u64 {
     let bytes_per_shard = max_satisfying(bytes_per_shard_max, |bytes_per_shard| {
         fits(bytes_per_shard, 0)
     });
-    // The extra shards go to the emptiest nodes, which levels their free space.
-    let water_level = max_satisfying(max_free, |water_level| fits(bytes_per_shard, water_level));
+    // The extra shards go to the nodes with the most free space, which evens out the nodes' free
+    // space.
+    let water_level = max_satisfying(max_free_bytes, |water_level| {
+        fits(bytes_per_shard, water_level)
+    });
     for free_bytes in remaining.iter_mut() {
-        let used = bytes_per_shard
+        let used_bytes = bytes_per_shard
             .saturating_mul(base_shards)
-            .saturating_add(excess(*free_bytes, bytes_per_shard, water_level) as u64);
-        *free_bytes = free_bytes.saturating_sub(used);
+            .saturating_add(extra_shard_bytes(*free_bytes, bytes_per_shard, water_level) as u64);
+        *free_bytes = free_bytes.saturating_sub(used_bytes);
     }
     remaining.sort_unstable_by(|a, b| b.cmp(a));
     bytes_per_shard.saturating_mul(shape.total_shards() as u64)
@@ -195,8 +202,9 @@ mod tests {
 
     #[test]
     fn small_disks_limit_usable_capacity() {
-        let free_per_node =
-            |small: usize, large: usize| [vec![640; small], vec![3072; large]].concat();
+        let free_per_node = |small_count: usize, large_count: usize| {
+            [vec![640; small_count], vec![3072; large_count]].concat()
+        };
         assert_eq!(
             free_capacity(&free_per_node(11, 3)),
             FreeCapacity {
@@ -236,7 +244,7 @@ mod tests {
 
     #[test]
     fn full_disks_limit_capacity_although_every_node_has_free_space() {
-        let capacity = |free_bytes: &[&[u64]]| {
+        let usable_bytes = |free_bytes: &[&[u64]]| {
             free_capacity_by_disk(
                 &free_bytes
                     .iter()
@@ -246,28 +254,31 @@ mod tests {
             )
             .shard_bytes
         };
-        assert_eq!(capacity(&[&[700; 4]]), 2800);
+        assert_eq!(usable_bytes(&[&[700; 4]]), 2800);
         assert_eq!(
-            capacity(&[&[0, 700, 700, 700]]),
+            usable_bytes(&[&[0, 700, 700, 700]]),
             0,
-            "three disks survive no loss"
+            "a stripe on three disks would not survive a disk failure"
         );
-        assert_eq!(capacity(&[&[0, 700, 700, 700, 700]]), 2800);
+        assert_eq!(usable_bytes(&[&[0, 700, 700, 700, 700]]), 2800);
         assert_eq!(
-            capacity(&[&[0, 700, 700]]),
+            usable_bytes(&[&[0, 700, 700]]),
             1400,
             "this layout has no tolerance to preserve"
         );
-        assert_eq!(capacity(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
+        assert_eq!(
+            usable_bytes(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]),
+            0
+        );
     }
 
-    /// Writes stripes one at a time over all nodes with space, emptiest first, and returns their
-    /// number.
+    /// Writes stripes one at a time over all nodes with free space, emptiest node first. Returns
+    /// the number of stripes written.
     fn simulate_fill(free_bytes: &[u64]) -> u64 {
-        let (mut remaining, mut stripes) = (free_bytes.to_vec(), 0);
+        let (mut remaining_shard_slots, mut stripe_count) = (free_bytes.to_vec(), 0);
         loop {
-            remaining.sort_unstable_by(|a, b| b.cmp(a));
-            let node_count = remaining
+            remaining_shard_slots.sort_unstable_by(|a, b| b.cmp(a));
+            let node_count = remaining_shard_slots
                 .iter()
                 .filter(|free_bytes| **free_bytes > 0)
                 .count();
@@ -275,12 +286,13 @@ mod tests {
                 || tolerance_with_even_spread(node_count, Shape::FULL)
                     < min_node_tolerance(free_bytes.len(), Shape::FULL)
             {
-                return stripes;
+                return stripe_count;
             }
             (0..TOTAL_SHARDS).for_each(|shard| {
-                remaining[shard % node_count] = remaining[shard % node_count].saturating_sub(1);
+                remaining_shard_slots[shard % node_count] =
+                    remaining_shard_slots[shard % node_count].saturating_sub(1);
             });
-            stripes += 1;
+            stripe_count += 1;
         }
     }
 

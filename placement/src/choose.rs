@@ -1,8 +1,8 @@
 //! A gateway's placement choices for one stripe: its placement group, and substitutes for
 //! unavailable disks.
 //!
-//! Nothing here blocks or does I/O. The map says which disks are usable, and the caller says which
-//! have just failed.
+//! Nothing here blocks or does I/O. The cluster map determines which disks are usable, and the
+//! caller excludes disks that have just failed.
 
 use crate::map::{ClusterMap, Disk, DiskState, NodeState, PlacementGroup};
 use crate::mix;
@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId, PlacementGroupId, Shape, ShardIndex};
 
-/// Number of placement groups sampled before settling for one with unusable disks.
+/// Number of placement groups to sample in search of one whose disks are all usable.
 const GROUP_SAMPLES_MAX: u64 = 16;
 
 impl ClusterMap {
-    /// Chooses the placement group for a new stripe, uniformly among groups whose 14 disks are all
-    /// usable. If a few samples find none, returns the sample with the most usable disks. Returns
-    /// `None` if there are no groups.
+    /// Chooses the placement group for a new stripe, uniformly among the groups whose 14 disks are
+    /// all usable. If `GROUP_SAMPLES_MAX` random samples find no such group, returns the sampled
+    /// group with the most usable disks. Returns `None` if there are no groups.
     pub fn choose_group(&self, seed: u64) -> Option<PlacementGroupId> {
         let group_count = self.groups.len() as u64;
         let count_usable_disks = |group: &PlacementGroup| {
@@ -30,13 +30,13 @@ impl ClusterMap {
         };
         let mut best_group = None;
         for attempt in 0..GROUP_SAMPLES_MAX {
-            let group = mix(&[seed, attempt]).checked_rem(group_count)?;
+            let group_index = mix(&[seed, attempt]).checked_rem(group_count)?;
             let usable_count = self
                 .groups
-                .get(group as usize)
+                .get(group_index as usize)
                 .map_or(0, count_usable_disks);
             if best_group.is_none_or(|(best_usable_count, _)| usable_count > best_usable_count) {
-                best_group = Some((usable_count, PlacementGroupId(group as u32)));
+                best_group = Some((usable_count, PlacementGroupId(group_index as u32)));
             }
             if usable_count == TOTAL_SHARDS {
                 break;
@@ -45,8 +45,9 @@ impl ClusterMap {
         best_group.map(|(_, group)| group)
     }
 
-    /// Returns the shards that must be placed elsewhere to spread a stripe on these disks as evenly
-    /// as possible over the nodes with space. Non-empty while slots are still moving to new nodes.
+    /// For a stripe placed on `disks`, returns the shards that exceed their node's even share.
+    /// Moving them elsewhere spreads the stripe as evenly as possible over the nodes with free
+    /// space. Such shards exist while slots are still moving to new nodes.
     pub fn overcrowded_shards(
         &self,
         disks: &[DiskId; TOTAL_SHARDS],
@@ -73,11 +74,11 @@ impl ClusterMap {
             .collect::<BTreeSet<_>>()
             .len()
             .clamp(1, total_shards);
-        let mut by_shard_count: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
-        by_shard_count.sort_by_key(|shards| Reverse(shards.len()));
+        let mut shards_per_node: Vec<Vec<ShardIndex>> = shards_by_node.into_values().collect();
+        shards_per_node.sort_by_key(|shards| Reverse(shards.len()));
         let fair_share =
             |rank: usize| total_shards / node_count + usize::from(rank < total_shards % node_count);
-        by_shard_count
+        shards_per_node
             .into_iter()
             .enumerate()
             .flat_map(|(rank, shards)| shards.into_iter().skip(fair_share(rank)))
@@ -86,12 +87,12 @@ impl ClusterMap {
 
     /// Chooses a substitute disk for each shard in `absent_shards`, given that the stripe's other
     /// shards are on `other_disks`. Each shard goes to the available disk that spreads the stripe
-    /// most widely: by nodes first, then racks, then disks. Ties are broken at random, in
-    /// proportion to weight times the free fraction reported by `free_fraction`.
+    /// most evenly: over nodes first, then racks, then disks. Ties are broken at random, in
+    /// proportion to the disk's weight times its `free_fraction`.
     ///
     /// A disk for which `free_fraction` returns 0 is never chosen. Returns `None` if no disk is
-    /// left. `other_disks` may include disks that only might hold a shard; their nodes are avoided
-    /// while there are alternatives.
+    /// available. `other_disks` may include disks that are not known to hold a shard; the nodes of
+    /// those disks are also avoided if possible.
     pub fn substitutes(
         &self,
         other_disks: &[DiskId],
@@ -110,21 +111,24 @@ impl ClusterMap {
                 rack: &node.rack,
             })
         };
-        let shares = self.disks.iter().filter_map(|(&id, disk)| {
+        let weighted_locations = self.disks.iter().filter_map(|(&id, disk)| {
             let location = locate_disk(id, disk)?;
             let share = u64::from(disk.weight.max(1)).saturating_mul(free_fraction(id));
             (share > 0).then_some((location, share))
         });
-        let shares: Vec<(Location<'_>, u64)> = shares.collect();
+        let weighted_locations: Vec<(Location<'_>, u64)> = weighted_locations.collect();
         let used_locations = other_disks
             .iter()
-            .filter_map(|other| locate_disk(*other, self.disks.get(other)?));
+            .filter_map(|disk_id| locate_disk(*disk_id, self.disks.get(disk_id)?));
         let mut used_locations: Vec<Location<'_>> = used_locations.collect();
         absent_shards
             .iter()
             .map(|&index| {
-                let chosen_location =
-                    pick_least_crowded(&shares, &used_locations, mix(&[seed, index.get() as u64]))?;
+                let chosen_location = pick_least_crowded(
+                    &weighted_locations,
+                    &used_locations,
+                    mix(&[seed, index.get() as u64]),
+                )?;
                 used_locations.push(chosen_location);
                 Some((index, chosen_location.disk))
             })
@@ -141,32 +145,36 @@ struct Location<'a> {
 }
 
 impl Location<'_> {
-    /// Counts the stripe's shards on this node, rack and disk. Iterates over the shards, since a
-    /// stripe has few shards and a map has many disks.
+    /// Counts the stripe's shards on this location's node, rack and disk. A stripe has few shards,
+    /// so scanning them is cheaper than keeping a counter for every disk in the map.
     fn crowding(&self, used_locations: &[Location<'_>]) -> Crowding {
-        let in_rack = used_locations
+        let same_rack_locations = used_locations
             .iter()
             .filter(|other| other.rack == self.rack);
-        in_rack.fold((0, 0, 0), |(on_node, in_rack, on_disk), other| {
-            let (same_node, same_disk) = (other.node == self.node, other.disk == self.disk);
-            (
-                on_node + u16::from(same_node),
-                in_rack + 1,
-                on_disk + u16::from(same_disk),
-            )
-        })
+        same_rack_locations.fold(
+            (0, 0, 0),
+            |(node_shards, rack_shards, disk_shards), other| {
+                let (same_node, same_disk) = (other.node == self.node, other.disk == self.disk);
+                (
+                    node_shards + u16::from(same_node),
+                    rack_shards + 1,
+                    disk_shards + u16::from(same_disk),
+                )
+            },
+        )
     }
 }
 
-/// Picks the least crowded disk. Ties are broken at random, in proportion to the shares.
+/// Picks the disk whose failure domains hold the fewest of the stripe's shards. Ties are broken at
+/// random, in proportion to each disk's weight in `weighted_locations`.
 fn pick_least_crowded<'a>(
-    shares: &[(Location<'a>, u64)],
+    weighted_locations: &[(Location<'a>, u64)],
     used_locations: &[Location<'_>],
     seed: u64,
 ) -> Option<Location<'a>> {
     let mut tied_candidates: Vec<(Location<'a>, u64)> = Vec::new();
     let mut min_crowding = None;
-    for &(location, share) in shares {
+    for &(location, share) in weighted_locations {
         let crowding = location.crowding(used_locations);
         if min_crowding.is_some_and(|min_crowding| crowding > min_crowding) {
             continue;
@@ -177,15 +185,15 @@ fn pick_least_crowded<'a>(
         }
         tied_candidates.push((location, share));
     }
-    let total = tied_candidates
+    let total_share = tied_candidates
         .iter()
         .fold(0, |total: u64, (_, share)| total.saturating_add(*share));
-    let mut draw = seed.checked_rem(total)?;
+    let mut random_offset = seed.checked_rem(total_share)?;
     for (location, share) in tied_candidates {
-        if draw < share {
+        if random_offset < share {
             return Some(location);
         }
-        draw -= share;
+        random_offset -= share;
     }
     None
 }

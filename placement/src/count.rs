@@ -1,47 +1,50 @@
 //! Chooses the number of placement groups for a cluster.
 
 use tenfour_types::Level;
-use tenfour_types::level::MANY_PLACEMENT_GROUPS;
+use tenfour_types::level::MANY_PLACEMENT_GROUPS_LEVEL;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// Minimum slots per disk, so that its share can be adjusted in steps of one percent.
+/// Minimum slots per disk, so that a disk's share of the data can be adjusted in steps of one
+/// percent.
 const SLOTS_PER_DISK: usize = 100;
 const GROUPS_MIN: usize = 64;
-const GROUPS_MAX: usize = 8192;
-/// Maximum number of groups that metadata replicas of every version accept.
+const DEFAULT_GROUPS_MAX: usize = 8192;
+/// Maximum number of placement groups that metadata replicas of all releases accept.
 const LEGACY_GROUPS_MAX: usize = 16_384;
-/// Maximum number of groups from cluster feature level [`MANY_PLACEMENT_GROUPS`] on.
-const MANY_GROUPS_MAX: usize = 131_072;
-/// Counts above the legacy maximum are rounded up to a multiple of this, not to a power of two,
-/// because every process holds the map.
-const MANY_GROUPS_STEP: usize = 1024;
+/// Maximum number of groups from cluster feature level [`MANY_PLACEMENT_GROUPS_LEVEL`] on.
+const EXTENDED_GROUPS_MAX: usize = 131_072;
+/// Counts above the legacy maximum are rounded up to a multiple of this number. Rounding to a power
+/// of two would needlessly enlarge the map, which every process keeps in memory.
+const EXTENDED_GROUPS_STEP: usize = 1024;
 
 /// Returns the default number of placement groups for a new cluster: a power of two from 64 to
 /// 8,192, with at least 100 slots per disk where that range allows.
 pub fn default_group_count(disk_count: usize) -> usize {
-    recommended_group_count(disk_count, Level::FIRST).min(GROUPS_MAX)
+    recommended_group_count(disk_count, Level::FIRST).min(DEFAULT_GROUPS_MAX)
 }
 
-/// Like `default_group_count`, but up to [`group_count_max`]. For callers that request an explicit
-/// count: the default cannot change, because replicas of all versions must compute the same value.
+/// Like `default_group_count`, but allows up to [`group_count_max`] groups. To use the result,
+/// callers must pass it as an explicit group count. The default cannot be changed to this value,
+/// because replicas of all releases must compute the same default.
 ///
-/// A lost disk is rebuilt by as many disks as it had slots. With too few groups for the cluster,
-/// adding nodes would make rebuilds slower.
+/// The number of disks that share the rebuild of a lost disk equals that disk's slot count. If the
+/// group count stayed fixed, adding nodes would leave fewer slots per disk and make rebuilds
+/// slower.
 pub fn recommended_group_count(disk_count: usize, feature_level: Level) -> usize {
     let count = disk_count
         .saturating_mul(SLOTS_PER_DISK)
         .div_ceil(TOTAL_SHARDS);
     match count.clamp(GROUPS_MIN, group_count_max(feature_level)) {
-        count if count > LEGACY_GROUPS_MAX => count.next_multiple_of(MANY_GROUPS_STEP),
+        count if count > LEGACY_GROUPS_MAX => count.next_multiple_of(EXTENDED_GROUPS_STEP),
         count => count.next_power_of_two(),
     }
 }
 
 /// Returns the maximum number of placement groups at this cluster feature level.
 pub fn group_count_max(feature_level: Level) -> usize {
-    if feature_level < MANY_PLACEMENT_GROUPS {
+    if feature_level < MANY_PLACEMENT_GROUPS_LEVEL {
         LEGACY_GROUPS_MAX
     } else {
-        MANY_GROUPS_MAX
+        EXTENDED_GROUPS_MAX
     }
 }

@@ -1,8 +1,9 @@
-//! Deltas between cluster maps, which are usually tiny compared with a map of thousands of disks.
+//! Deltas between cluster maps. A delta is usually tiny compared with a map of thousands of disks.
 //!
-//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. A
-//! checksum detects a different base map with the same epoch, as can occur after a metadata
-//! restore.
+//! Invariant: [`MapDelta::apply`] returns exactly the later map, byte for byte, or an error. The
+//! epoch is not enough to identify the base map, because two different maps can have the same epoch
+//! after a metadata restore. A checksum therefore detects a delta that was applied to the wrong
+//! map.
 
 use crate::map::{ClusterMap, Disk, Node, PlacementGroup, Slot};
 use crate::mix;
@@ -48,18 +49,18 @@ pub enum DeltaError {
 impl MapDelta {
     /// Computes the delta from `old` to `new`. It cannot express a change of `node_losses`, and then
     /// fails to apply.
-    pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
+    pub fn between(old_map: &ClusterMap, new_map: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
-        for (position, group_slots) in new.groups.iter().enumerate() {
-            let old_group_slots: Option<&PlacementGroup> = old.groups.get(position);
-            if old_group_slots == Some(group_slots) {
+        for (group_index, new_group) in new_map.groups.iter().enumerate() {
+            let old_group: Option<&PlacementGroup> = old_map.groups.get(group_index);
+            if old_group == Some(new_group) {
                 continue;
             }
             for index in ShardIndex::all() {
-                let slot: &Slot = group_slots.slot(index);
-                if old_group_slots.map(|group_slots| group_slots.slot(index)) != Some(slot) {
+                let slot: &Slot = new_group.slot(index);
+                if old_group.map(|group| group.slot(index)) != Some(slot) {
                     slots.push(ChangedSlot {
-                        group: PlacementGroupId(position as u32),
+                        group: PlacementGroupId(group_index as u32),
                         index,
                         slot: slot.clone(),
                     });
@@ -67,13 +68,13 @@ impl MapDelta {
             }
         }
         Self {
-            from_epoch: old.epoch,
-            to_epoch: new.epoch,
-            nodes: diff_entries(&old.nodes, &new.nodes),
-            disks: diff_entries(&old.disks, &new.disks),
-            group_count: new.groups.len() as u32,
+            from_epoch: old_map.epoch,
+            to_epoch: new_map.epoch,
+            nodes: diff_entries(&old_map.nodes, &new_map.nodes),
+            disks: diff_entries(&old_map.disks, &new_map.disks),
+            group_count: new_map.groups.len() as u32,
             slots,
-            checksum: checksum(new),
+            checksum: checksum(new_map),
         }
     }
 
@@ -87,18 +88,18 @@ impl MapDelta {
         self.to_epoch
     }
 
-    /// Applies the delta to `old`, and returns the later map.
-    pub fn apply(&self, old: &ClusterMap) -> Result<ClusterMap, DeltaError> {
-        Self::apply_all([self], old)
+    /// Applies the delta to `old_map`, and returns the later map.
+    pub fn apply(&self, old_map: &ClusterMap) -> Result<ClusterMap, DeltaError> {
+        Self::apply_all([self], old_map)
     }
 
-    /// Applies consecutive deltas. Only the final checksum is verified, since any earlier error
-    /// carries through to it.
+    /// Applies consecutive deltas. Only the last delta's checksum is verified, since that checksum
+    /// covers the whole resulting map.
     pub fn apply_all<'a>(
         deltas: impl IntoIterator<Item = &'a Self>,
-        old: &ClusterMap,
+        old_map: &ClusterMap,
     ) -> Result<ClusterMap, DeltaError> {
-        let (mut map, mut expected_checksum): (ClusterMap, Option<u64>) = (old.clone(), None);
+        let (mut map, mut expected_checksum): (ClusterMap, Option<u64>) = (old_map.clone(), None);
         for delta in deltas {
             delta.apply_changes(&mut map)?;
             expected_checksum = Some(delta.checksum);
@@ -115,8 +116,8 @@ impl MapDelta {
         if map.epoch != self.from_epoch {
             return Err(DeltaError::EpochMismatch);
         }
-        // A delta lists every slot of a new group, so a bogus count alone cannot cause a large
-        // allocation.
+        // A valid delta lists every slot of each new group. Verify this before resizing, so that a
+        // corrupt `group_count` cannot cause a large allocation.
         let group_count: usize = self.group_count as usize;
         if group_count.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
             return Err(DeltaError::ChecksumMismatch);
@@ -129,11 +130,12 @@ impl MapDelta {
             slots: std::array::from_fn(|_| vacant_slot()),
         });
         for ChangedSlot { group, index, slot } in &self.slots {
-            let group_slots: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
-            group_slots.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()].clone_from(slot);
+            let placement_group: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
+            placement_group.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()]
+                .clone_from(slot);
         }
-        apply_changes(&mut map.nodes, &self.nodes);
-        apply_changes(&mut map.disks, &self.disks);
+        apply_entry_changes(&mut map.nodes, &self.nodes);
+        apply_entry_changes(&mut map.disks, &self.disks);
         map.epoch = self.to_epoch;
         Ok(())
     }
@@ -155,7 +157,7 @@ fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
         .collect()
 }
 
-fn apply_changes<K: Ord + Copy, V: Clone>(
+fn apply_entry_changes<K: Ord + Copy, V: Clone>(
     map: &mut BTreeMap<K, V>,
     changes: &BTreeMap<K, Option<V>>,
 ) {
@@ -184,8 +186,8 @@ mod tests {
     use super::*;
     use crate::{DiskState, NodeState, plan};
 
-    fn cluster(nodes: u32) -> ClusterMap {
-        let node = |id: u32| {
+    fn cluster(node_count: u32) -> ClusterMap {
+        let make_node = |id: u32| {
             let endpoints = vec![format!("tcp:10.0.0.{id}:7000")];
             (
                 NodeId(id),
@@ -196,7 +198,7 @@ mod tests {
                 },
             )
         };
-        let disk = |id: u32| {
+        let make_disk = |id: u32| {
             (
                 DiskId(id),
                 Disk {
@@ -207,8 +209,8 @@ mod tests {
             )
         };
         let (nodes, disks) = (
-            (1..=nodes).map(node).collect(),
-            (1..=nodes).map(disk).collect(),
+            (1..=node_count).map(make_node).collect(),
+            (1..=node_count).map(make_disk).collect(),
         );
         let mut map = ClusterMap {
             epoch: Epoch(5),
@@ -223,23 +225,23 @@ mod tests {
     #[test]
     fn node_down_delta_is_small() {
         let old = cluster(40);
-        let mut new = ClusterMap {
+        let mut new_map = ClusterMap {
             epoch: Epoch(6),
             ..old.clone()
         };
-        new.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let delta = MapDelta::between(&old, &new);
-        assert_eq!(delta.apply(&old).as_ref(), Ok(&new));
+        new_map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
+        let delta = MapDelta::between(&old, &new_map);
+        assert_eq!(delta.apply(&old).as_ref(), Ok(&new_map));
         assert!(delta.slots.is_empty() && delta.disks.is_empty() && delta.nodes.len() == 1);
         let mut later_map = ClusterMap {
             epoch: Epoch(9),
-            ..new.clone()
+            ..new_map.clone()
         };
         later_map.groups[3].slots[2] = Slot {
             disk: DiskId(9),
             sources: vec![DiskId(1)],
         };
-        let next_delta = MapDelta::between(&new, &later_map);
+        let next_delta = MapDelta::between(&new_map, &later_map);
         assert_eq!(next_delta.slots.len(), 1);
         assert_eq!(
             MapDelta::apply_all([&delta, &next_delta], &old),
@@ -254,13 +256,13 @@ mod tests {
     #[test]
     fn wrong_base_map_is_detected() {
         let old = cluster(20);
-        let mut new = ClusterMap {
+        let mut new_map = ClusterMap {
             epoch: Epoch(6),
             ..old.clone()
         };
-        new.nodes.remove(&NodeId(3));
-        let delta = MapDelta::between(&old, &new);
-        assert_eq!(delta.apply(&new), Err(DeltaError::EpochMismatch));
+        new_map.nodes.remove(&NodeId(3));
+        let delta = MapDelta::between(&old, &new_map);
+        assert_eq!(delta.apply(&new_map), Err(DeltaError::EpochMismatch));
         let mut different_base = old.clone();
         different_base.disks.get_mut(&DiskId(4)).unwrap().weight += 1;
         assert_eq!(

@@ -1,19 +1,21 @@
-//! Fuzz target for cluster maps. An ordinary test replays it over `fuzz/corpus`.
+//! Fuzz target for cluster maps. `cargo test` also runs it on the inputs in `fuzz/corpus`.
 //!
-//! A map that decodes may be arbitrary: it may reference missing disks, have absurd weights, or
-//! list a node without a rack. No query on it may panic, and plans for it must still meet the
-//! guarantees of `plan`.
+//! A decoded map can be nonsensical: it may reference missing disks, have absurd weights, or list a
+//! node without a rack. No query on such a map may panic, and placements planned for it must still
+//! meet the guarantees of `plan`.
 
 use crate::{ClusterMap, PlacementGroup, rebalance};
 use tenfour_types::{
     Digest, LeaseId, MetaGroupId, Override, PlacementGroupId, ShardIndex, StripeId, StripeRow, Wire,
 };
 
-/// Above these limits, planning is too slow for millions of runs.
-const GROUPS_MAX: usize = 8;
-const DISKS_MAX: usize = 32;
+/// Maps with more groups or disks than these limits are not replanned, which would be too slow for
+/// millions of runs.
+const REPLAN_GROUPS_MAX: usize = 8;
+const REPLAN_DISKS_MAX: usize = 32;
 
-/// Checks a cluster map in its wire encoding.
+/// Decodes `bytes` as a cluster map and checks the map's invariants. Returns whether `bytes` could
+/// be decoded.
 pub fn map(bytes: &[u8]) -> bool {
     let Ok(map) = ClusterMap::from_bytes(bytes) else {
         return false;
@@ -25,7 +27,7 @@ pub fn map(bytes: &[u8]) -> bool {
     );
     assert_eq!(ClusterMap::from_bytes(&encoded).as_ref(), Ok(&map));
     exercise_queries(&map, bytes.len() as u64);
-    if map.groups.len() <= GROUPS_MAX && map.disks.len() <= DISKS_MAX {
+    if map.groups.len() <= REPLAN_GROUPS_MAX && map.disks.len() <= REPLAN_DISKS_MAX {
         check_replan(&map);
     }
     true
@@ -41,7 +43,7 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
     let group_disks: Vec<_> = map
         .placement_group(group)
         .into_iter()
-        .flat_map(|row| &row.slots)
+        .flat_map(|placement_group| &placement_group.slots)
         .map(|slot| slot.disk)
         .collect();
     for absent_shards in [&all_shards[..1], &all_shards[3..7], &all_shards[..]] {
@@ -59,14 +61,15 @@ fn exercise_queries(map: &ClusterMap, seed: u64) {
         assert_eq!(override_holders, [row.overrides[0].disk]);
         let slot = map
             .placement_group(group)
-            .map(|row| row.slot(all_shards[0]));
+            .map(|placement_group| placement_group.slot(all_shards[0]));
         let slot_disks = slot
             .into_iter()
             .flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
         assert_eq!(map.holders(&row, all_shards[0]).count(), slot_disks.count());
         let redundancy = map.redundancy(&row);
         assert!(
-            redundancy.missing <= all_shards.len() && redundancy.misplaced == row.overrides.len()
+            redundancy.missing <= all_shards.len()
+                && redundancy.misplaced_count == row.overrides.len()
         );
     }
 }
@@ -95,8 +98,8 @@ fn stripe(map: &ClusterMap, group: PlacementGroupId) -> StripeRow {
     }
 }
 
-/// Checks that rebalancing assigns every slot to an eligible disk, if there is one, and that
-/// refills and stepwise moves are consistent with it.
+/// Checks that `rebalance` assigns every slot to an eligible disk, if one exists, and that `refill`
+/// and `next_moves` are consistent with it.
 fn check_replan(map: &ClusterMap) {
     let groups = rebalance(&map.groups, map);
     assert_eq!(groups.len(), map.groups.len());
@@ -140,7 +143,7 @@ fn count_changed_slots(map: &ClusterMap, groups: &[PlacementGroup]) -> usize {
     let slot_disks = |groups: &[PlacementGroup]| {
         groups
             .iter()
-            .flat_map(|row| &row.slots)
+            .flat_map(|placement_group| &placement_group.slots)
             .map(|slot| slot.disk)
             .collect::<Vec<_>>()
     };
@@ -162,7 +165,7 @@ mod tests {
     use crate::{Disk, DiskState, Node, NodeState, plan};
     use tenfour_types::{DiskId, Epoch, NodeId};
 
-    fn cluster(nodes: u32, groups: usize) -> ClusterMap {
+    fn cluster(node_count: u32, group_count: usize) -> ClusterMap {
         let node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id), "shm:/run/t".into()];
             (
@@ -174,7 +177,7 @@ mod tests {
                 },
             )
         };
-        let disk = |id: u32| {
+        let make_disk = |id: u32| {
             (
                 DiskId(id),
                 Disk {
@@ -186,11 +189,11 @@ mod tests {
         };
         let mut map = ClusterMap {
             epoch: Epoch(300),
-            nodes: (0..nodes).map(node).collect(),
-            disks: (0..nodes).map(disk).collect(),
+            nodes: (0..node_count).map(node).collect(),
+            disks: (0..node_count).map(make_disk).collect(),
             ..ClusterMap::default()
         };
-        map.groups = plan(&map, groups);
+        map.groups = plan(&map, group_count);
         map
     }
 

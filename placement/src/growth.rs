@@ -1,15 +1,20 @@
 //! Gradual rebalancing after changes that lose no data. Slots move a few at a time, so that repair
 //! traffic never floods the cluster.
 //!
-//! Lost slots are reassigned immediately ([`crate::refill`]). For all other changes (new or
-//! draining disks, new weights or racks), [`rebalance`] defines the goal, and [`next_moves`]
-//! returns the next batch towards it. `next_moves` is called again with the current map when that
-//! batch is repaired. [`replace_node`] and [`return_slots`] handle the two changes whose
-//! destinations are known in advance.
+//! The slots of lost disks are reassigned immediately ([`crate::refill`]). For all other changes
+//! (new or draining disks, new weights or racks), [`rebalance`] computes the final placement, and
+//! [`next_moves`] returns the next batch of moves towards it. Once repair has copied that batch,
+//! `next_moves` is called again with the current map.
 //!
-//! Invariants: the slots of one placement group move together, so that the group is never spread
-//! less widely during the change than before or after it. A slot does not move again until it is
-//! repaired, so that no data is copied twice. Nothing moves to a node that is down.
+//! For two changes the destinations are known in advance: replacing a node ([`replace_node`]), and
+//! the return of a node that was marked out ([`return_slots`]).
+//!
+//! Invariants:
+//!
+//! - The slots of one placement group move together, so that the group is never spread over fewer
+//!   failure domains during the change than before or after it.
+//! - A slot does not move again until it is repaired, so that no data is copied twice.
+//! - Nothing moves to a node that is down.
 
 use crate::map::{ClusterMap, DiskState, NodeState, PlacementGroup, Slot};
 use crate::moves::{Move, diff};
@@ -22,15 +27,15 @@ use tenfour_types::{DiskId, NodeId};
 
 /// Lower bound on the default limit of concurrent slot moves.
 const CONCURRENT_MOVES_MIN: usize = 256;
-/// By default, one in this many slots may be moving at once.
+/// By default, at most 1/N of all slots may be moving at once, where N is this number.
 const CONCURRENT_MOVES_DIVISOR: usize = 32;
-/// Divides the concurrency limit to give the budget of `extra_moves`.
+/// `extra_moves` starts at most 1/N of the concurrency limit, where N is this number.
 const EXTRA_MOVES_DIVISOR: usize = 8;
 
 /// The moves still needed to balance the map.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PendingMoves {
-    /// Number of moves not yet started, including those in `next`.
+    /// Number of moves not yet started, including those in `next_batch`.
     pub remaining: usize,
     /// The moves to start now.
     pub next: Vec<Move>,
@@ -41,7 +46,7 @@ impl ClusterMap {
     pub fn slots_moving(&self) -> usize {
         self.groups
             .iter()
-            .flat_map(|row| &row.slots)
+            .flat_map(|placement_group| &placement_group.slots)
             .filter(|slot| !slot.sources.is_empty())
             .count()
     }
@@ -52,8 +57,8 @@ impl ClusterMap {
     }
 }
 
-/// Returns the next moves, keeping about `max_concurrent` slots in motion. Placement groups that
-/// tolerate the fewest node losses come first.
+/// Returns the next batch of moves, sized so that about `max_concurrent` slots are moving at once.
+/// Placement groups that tolerate the fewest node losses come first.
 pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     select_moves(
         map,
@@ -62,29 +67,29 @@ pub fn next_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     )
 }
 
-/// Returns a few moves beyond the concurrency limit, because moves in progress may be stuck on full
-/// disks or unreadable stripes. To bound their number, the extra moves go only to disks with fewer
-/// incoming slots than half of an equal share of `max_concurrent`.
+/// Returns a few moves beyond the concurrency limit, so that rebalancing continues when moves in
+/// progress are stuck on full disks or unreadable stripes. To bound the total, a disk receives
+/// extra moves only while its number of incoming slots is below `max_concurrent / 2 / disk count`.
 pub fn extra_moves(map: &ClusterMap, max_concurrent: usize) -> PendingMoves {
     let mut incoming_slots: BTreeMap<DiskId, usize> = BTreeMap::new();
     let moving_slots = map
         .groups
         .iter()
-        .flat_map(|row| &row.slots)
+        .flat_map(|placement_group| &placement_group.slots)
         .filter(|slot| !slot.sources.is_empty());
     moving_slots.for_each(|slot| *incoming_slots.entry(slot.disk).or_default() += 1);
     let max_incoming = max_concurrent / 2 / map.disks.len().max(1);
-    let has_few_incoming = |disk| {
+    let has_few_incoming = |disk_id| {
         incoming_slots
-            .get(&disk)
-            .is_none_or(|slots| *slots < max_incoming)
+            .get(&disk_id)
+            .is_none_or(|slot_count| *slot_count < max_incoming)
     };
     select_moves(map, max_concurrent / EXTRA_MOVES_DIVISOR, has_few_incoming)
 }
 
 fn select_moves(
     map: &ClusterMap,
-    mut budget: usize,
+    mut move_budget: usize,
     accepts_shards: impl Fn(DiskId) -> bool,
 ) -> PendingMoves {
     let moves = diff(&map.groups, &rebalance(&map.groups, map));
@@ -100,16 +105,16 @@ fn select_moves(
         let is_repaired = map
             .placement_group(slot_move.group)
             .is_some_and(|row| row.slot(slot_move.index).sources.is_empty());
-        // Moving off an unusable disk means reading ten shards instead of one. That is worth it for
-        // a drain, but not for balance.
-        let is_leaving = map
+        // Moving a slot off an unusable disk means reading ten shards instead of copying one. That
+        // cost is justified if the disk is being removed, but not just to improve balance.
+        let is_source_being_removed = map
             .disks
             .get(&slot_move.from)
             .is_none_or(|disk| disk.state != DiskState::Up);
         is_repaired
             && accepts_shards(slot_move.to)
             && map.is_usable(slot_move.to)
-            && (is_leaving || map.is_usable(slot_move.from))
+            && (is_source_being_removed || map.is_usable(slot_move.from))
     };
     let mut ready_groups: Vec<_> = moves_by_group
         .into_iter()
@@ -125,10 +130,10 @@ fn select_moves(
     });
     let mut next_batch = Vec::new();
     for (_, moves) in ready_groups {
-        if budget == 0 {
+        if move_budget == 0 {
             break;
         }
-        budget = budget.saturating_sub(moves.len());
+        move_budget = move_budget.saturating_sub(moves.len());
         next_batch.extend(moves);
     }
     PendingMoves {
@@ -137,50 +142,55 @@ fn select_moves(
     }
 }
 
-/// Returns the placement groups after node `to` replaces node `from`. The slots of `from` are
-/// distributed over the disks of `to` by weight, and nothing else moves. If `to` has no suitable
-/// disk, the groups are unchanged.
-pub fn replace_node(map: &ClusterMap, from: NodeId, to: NodeId) -> Vec<PlacementGroup> {
-    let replacements: Vec<_> = map
+/// Returns the placement groups after `new_node` replaces `old_node`. The old node's slots are
+/// distributed over the new node's disks by weight, and nothing else moves. If the new node has no
+/// suitable disk, the groups are unchanged.
+pub fn replace_node(map: &ClusterMap, old_node: NodeId, new_node: NodeId) -> Vec<PlacementGroup> {
+    let replacement_disks: Vec<_> = map
         .disks
         .iter()
-        .filter(|(_, disk)| disk.node == to && disk.state != DiskState::Poisoned)
+        .filter(|(_, disk)| disk.node == new_node && disk.state != DiskState::Poisoned)
         .collect();
-    let mut loads = vec![0u64; replacements.len()];
+    let mut slot_counts = vec![0u64; replacement_disks.len()];
     let mut groups = map.groups.clone();
     for group in &mut groups {
-        let mut assigned_counts = vec![0u64; replacements.len()];
+        let mut group_slot_counts = vec![0u64; replacement_disks.len()];
         for slot in &mut group.slots {
-            if map.node_of(slot.disk) != Some(from) {
+            if map.node_of(slot.disk) != Some(old_node) {
                 continue;
             }
             // Prefer different disks for the shards of one stripe, then balance slots by weight.
-            let by_load = |&replacement: &usize| {
+            let load_key = |&replacement_index: &usize| {
                 let weight = u64::from(
-                    replacements
-                        .get(replacement)
+                    replacement_disks
+                        .get(replacement_index)
                         .map_or(1, |(_, disk)| disk.weight.max(1)),
                 );
                 (
-                    assigned_counts[replacement],
-                    (loads[replacement] + 1).saturating_mul(1 << 20) / weight,
-                    replacement,
+                    group_slot_counts[replacement_index],
+                    (slot_counts[replacement_index] + 1).saturating_mul(1 << 20) / weight,
+                    replacement_index,
                 )
             };
-            let Some(replacement) = (0..replacements.len()).min_by_key(by_load) else {
+            let Some(replacement_index) = (0..replacement_disks.len()).min_by_key(load_key) else {
                 return map.groups.clone();
             };
-            (assigned_counts[replacement], loads[replacement]) =
-                (assigned_counts[replacement] + 1, loads[replacement] + 1);
-            *slot = slot_after_move(slot, *replacements[replacement].0, map);
+            (
+                group_slot_counts[replacement_index],
+                slot_counts[replacement_index],
+            ) = (
+                group_slot_counts[replacement_index] + 1,
+                slot_counts[replacement_index] + 1,
+            );
+            *slot = slot_after_move(slot, *replacement_disks[replacement_index].0, map);
         }
     }
     groups
 }
 
-/// Returns the placement groups after a node that was out comes back with its shards. Slots that
-/// left the node and are not yet repaired elsewhere return to it, unless that would spread a group
-/// over fewer failure domains.
+/// Returns the placement groups after a node that was marked out comes back with its shards. A slot
+/// that moved off the node, but has not been rebuilt elsewhere yet, is moved back. The exception is
+/// a move that would spread the slot's group over fewer failure domains.
 pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     let is_on_node = |id: &_| {
@@ -207,15 +217,15 @@ pub fn return_slots(map: &ClusterMap, node: NodeId) -> Vec<PlacementGroup> {
             let Some(original_disk) = slot.sources.iter().copied().find(is_on_node) else {
                 continue;
             };
-            let (Some(current_index), Some(previous_index)) =
+            let (Some(current_index), Some(original_index)) =
                 (domains.find(slot.disk), domains.find(original_disk))
             else {
                 continue;
             };
             counts.remove(current_index);
-            let should_return = counts.crowding(previous_index) <= counts.crowding(current_index);
+            let should_return = counts.crowding(original_index) <= counts.crowding(current_index);
             counts.add(if should_return {
-                previous_index
+                original_index
             } else {
                 current_index
             });

@@ -1,8 +1,8 @@
 //! The cluster map: nodes, disks and placement groups, versioned by an epoch.
 //!
 //! The map is a plain value; the metadata service changes and distributes it. A decoded map may
-//! reference disks or nodes that it does not contain. These count as unusable, and never cause a
-//! panic.
+//! reference disks or nodes that it does not contain. Such disks and nodes count as unusable, and
+//! never cause a panic.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ impl Wire for ClusterMap {
 /// One storage server.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Node {
-    /// Endpoints of its shard service, in order of preference: `shm:/path`, `tcp:ip:port`.
+    /// Endpoints of the node's shard service, in order of preference: `shm:/path`, `tcp:ip:port`.
     pub endpoints: Vec<String>,
     /// The node's failure domain: nodes in one rack may fail together.
     pub rack: String,
@@ -42,7 +42,8 @@ pub struct Node {
 pub enum NodeState {
     /// Sending heartbeats.
     Up,
-    /// Not responding. It gets no requests, but keeps its slots, since it is expected back.
+    /// Not responding. The node gets no requests, but keeps its slots, since it is expected to
+    /// return.
     Down,
     /// Taken out of the cluster; its slots move elsewhere.
     Out,
@@ -68,10 +69,10 @@ pub enum DiskState {
     Poisoned,
     /// Taken out deliberately; its slots move elsewhere.
     Out,
-    /// Being emptied. It serves its shards and gets no new slots, while its slots move elsewhere a
-    /// few at a time.
+    /// Being emptied. The disk still serves its shards but gets no new slots, and its slots move
+    /// elsewhere a few at a time.
     Draining,
-    /// New and not yet admitted; it has no slots.
+    /// Newly added and not yet admitted to placement, so the disk has no slots.
     Held,
 }
 
@@ -95,10 +96,11 @@ impl PlacementGroup {
     }
 }
 
-/// The placement of one shard index in a group.
+/// The disk assignment for one shard index of a placement group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Slot {
-    /// Where shards of this index are written, and looked for first.
+    /// The disk to which shards of this index are written, and on which readers look for them
+    /// first.
     pub disk: DiskId,
     /// The slot's previous disks, most recent first, including lost ones. Cleared once repair
     /// reports that all the slot's shards are on `disk`.
@@ -107,8 +109,8 @@ pub struct Slot {
 
 impl ClusterMap {
     /// Whether a disk can serve requests: it is in service (possibly draining), and its node is up.
-    pub fn is_usable(&self, disk: DiskId) -> bool {
-        self.disks.get(&disk).is_some_and(|disk| {
+    pub fn is_usable(&self, disk_id: DiskId) -> bool {
+        self.disks.get(&disk_id).is_some_and(|disk| {
             disk.state.is_in_service()
                 && self
                     .nodes
@@ -117,17 +119,17 @@ impl ClusterMap {
         })
     }
 
-    /// Whether a disk can take shards as a substitute for another.
-    pub fn accepts_shards(&self, disk: DiskId) -> bool {
-        self.is_usable(disk)
+    /// Whether a disk can receive shards as a substitute for another disk.
+    pub fn accepts_shards(&self, disk_id: DiskId) -> bool {
+        self.is_usable(disk_id)
             && self
                 .disks
-                .get(&disk)
+                .get(&disk_id)
                 .is_some_and(|disk| disk.state == DiskState::Up)
     }
 
     /// Counts the slots that have one of `disks` as their current disk or as a source.
-    pub fn slots_referencing(&self, disks: &[DiskId]) -> usize {
+    pub fn count_slots_referencing(&self, disks: &[DiskId]) -> usize {
         let references_disk = |slot: &&Slot| {
             std::iter::once(&slot.disk)
                 .chain(&slot.sources)
@@ -141,12 +143,12 @@ impl ClusterMap {
     }
 
     /// Returns the node that a disk belongs to.
-    pub fn node_of(&self, disk: DiskId) -> Option<NodeId> {
-        self.disks.get(&disk).map(|disk| disk.node)
+    pub fn node_of(&self, disk_id: DiskId) -> Option<NodeId> {
+        self.disks.get(&disk_id).map(|disk| disk.node)
     }
 
-    pub fn placement_group(&self, group: PlacementGroupId) -> Option<&PlacementGroup> {
-        self.groups.get(group.0 as usize)
+    pub fn placement_group(&self, group_id: PlacementGroupId) -> Option<&PlacementGroup> {
+        self.groups.get(group_id.0 as usize)
     }
 
     /// Returns the disks on which a shard may be found, best first: the stripe's override if there
@@ -177,17 +179,18 @@ impl ClusterMap {
             .map(|group| group.slot(index).disk)
     }
 
-    /// Whether a disk's shards count as lost. The disk may still be readable, and is tried as a
-    /// last resort.
-    pub fn is_lost(&self, disk: DiskId) -> bool {
+    /// Whether a disk is poisoned, so that its shards count as lost. The disk may still be
+    /// readable, and is tried as a last resort.
+    pub fn is_lost(&self, disk_id: DiskId) -> bool {
         self.disks
-            .get(&disk)
+            .get(&disk_id)
             .is_some_and(|disk| disk.state == DiskState::Poisoned)
     }
 
-    /// Returns a usable disk that holds a slot's shards, as far as the map can tell. While the slot
-    /// is moving, new shards are only on its current disk and older ones may be on any source, so
-    /// all of these must be usable.
+    /// Returns a disk that holds a slot's shards, or `None` if the map cannot guarantee that all
+    /// those shards are readable. While the slot is moving, new shards are only on its current
+    /// disk, and older shards may be on any of its previous disks. All these disks must then be
+    /// usable.
     pub fn guaranteed_holder(&self, slot: &Slot) -> Option<DiskId> {
         let mut candidates = std::iter::once(&slot.disk).chain(&slot.sources);
         let holder = slot.sources.first().unwrap_or(&slot.disk);
@@ -196,15 +199,16 @@ impl ClusterMap {
             .then_some(*holder)
     }
 
-    /// Returns the number of groups with all 14 disks usable and no slot moving.
+    /// Returns the number of healthy placement groups: those in which all 14 disks are usable and
+    /// no slot is moving.
     pub fn groups_at_full_width(&self) -> usize {
-        let is_full_width = |group: &&PlacementGroup| {
+        let is_healthy = |group: &&PlacementGroup| {
             group
                 .slots
                 .iter()
                 .all(|slot| slot.sources.is_empty() && self.is_usable(slot.disk))
         };
-        self.groups.iter().filter(is_full_width).count()
+        self.groups.iter().filter(is_healthy).count()
     }
 }
 
@@ -214,7 +218,7 @@ mod tests {
     use tenfour_types::{Digest, LeaseId, MetaGroupId, Override, StripeId};
 
     fn map() -> ClusterMap {
-        let node = |id: u32| {
+        let make_node = |id: u32| {
             let endpoints = vec![format!("tcp:127.0.0.1:{}", 7000 + id)];
             (
                 NodeId(id),
@@ -225,7 +229,7 @@ mod tests {
                 },
             )
         };
-        let disk = |id: u32| {
+        let make_disk = |id: u32| {
             (
                 DiskId(id),
                 Disk {
@@ -235,16 +239,16 @@ mod tests {
                 },
             )
         };
-        let slot = |id: usize| Slot {
+        let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         ClusterMap {
             epoch: Epoch(3),
-            nodes: (0..15).map(node).collect(),
-            disks: (0..15).map(disk).collect(),
+            nodes: (0..15).map(make_node).collect(),
+            disks: (0..15).map(make_disk).collect(),
             groups: vec![PlacementGroup {
-                slots: std::array::from_fn(slot),
+                slots: std::array::from_fn(make_slot),
             }],
             node_losses: 0,
         }
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn holders_are_override_or_home_then_sources() {
+    fn holders_returns_override_or_else_home_disk_then_previous_disks() {
         let mut map = map();
         map.groups[0].slots[2].sources = vec![DiskId(14), DiskId(9)];
         let shard_2 = ShardIndex::new(2).unwrap();
@@ -310,19 +314,21 @@ mod tests {
         assert_eq!(
             holders(&map, &stripe(Vec::new())),
             [2],
-            "a lost disk that still has the slot is returned"
+            "a lost disk must be returned while the slot is still assigned to it"
         );
     }
 
     #[test]
-    fn moving_slot_needs_its_disk_and_all_sources() {
+    fn moving_slot_is_readable_only_if_current_and_previous_disks_are_usable() {
         let mut map = map();
-        let slot = |sources: &[u32]| Slot {
+        let make_slot = |sources: &[u32]| Slot {
             disk: DiskId(2),
             sources: sources.iter().copied().map(DiskId).collect(),
         };
-        let holder =
-            |map: &ClusterMap, sources| map.guaranteed_holder(&slot(sources)).map(|disk| disk.0);
+        let holder = |map: &ClusterMap, sources| {
+            map.guaranteed_holder(&make_slot(sources))
+                .map(|disk| disk.0)
+        };
         assert_eq!(
             (holder(&map, &[]), holder(&map, &[14, 9])),
             (Some(2), Some(14))
@@ -336,12 +342,12 @@ mod tests {
         assert_eq!(
             holder(&map, &[14]),
             None,
-            "shards written since the move are only on the target"
+            "shards written since the move are only on the slot's new disk"
         );
     }
 
     #[test]
-    fn full_width_needs_usable_disks_and_no_moves() {
+    fn group_is_healthy_only_with_usable_disks_and_no_moving_slots() {
         let mut map = map();
         assert_eq!(map.groups_at_full_width(), 1);
         map.groups[0].slots[0].sources = vec![DiskId(14)];

@@ -1,8 +1,8 @@
-//! Decides which misplaced shards (those not on their slot's disk) may stay where they are, and
-//! which should move.
+//! Decides which misplaced shards may stay where they are, and which should move. A shard is
+//! misplaced if it is not on its home disk, which is the disk of its placement group slot.
 //!
-//! A shard returns to its slot's disk, its home, as soon as that disk has space. Until then, many
-//! shards of one stripe may be concentrated on a few nodes, and be lost together.
+//! A misplaced shard moves back to its home disk as soon as that disk has space. Until then, many
+//! shards of one stripe may be concentrated on a few nodes, where they can be lost together.
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use crate::redundancy::node_tolerance;
@@ -31,9 +31,11 @@ impl ClusterMap {
     }
 
     /// Whether marking a moving slot as repaired now would reduce the number of node losses that
-    /// the stripe survives. The slot's new disk may be on a node that also holds a misplaced shard,
-    /// until that shard returns home. Misplaced shards whose homes accept no shards (according to
-    /// `accepts_shards`) are not waited for.
+    /// the stripe survives.
+    ///
+    /// That happens if the slot's new disk is on a node that also holds a misplaced shard. The
+    /// caller should then wait until that shard is back on its home disk. If no misplaced shard can
+    /// move back (see `accepts_shards`), waiting would not help, so the result is false.
     pub fn move_reduces_tolerance(
         &self,
         row: &StripeRow,
@@ -42,13 +44,13 @@ impl ClusterMap {
     ) -> bool {
         let can_return_home = |shard_override: &Override| {
             self.home(row, shard_override.index)
-                .is_some_and(|home| self.is_usable(home) && accepts_shards(home))
+                .is_some_and(|home_disk| self.is_usable(home_disk) && accepts_shards(home_disk))
                 && !self.should_stay_misplaced(row, shard_override.index)
         };
         if row.override_for(index).is_some() || !row.overrides.iter().any(can_return_home) {
             return false;
         }
-        let tolerance_if = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
+        let tolerance_after_repair = |is_repaired: &dyn Fn(ShardIndex) -> bool| {
             let holder = |index| match row.override_for(index) {
                 None if is_repaired(index) => self.home(row, index),
                 Some(override_disk) => Some(override_disk),
@@ -61,13 +63,13 @@ impl ClusterMap {
             node_tolerance(holders.filter_map(|disk| self.node_of(disk)), row.shape())
         };
         // The group's other slots may be marked repaired before or after this one.
-        tolerance_if(&|other| other == index).min(tolerance_if(&|_| true))
-            < tolerance_if(&|_| false)
+        tolerance_after_repair(&|other| other == index).min(tolerance_after_repair(&|_| true))
+            < tolerance_after_repair(&|_| false)
     }
 
-    /// Returns the moves that leave a stripe with fewer missing shards, or able to survive more
-    /// node losses. Only misplaced shards that cannot return home are moved. The result is
-    /// deterministic for a given map and `has_space`.
+    /// Returns moves of misplaced shards that either reduce the stripe's number of missing shards
+    /// or let the stripe survive more node losses. Only shards that cannot return to their home
+    /// disks are moved. The result is deterministic for a given map and `has_space`.
     pub fn respread_misplaced(
         &self,
         row: &StripeRow,
@@ -77,7 +79,7 @@ impl ClusterMap {
         let is_movable = |shard_override: &&Override| {
             !self
                 .home(row, shard_override.index)
-                .is_some_and(|home| self.accepts_shards(home) && has_space(home))
+                .is_some_and(|home_disk| self.accepts_shards(home_disk) && has_space(home_disk))
         };
         let movable_shards: Vec<ShardIndex> = row
             .overrides
@@ -109,7 +111,8 @@ impl ClusterMap {
         }
     }
 
-    /// Whether a disk's shards must be rebuilt elsewhere. False while its node is only down.
+    /// Whether a disk's shards must be rebuilt elsewhere. False if the disk's node is down but not
+    /// yet marked out.
     fn needs_rebuild(&self, disk: DiskId) -> bool {
         self.disks.get(&disk).is_none_or(|disk| {
             matches!(disk.state, DiskState::Poisoned | DiskState::Out)
@@ -138,16 +141,19 @@ impl ClusterMap {
             .shards()
             .filter_map(|index| self.node_of(holder(index)?));
         nodes.for_each(|node| *shards_per_node.entry(node).or_default() += 1);
-        let colocated_shards = |index: ShardIndex| {
+        let colocated_shard_count = |index: ShardIndex| {
             holder(index)
                 .and_then(|disk| self.node_of(disk))
                 .and_then(|node| shards_per_node.get(&node))
                 .copied()
         };
-        let index = movable_shards
-            .iter()
-            .copied()
-            .max_by_key(|index| (holder(*index).is_none(), colocated_shards(*index), *index))?;
+        let index = movable_shards.iter().copied().max_by_key(|index| {
+            (
+                holder(*index).is_none(),
+                colocated_shard_count(*index),
+                *index,
+            )
+        })?;
         let other_disks: Vec<DiskId> = row
             .shards()
             .filter(|other| *other != index)
@@ -163,7 +169,7 @@ impl ClusterMap {
             .and_then(|node| shards_per_node.get(&node))
             .copied()
             .unwrap_or(0);
-        colocated_shards(index)
+        colocated_shard_count(index)
             .is_none_or(|colocated_count| shards_on_destination + 1 < colocated_count)
             .then_some((index, destination))
     }
@@ -284,14 +290,14 @@ mod tests {
             index,
             disk: DiskId(15),
         }];
-        let home = map.home(&row, index).unwrap();
-        let respread = |map: &ClusterMap| map.respread_misplaced(&row, |disk| disk != home);
+        let home_disk = map.home(&row, index).unwrap();
+        let respread = |map: &ClusterMap| map.respread_misplaced(&row, |disk| disk != home_disk);
         assert_eq!(respread(&map), []);
         map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
         assert_eq!(
             respread(&map),
             [],
-            "a node that is only down is expected back"
+            "shards on a node that is down but not out must not move"
         );
         for state in [DiskState::Poisoned, DiskState::Out] {
             map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
@@ -315,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn shard_stays_misplaced_if_home_reduces_tolerance() {
+    fn shard_stays_misplaced_if_returning_home_reduces_tolerance() {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=3);
         map.groups = plan(&map, 1);
@@ -330,23 +336,23 @@ mod tests {
         }));
     }
 
-    /// A node died while stripes were being stored, and comes back in another zone, so each
-    /// placement group moves a slot.
+    /// Scenario: a node dies while stripes are being written, and comes back in another rack. As a
+    /// result, each placement group moves one slot.
     #[test]
     fn slot_move_is_incomplete_while_it_reduces_tolerance() {
         let mut map = ClusterMap::default();
         add_nodes(&mut map, 1..=4);
-        let set_zone = |map: &mut ClusterMap, node: u32, zone: &str| {
-            zone.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
+        let set_rack = |map: &mut ClusterMap, node: u32, rack: &str| {
+            rack.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
         };
         [(1, "a"), (2, "b"), (3, "c"), (4, "a")]
             .iter()
-            .for_each(|(node, name)| set_zone(&mut map, *node, name));
+            .for_each(|(node, rack)| set_rack(&mut map, *node, rack));
         map.groups = plan(&map, 64);
         let old_map = map.clone();
-        set_zone(&mut map, 1, "b");
+        set_rack(&mut map, 1, "b");
         map.groups = rebalance(&map.groups, &map);
-        let mut reduced_count = 0;
+        let mut reduced_tolerance_count = 0;
         for group in (0..64).map(PlacementGroupId) {
             let id = StripeId {
                 meta_group: MetaGroupId(1),
@@ -363,15 +369,15 @@ mod tests {
                 digests,
                 overrides: Vec::new(),
             };
-            let is_on_node = |index: &ShardIndex| {
+            let is_on_node_1 = |index: &ShardIndex| {
                 [&old_map, &map]
                     .iter()
                     .all(|map| map.home(&stripe_at_home, *index) == Some(DiskId(1)))
             };
-            let index = ShardIndex::all().find(is_on_node).unwrap();
+            let index = ShardIndex::all().find(is_on_node_1).unwrap();
             // The other shards were durable before the node died.
-            let other_disks = ShardIndex::all().filter(|other| *other != index);
-            let other_disks: Vec<DiskId> = other_disks
+            let other_indexes = ShardIndex::all().filter(|other| *other != index);
+            let other_disks: Vec<DiskId> = other_indexes
                 .filter_map(|other| old_map.home(&stripe_at_home, other))
                 .collect();
             let free_fraction = |disk| u64::from(disk != DiskId(1));
@@ -388,7 +394,7 @@ mod tests {
                 if !map.move_reduces_tolerance(&row, moving_index, |_| true) {
                     continue;
                 }
-                reduced_count += 1;
+                reduced_tolerance_count += 1;
                 let mut repaired_map = map.clone();
                 repaired_map.groups[group.0 as usize].slots[moving_index.get()]
                     .sources
@@ -406,13 +412,13 @@ mod tests {
                 );
                 assert!(
                     !map.move_reduces_tolerance(&row, moving_index, |_| false),
-                    "the misplaced shard's home is full"
+                    "the misplaced shard's home disk is full"
                 );
             }
         }
         assert!(
-            reduced_count > 0,
-            "expected some reduced tolerance with only four nodes"
+            reduced_tolerance_count > 0,
+            "with only four nodes, some slot move should reduce the tolerance"
         );
     }
 }

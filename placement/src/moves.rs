@@ -14,14 +14,14 @@ pub struct Move {
 
 /// Returns the slots whose disk differs between two tables, in order. Placement groups present in
 /// only one table are ignored.
-pub fn diff(old: &[PlacementGroup], new: &[PlacementGroup]) -> Vec<Move> {
+pub fn diff(old_groups: &[PlacementGroup], new_groups: &[PlacementGroup]) -> Vec<Move> {
     let mut moves = Vec::new();
-    for (group, (old, new)) in old.iter().zip(new).enumerate() {
+    for (group_index, (old_group, new_group)) in old_groups.iter().zip(new_groups).enumerate() {
         for index in ShardIndex::all() {
-            let (from, to) = (old.slot(index).disk, new.slot(index).disk);
+            let (from, to) = (old_group.slot(index).disk, new_group.slot(index).disk);
             if from != to {
                 moves.push(Move {
-                    group: PlacementGroupId(group as u32),
+                    group: PlacementGroupId(group_index as u32),
                     index,
                     from,
                     to,

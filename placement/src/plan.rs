@@ -29,22 +29,23 @@ use std::collections::BTreeSet;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Shape, ShardIndex};
 
-/// A slot with this many sources is no longer moved just for balance.
-const SOURCES_MAX: usize = 4;
-/// Loads within a sixteenth of each other count as balanced. Evening out the rest could cause
-/// nearly 50% more moves, where unequal racks restrict which disks can exchange slots.
+/// A slot that has this many previous disks ([`Slot::sources`]) is no longer moved just to improve
+/// balance.
+const MOVABLE_SLOT_SOURCES_MAX: usize = 4;
+/// Loads within 1/16 of each other count as balanced. Exact balance could take nearly 50% more
+/// moves in clusters where unequal racks restrict which disks can exchange slots.
 const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
-/// Maximum number of exchanges in one balancing path.
-const PATH_MAX: usize = 3;
+/// Maximum length of a chain of slot moves that takes load off one disk.
+const UNLOAD_PATH_MOVES_MAX: usize = 3;
 /// Maximum number of balancing rounds. Typically the second round moves few slots, and the last
 /// moves none.
 const BALANCE_ROUNDS_MAX: usize = 4;
-const VACANT: u32 = u32::MAX;
+const VACANT_SLOT: u32 = u32::MAX;
 
-/// Plans the rows of a new cluster. Returns none if the map has no eligible disk.
+/// Plans the placement groups of a new cluster. Returns no groups if the map has no eligible disk.
 ///
-/// For any number of nodes, every row is as wide as possible, and disks get slots in proportion to
-/// their weights as far as the width allows.
+/// For any number of nodes, every group is spread as widely as possible. Within that constraint,
+/// disks get slots in proportion to their weights.
 pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     if domains.disks.is_empty() {
@@ -52,7 +53,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
     }
     let table = Table::solve(
         &domains,
-        vec![[VACANT; TOTAL_SHARDS]; group_count],
+        vec![[VACANT_SLOT; TOTAL_SHARDS]; group_count],
         vec![[true; TOTAL_SHARDS]; group_count],
         map.shape(),
     );
@@ -69,12 +70,14 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
         .collect()
 }
 
-/// Returns the rows after disks were added, removed or reweighted: as wide and balanced as a new
-/// plan, with close to minimal movement. The number of slots that move is at most 1.3 times that of
-/// the added or removed disk or node, or about 1.5 times where unequal racks force other shares to
-/// shift too. A moved slot records where its shards may still be ([`Slot::sources`]).
+/// Returns the placement groups after disks were added, removed or reweighted. The result is as
+/// widely spread and as balanced as a new plan, with close to minimal movement.
 ///
-/// If there is no eligible disk, the rows are unchanged.
+/// The number of moved slots is at most 1.3 times the slot count of the added or removed disk or
+/// node. The factor is about 1.5 where unequal racks force other disks' shares to change too. A
+/// moved slot records where its shards may still be ([`Slot::sources`]).
+///
+/// If there is no eligible disk, the groups are unchanged.
 pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_eligible_disks(map);
     if domains.disks.is_empty() {
@@ -83,7 +86,7 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
     let index_of_slot_disk = |slot: &Slot| {
         domains
             .find(slot.disk)
-            .map_or(VACANT, |disk_index| disk_index as u32)
+            .map_or(VACANT_SLOT, |disk_index| disk_index as u32)
     };
     let rows = old
         .iter()
@@ -94,7 +97,7 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
         .map(|row| {
             row.slots
                 .each_ref()
-                .map(|slot| slot.sources.len() < SOURCES_MAX)
+                .map(|slot| slot.sources.len() < MOVABLE_SLOT_SOURCES_MAX)
         })
         .collect();
     apply_table(
@@ -104,11 +107,11 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
     )
 }
 
-/// Returns the rows after disks were lost or nodes marked out. Only their slots move, all at once,
-/// to the disks that keep the rows widest. Rebalancing follows later, step by step
-/// ([`crate::next_moves`]).
+/// Returns the placement groups after disks were lost or nodes were marked out. Only the slots of
+/// the affected disks move. Those slots all move at once, to the disks that keep each group most
+/// widely spread. Rebalancing follows later, step by step ([`crate::next_moves`]).
 ///
-/// If there is no eligible disk, the rows are unchanged.
+/// If there is no eligible disk, the groups are unchanged.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let domains = FailureDomains::for_in_service_disks(map);
     if !domains.disks.iter().any(|disk| disk.is_open) {
@@ -117,7 +120,7 @@ pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     let index_of_slot_disk = |slot: &Slot| {
         domains
             .find(slot.disk)
-            .map_or(VACANT, |disk_index| disk_index as u32)
+            .map_or(VACANT_SLOT, |disk_index| disk_index as u32)
     };
     let rows = old
         .iter()
@@ -134,62 +137,72 @@ pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
     apply_table(old, &table, map)
 }
 
-fn apply_table(old: &[PlacementGroup], table: &Table<'_>, map: &ClusterMap) -> Vec<PlacementGroup> {
-    let updated_group = |(old, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
-        let slot = |slot_position: usize| {
+fn apply_table(
+    old_groups: &[PlacementGroup],
+    table: &Table<'_>,
+    map: &ClusterMap,
+) -> Vec<PlacementGroup> {
+    let updated_group = |(old_group, row): (&PlacementGroup, &[u32; TOTAL_SHARDS])| {
+        let updated_slot = |position: usize| {
             slot_after_move(
-                &old.slots[slot_position],
-                table.domains.disks[row[slot_position] as usize].id,
+                &old_group.slots[position],
+                table.domains.disks[row[position] as usize].id,
                 map,
             )
         };
         PlacementGroup {
-            slots: std::array::from_fn(slot),
+            slots: std::array::from_fn(updated_slot),
         }
     };
-    old.iter().zip(&table.rows).map(updated_group).collect()
+    old_groups
+        .iter()
+        .zip(&table.rows)
+        .map(updated_group)
+        .collect()
 }
 
 /// Returns the slot after a move to `disk`, with the old disk added to its sources. Lost disks stay
-/// in the sources, because an empty list would mean that the slot is repaired.
-pub(crate) fn slot_after_move(old: &Slot, disk: DiskId, map: &ClusterMap) -> Slot {
-    if old.disk == disk {
-        return old.clone();
+/// in the sources, because an empty source list would mean that the slot is repaired.
+pub(crate) fn slot_after_move(old_slot: &Slot, disk: DiskId, map: &ClusterMap) -> Slot {
+    if old_slot.disk == disk {
+        return old_slot.clone();
     }
-    let mut seen = BTreeSet::from([disk]);
-    let previous_disks = std::iter::once(old.disk).chain(old.sources.iter().copied());
+    let mut seen_disks = BTreeSet::from([disk]);
+    let previous_disks = std::iter::once(old_slot.disk).chain(old_slot.sources.iter().copied());
     let known_disks = previous_disks.filter(|id| map.disks.contains_key(id));
     Slot {
         disk,
-        sources: known_disks.filter(|&id| seen.insert(id)).collect(),
+        sources: known_disks.filter(|&id| seen_disks.insert(id)).collect(),
     }
 }
 
-/// A placement table under construction. Disks are dense indexes into `domains`.
+/// A placement table under construction, with one row per placement group. Disks are represented by
+/// their indexes in `domains.disks`.
 struct Table<'a> {
     domains: &'a FailureDomains,
     rows: Vec<[u32; TOTAL_SHARDS]>,
-    /// The initial rows. Reassigning a slot that is already moving costs nothing extra.
+    /// The rows before planning. Used to recognize slots that this plan already moves, which can be
+    /// reassigned at no extra cost.
     initial_rows: Vec<[u32; TOTAL_SHARDS]>,
     movable: Vec<[bool; TOTAL_SHARDS]>,
     /// Number of slots per disk.
     load: Vec<u64>,
 }
 
-/// A slot of the table: row and position.
+/// Locates a slot in the table: the row, and the position within the row.
 type SlotPosition = (usize, usize);
 
 impl<'a> Table<'a> {
     fn solve(
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
-        movable: Vec<[bool; TOTAL_SHARDS]>,
+        movable_slots: Vec<[bool; TOTAL_SHARDS]>,
         shape: Shape,
     ) -> Self {
-        let mut table = Self::new(domains, rows, movable);
+        let mut table = Self::new(domains, rows, movable_slots);
         table.fill();
-        table.widen();
-        table.balance();
+        table.widen_rows();
+        table.balance_load();
         (0..table.rows.len()).for_each(|group| table.arrange(group, shape));
         table
     }
@@ -197,13 +210,13 @@ impl<'a> Table<'a> {
     fn new(
         domains: &'a FailureDomains,
         rows: Vec<[u32; TOTAL_SHARDS]>,
-        movable: Vec<[bool; TOTAL_SHARDS]>,
+        movable_slots: Vec<[bool; TOTAL_SHARDS]>,
     ) -> Self {
         let mut load = vec![0; domains.disks.len()];
         for &disk_index in rows
             .iter()
             .flatten()
-            .filter(|&&disk_index| disk_index != VACANT)
+            .filter(|&&disk_index| disk_index != VACANT_SLOT)
         {
             load[disk_index as usize] += 1;
         }
@@ -211,7 +224,7 @@ impl<'a> Table<'a> {
             domains,
             initial_rows: rows.clone(),
             rows,
-            movable,
+            movable: movable_slots,
             load,
         }
     }
@@ -219,32 +232,33 @@ impl<'a> Table<'a> {
     fn fill(&mut self) {
         let mut ranking = Ranking::new(self.domains, &self.load);
         let mut counts = ShardCounts::new(self.domains);
-        for group in 0..self.rows.len() {
-            if !self.rows[group].contains(&VACANT) {
+        for group_index in 0..self.rows.len() {
+            if !self.rows[group_index].contains(&VACANT_SLOT) {
                 continue;
             }
-            self.add_row_counts(group, &mut counts);
-            ranking.draw_candidates(group);
+            self.add_row_counts(group_index, &mut counts);
+            ranking.draw_candidates(group_index);
             for position in 0..TOTAL_SHARDS {
-                if self.rows[group][position] == VACANT {
+                if self.rows[group_index][position] == VACANT_SLOT {
                     let disk = ranking
                         .next(&counts)
-                        .unwrap_or_else(|| self.best_disk_for(group, &counts));
+                        .unwrap_or_else(|| self.best_disk_for(group_index, &counts));
                     counts.add(disk);
-                    self.assign((group, position), disk);
+                    self.assign((group_index, position), disk);
                     ranking.add_slot(disk, self.load[disk] - 1);
                 }
             }
-            self.remove_row_counts(group, &mut counts);
+            self.remove_row_counts(group_index, &mut counts);
         }
     }
 
-    /// Returns the least crowded disk. Ties go to the least loaded, then to the lowest draw.
-    fn best_disk_for(&self, group: usize, counts: &ShardCounts<'_>) -> usize {
+    /// Returns the least crowded disk. Ties go to the least loaded disk, then to the lowest
+    /// pseudo-random draw.
+    fn best_disk_for(&self, group_index: usize, counts: &ShardCounts<'_>) -> usize {
         let with_draw = |disk: usize| {
             (
                 disk,
-                mix(&[group as u64, u64::from(self.domains.disks[disk].id.0)]),
+                mix(&[group_index as u64, u64::from(self.domains.disks[disk].id.0)]),
             )
         };
         let by_load_then_draw = |&(a, draw_a): &(usize, u64), &(b, draw_b): &(usize, u64)| {
@@ -261,7 +275,7 @@ impl<'a> Table<'a> {
             .map_or(0, |(disk, _)| disk)
     }
 
-    fn widen(&mut self) {
+    fn widen_rows(&mut self) {
         let mut counts = ShardCounts::new(self.domains);
         for group in 0..self.rows.len() {
             self.add_row_counts(group, &mut counts);
@@ -274,34 +288,38 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Returns the exchange that widens a row the most. Ties go to slots that are already moving,
-    /// then to the most loaded disk.
+    /// Returns the slot move that widens a row the most, as the slot's position and its new disk.
+    /// Ties go to slots that are already moving, then to the slot on the most loaded disk.
     fn best_widening_swap(
         &self,
         group: usize,
         counts: &mut ShardCounts<'_>,
     ) -> Option<(usize, usize)> {
         let evaluate_swap = |position: usize| {
-            let from = self.rows[group][position] as usize;
-            counts.remove(from);
+            let current_disk = self.rows[group][position] as usize;
+            counts.remove(current_disk);
             let gain = counts
                 .min_crowding()
-                .map(|min_crowding| spread_gain(counts.crowding(from), min_crowding));
-            counts.add(from);
+                .map(|min_crowding| spread_gain(counts.crowding(current_disk), min_crowding));
+            counts.add(current_disk);
             let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
-            Some((position, from, (gain, self.is_moving((group, position)))))
+            Some((
+                position,
+                current_disk,
+                (gain, self.is_moving((group, position))),
+            ))
         };
-        let (position, from, _) = (0..TOTAL_SHARDS).filter_map(evaluate_swap).max_by(
+        let (position, current_disk, _) = (0..TOTAL_SHARDS).filter_map(evaluate_swap).max_by(
             |(_, a, gain_a), (_, b, gain_b)| {
                 gain_a
                     .cmp(gain_b)
                     .then_with(|| self.cmp_load((*a, self.load[*a]), (*b, self.load[*b])))
             },
         )?;
-        counts.remove(from);
-        let to = self.best_disk_for(group, counts);
-        counts.add(from);
-        Some((position, to))
+        counts.remove(current_disk);
+        let new_disk = self.best_disk_for(group, counts);
+        counts.add(current_disk);
+        Some((position, new_disk))
     }
 
     /// Exchanges the disks of stored and omitted shards while that spreads the stored ones more
@@ -341,77 +359,79 @@ impl<'a> Table<'a> {
         }
     }
 
-    fn balance(&mut self) {
-        let most_loaded = self.most_loaded(&vec![false; self.load.len()]);
-        if !most_loaded.is_some_and(|source| self.can_unload(source)) {
+    fn balance_load(&mut self) {
+        let most_loaded_disk = self.most_loaded_disk(&vec![false; self.load.len()]);
+        if !most_loaded_disk.is_some_and(|source| self.can_unload(source)) {
             return;
         }
         let mut slots_by_disk = vec![BTreeSet::new(); self.load.len()];
-        for (group, row) in self.rows.iter().enumerate() {
+        for (group_index, row) in self.rows.iter().enumerate() {
             for (position, &disk_index) in row.iter().enumerate() {
-                slots_by_disk[disk_index as usize].insert((group, position));
+                slots_by_disk[disk_index as usize].insert((group_index, position));
             }
         }
         for _ in 0..BALANCE_ROUNDS_MAX {
-            let mut stuck = vec![false; self.load.len()];
+            let mut stuck_disks = vec![false; self.load.len()];
             let mut any_moved = false;
-            while let Some(source) = self.most_loaded(&stuck) {
+            while let Some(source) = self.most_loaded_disk(&stuck_disks) {
                 if !self.can_unload(source) {
-                    // If this disk cannot be unloaded, no less loaded disk can be either.
-                    stuck[source] = true;
+                    // If the most loaded disk cannot give up a slot, neither can any less loaded
+                    // disk.
+                    stuck_disks[source] = true;
                     break;
                 }
                 let path = self.find_unload_path(source, &slots_by_disk);
-                stuck[source] = path.is_empty();
+                stuck_disks[source] = path.is_empty();
                 any_moved |= !path.is_empty();
-                for (slot_position, to) in path {
-                    let from = self.assign(slot_position, to);
-                    slots_by_disk[from].remove(&slot_position);
-                    slots_by_disk[to].insert(slot_position);
+                for (slot_position, new_disk) in path {
+                    let old_disk = self.assign(slot_position, new_disk);
+                    slots_by_disk[old_disk].remove(&slot_position);
+                    slots_by_disk[new_disk].insert(slot_position);
                 }
             }
-            if !any_moved || !stuck.contains(&true) {
+            if !any_moved || !stuck_disks.contains(&true) {
                 break;
             }
         }
     }
 
-    fn most_loaded(&self, stuck: &[bool]) -> Option<usize> {
+    fn most_loaded_disk(&self, stuck_disks: &[bool]) -> Option<usize> {
         let by_load = |&a: &usize, &b: &usize| {
             self.cmp_load((a, self.load[a]), (b, self.load[b]))
                 .then(b.cmp(&a))
         };
         (0..self.load.len())
-            .filter(|&disk| !stuck[disk] && self.load[disk] > 0)
+            .filter(|&disk| !stuck_disks[disk] && self.load[disk] > 0)
             .max_by(by_load)
     }
 
-    /// Finds the shortest chain of exchanges, in distinct rows, that takes one slot off `source`
-    /// and improves the balance without narrowing any row. Empty if there is none.
+    /// Finds the shortest chain of slot moves that takes one slot off `source` and improves the
+    /// balance without narrowing any row. Each move is in a different row. Returns an empty path if
+    /// there is no such chain.
     fn find_unload_path(
         &self,
         source: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
     ) -> Vec<(SlotPosition, usize)> {
         let mut predecessors: Vec<Option<(usize, SlotPosition)>> = vec![None; self.load.len()];
-        let mut unvisited = self.domains.disks_by_rack();
-        unvisited.retain_mut(|(_, unvisited)| {
+        let mut unvisited_by_rack = self.domains.disks_by_rack();
+        unvisited_by_rack.retain_mut(|(_, unvisited)| {
             unvisited.retain(|disk| *disk != source);
             !unvisited.is_empty()
         });
         let mut frontier = vec![source];
         let mut counts = ShardCounts::new(self.domains);
-        for _ in 0..PATH_MAX {
+        for _ in 0..UNLOAD_PATH_MOVES_MAX {
             let mut next_frontier = Vec::new();
             for &disk in &frontier {
-                self.visit_exchanges(
+                self.visit_move_destinations(
                     disk,
                     slots_by_disk,
                     &mut counts,
-                    &mut unvisited,
-                    |to, slot_position| {
-                        predecessors[to] = Some((disk, slot_position));
-                        next_frontier.push(to);
+                    &mut unvisited_by_rack,
+                    |to_disk, slot_position| {
+                        predecessors[to_disk] = Some((disk, slot_position));
+                        next_frontier.push(to_disk);
                     },
                 );
             }
@@ -419,36 +439,37 @@ impl<'a> Table<'a> {
                 self.cmp_load((a, self.load[a]), (b, self.load[b]))
                     .then(a.cmp(&b))
             };
-            if let Some(&best) = next_frontier
+            if let Some(&best_disk) = next_frontier
                 .iter()
                 .min_by(by_load)
-                .filter(|&&best| self.improves_balance(source, best))
+                .filter(|&&disk| self.improves_balance(source, disk))
             {
-                return trace_path(source, best, &predecessors);
+                return trace_path(source, best_disk, &predecessors);
             }
             frontier = next_frontier;
         }
         Vec::new()
     }
 
-    /// Removes from `unvisited` (grouped by rack) each disk that could take a slot of `from`
-    /// without changing the row's width, and calls `visit` with it and the first such slot. Slots
-    /// that are already moving are tried first. `counts` is empty before and after.
-    fn visit_exchanges(
+    /// Finds the unvisited disks that could take over a slot of `from_disk` without changing the
+    /// width of the slot's row. Removes each such disk from `unvisited_by_rack`, and calls `visit`
+    /// with the disk and the first suitable slot. Slots that are already moving are tried first.
+    /// `counts` must be empty on entry, and is empty on return.
+    fn visit_move_destinations(
         &self,
         from: usize,
         slots_by_disk: &[BTreeSet<SlotPosition>],
         counts: &mut ShardCounts<'_>,
-        unvisited: &mut Vec<(usize, Vec<usize>)>,
+        unvisited_by_rack: &mut Vec<(usize, Vec<usize>)>,
         mut visit: impl FnMut(usize, SlotPosition),
     ) {
-        let mut matches = Vec::new();
+        let mut matching_disks = Vec::new();
         for want_moving in [true, false] {
             for &slot_position in slots_by_disk[from]
                 .iter()
                 .filter(|&&slot_position| self.is_moving(slot_position) == want_moving)
             {
-                if unvisited.is_empty() {
+                if unvisited_by_rack.is_empty() {
                     return;
                 }
                 if !self.movable[slot_position.0][slot_position.1] && !want_moving {
@@ -458,19 +479,23 @@ impl<'a> Table<'a> {
                 row.iter().for_each(|&disk| counts.add(disk));
                 counts.remove(from);
                 let crowding = counts.crowding(from);
-                // Skip whole racks with a different shard count. With unequal racks, that excludes
-                // most disks for nearly every slot.
-                for (_, unvisited) in unvisited
+                // As an optimization, skip racks that hold a different number of the row's shards
+                // than the rack of `from_disk`. With unequal racks, this excludes most disks for
+                // nearly every slot.
+                for (_, rack_disks) in unvisited_by_rack
                     .iter_mut()
-                    .filter(|(rack, _)| counts.in_rack(*rack) == crowding.1)
+                    .filter(|(rack, _)| counts.shards_in_rack(*rack) == crowding.1)
                 {
-                    matches.extend(unvisited.extract_if(.., |to| counts.crowding(*to) == crowding));
+                    matching_disks
+                        .extend(rack_disks.extract_if(.., |to| counts.crowding(*to) == crowding));
                 }
-                if !matches.is_empty() {
-                    unvisited.retain(|(_, unvisited)| !unvisited.is_empty());
+                if !matching_disks.is_empty() {
+                    unvisited_by_rack.retain(|(_, unvisited)| !unvisited.is_empty());
                 }
-                matches.sort_unstable();
-                matches.drain(..).for_each(|to| visit(to, slot_position));
+                matching_disks.sort_unstable();
+                matching_disks
+                    .drain(..)
+                    .for_each(|to| visit(to, slot_position));
                 counts.add(from);
                 row.iter().for_each(|&disk| counts.remove(disk));
             }
@@ -482,8 +507,8 @@ impl<'a> Table<'a> {
         (0..self.load.len()).any(|disk| self.improves_balance(source, disk))
     }
 
-    /// Whether moving one slot between two disks lowers the higher of their loads by more than the
-    /// tolerance.
+    /// Whether moving one slot from `from_disk` to `to_disk` lowers the higher of the two disks'
+    /// loads by more than the balance tolerance.
     fn improves_balance(&self, from: usize, to: usize) -> bool {
         let new_load = self.load[to] + 1;
         self.cmp_load(
@@ -493,46 +518,46 @@ impl<'a> Table<'a> {
         .is_lt()
     }
 
-    /// Compares slots per weight.
+    /// Compares the loads (slots per unit of weight) of two disks, each given with a slot count.
     fn cmp_load(&self, (a, slots_a): (usize, u64), (b, slots_b): (usize, u64)) -> Ordering {
         (slots_a * self.domains.disks[b].weight).cmp(&(slots_b * self.domains.disks[a].weight))
     }
 
-    fn is_moving(&self, (group, position): SlotPosition) -> bool {
-        self.rows[group][position] != self.initial_rows[group][position]
+    fn is_moving(&self, (group_index, position): SlotPosition) -> bool {
+        self.rows[group_index][position] != self.initial_rows[group_index][position]
     }
 
     /// Assigns a slot to `disk`. Returns the previous disk, or `disk` if the slot was vacant.
-    fn assign(&mut self, (group, position): SlotPosition, disk: usize) -> usize {
-        let previous = std::mem::replace(&mut self.rows[group][position], disk as u32);
+    fn assign(&mut self, (group_index, position): SlotPosition, disk: usize) -> usize {
+        let previous_disk = std::mem::replace(&mut self.rows[group_index][position], disk as u32);
         self.load[disk] += 1;
-        if previous == VACANT {
+        if previous_disk == VACANT_SLOT {
             return disk;
         }
-        self.load[previous as usize] -= 1;
-        previous as usize
+        self.load[previous_disk as usize] -= 1;
+        previous_disk as usize
     }
 
     /// Adds a row's shards to `counts`.
-    fn add_row_counts(&self, group: usize, counts: &mut ShardCounts<'_>) {
-        let row = self.rows[group]
+    fn add_row_counts(&self, group_index: usize, counts: &mut ShardCounts<'_>) {
+        let assigned_disks = self.rows[group_index]
             .iter()
-            .filter(|disk_index| **disk_index != VACANT);
-        row.for_each(|disk_index| counts.add(*disk_index as usize));
+            .filter(|disk_index| **disk_index != VACANT_SLOT);
+        assigned_disks.for_each(|disk_index| counts.add(*disk_index as usize));
     }
 
-    /// Removes a row's shards from `counts`. Cheaper than resetting `counts`, whose size grows with
-    /// the cluster.
-    fn remove_row_counts(&self, group: usize, counts: &mut ShardCounts<'_>) {
-        let row = self.rows[group]
+    /// Removes a row's shards from `counts`. This is cheaper than resetting `counts`, whose size
+    /// grows with the cluster.
+    fn remove_row_counts(&self, group_index: usize, counts: &mut ShardCounts<'_>) {
+        let assigned_disks = self.rows[group_index]
             .iter()
-            .filter(|disk_index| **disk_index != VACANT);
-        row.for_each(|disk_index| counts.remove(*disk_index as usize));
+            .filter(|disk_index| **disk_index != VACANT_SLOT);
+        assigned_disks.for_each(|disk_index| counts.remove(*disk_index as usize));
     }
 }
 
-/// Returns the gain in width when a shard's crowding changes from `current` to `candidate`, for
-/// nodes, racks and disks.
+/// Returns how much moving a shard reduces its crowding, from `current` to `candidate`. The three
+/// numbers are for nodes, racks and disks.
 fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     let decrease = |current: u16, candidate: u16| i32::from(current) - i32::from(candidate);
     (
@@ -542,25 +567,25 @@ fn spread_gain(current: Crowding, candidate: Crowding) -> (i32, i32, i32) {
     )
 }
 
-/// Returns the exchanges from `source` to `end`. Empty if two are in the same row, since each was
-/// validated on its own.
+/// Returns the chain of slot moves from disk `source` to disk `end`. Returns an empty path if two
+/// moves are in the same row, because each move was checked only on its own.
 fn trace_path(
     source: usize,
     end: usize,
     predecessors: &[Option<(usize, SlotPosition)>],
 ) -> Vec<(SlotPosition, usize)> {
     let mut path = Vec::new();
-    let mut rows = BTreeSet::new();
-    let mut to = end;
-    while to != source {
-        let Some((from, slot_position)) = predecessors[to] else {
+    let mut used_rows = BTreeSet::new();
+    let mut to_disk = end;
+    while to_disk != source {
+        let Some((from_disk, slot_position)) = predecessors[to_disk] else {
             return Vec::new();
         };
-        if !rows.insert(slot_position.0) {
+        if !used_rows.insert(slot_position.0) {
             return Vec::new();
         }
-        path.push((slot_position, to));
-        to = from;
+        path.push((slot_position, to_disk));
+        to_disk = from_disk;
     }
     path
 }

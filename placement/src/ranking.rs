@@ -1,99 +1,104 @@
-//! Ranks disks by load, so that filling a row does not scan all disks for each slot. A disk is open
-//! if it may get new slots.
+//! Ranks disks by load, so that filling a row of the placement table (one placement group) does not
+//! scan all disks for each slot. A disk is *open* if it may get new slots.
 //!
-//! Invariant: [`Ranking::next`] returns either `None` or the same open disk as a full scan: the
-//! least crowded, then the least loaded, then the disk with the lowest pseudo-random draw.
+//! Invariant: [`Ranking::next`] returns either `None` or the disk that a full scan of the
+//! open disks would choose: the least crowded, then the least loaded, then the one with the lowest
+//! pseudo-random draw.
 
 use crate::spread::{FailureDomains, ShardCounts};
 use crate::{mix, mix_in};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// Approximate number of candidates drawn per row. Large enough that they are rarely all in racks
-/// that the row has already used enough.
+/// Approximate number of candidate disks selected per row. It is large enough that, almost always,
+/// some candidate is in one of the racks that hold the fewest of the row's slots.
 const CANDIDATES_PER_ROW: usize = 64;
 
-/// The open disks of a table by load, and the best candidates for the current row.
+/// The open disks ordered by load, and the best candidates for the row that is being filled.
 pub(crate) struct Ranking<'a> {
     domains: &'a FailureDomains,
-    /// Disks and their dense indexes, keyed by slots per weight.
-    by_load: BTreeMap<u128, Vec<(DiskId, u32)>>,
-    /// Each disk's position in its `by_load` list.
+    /// Each disk's id and index in `domains.disks`, grouped by load (slots per unit of weight).
+    disks_by_load: BTreeMap<u128, Vec<(DiskId, u32)>>,
+    /// Each disk's position within its list in `disks_by_load`.
     positions: Vec<usize>,
-    /// The best disks for the current row, sorted, as (rank of load, draw, dense index).
+    /// The best disks for the current row as (load rank, pseudo-random draw, disk index), in
+    /// ascending order.
     candidates: Vec<(u32, u64, u32)>,
 }
 
 impl<'a> Ranking<'a> {
     /// Ranks the open disks, given each disk's slot count.
-    pub(crate) fn new(domains: &'a FailureDomains, slots: &[u64]) -> Self {
+    pub(crate) fn new(domains: &'a FailureDomains, slot_counts: &[u64]) -> Self {
         let positions = vec![0; domains.disks.len()];
         let mut ranking = Self {
             domains,
-            by_load: BTreeMap::new(),
+            disks_by_load: BTreeMap::new(),
             positions,
             candidates: Vec::with_capacity(2 * CANDIDATES_PER_ROW),
         };
-        for (disk_index, slots) in slots
+        for (disk_index, slot_count) in slot_counts
             .iter()
             .enumerate()
             .filter(|(disk_index, _)| domains.disks[*disk_index].is_open)
         {
-            ranking.insert(disk_index, *slots);
+            ranking.insert(disk_index, *slot_count);
         }
         ranking
     }
 
-    fn insert(&mut self, disk_index: usize, slots: u64) {
+    fn insert(&mut self, disk_index: usize, slot_count: u64) {
         let disk = &self.domains.disks[disk_index];
-        let same_load = self.by_load.entry(load(slots, disk.weight)).or_default();
-        self.positions[disk_index] = same_load.len();
-        same_load.push((disk.id, disk_index as u32));
+        let same_load_disks = self
+            .disks_by_load
+            .entry(load(slot_count, disk.weight))
+            .or_default();
+        self.positions[disk_index] = same_load_disks.len();
+        same_load_disks.push((disk.id, disk_index as u32));
     }
 
-    /// Records that an open disk with `slots` slots has gained one.
-    pub(crate) fn add_slot(&mut self, disk_index: usize, slots: u64) {
-        let old_load = load(slots, self.domains.disks[disk_index].weight);
-        if let Some(same_load) = self.by_load.get_mut(&old_load) {
+    /// Records that an open disk that had `slot_count` slots has gained one more.
+    pub(crate) fn add_slot(&mut self, disk_index: usize, slot_count: u64) {
+        let old_load = load(slot_count, self.domains.disks[disk_index].weight);
+        if let Some(same_load_disks) = self.disks_by_load.get_mut(&old_load) {
             let position = self.positions[disk_index];
-            same_load.swap_remove(position);
-            if let Some((_, moved_index)) = same_load.get(position) {
+            same_load_disks.swap_remove(position);
+            if let Some((_, moved_index)) = same_load_disks.get(position) {
                 self.positions[*moved_index as usize] = position;
             }
-            if same_load.is_empty() {
-                self.by_load.remove(&old_load);
+            if same_load_disks.is_empty() {
+                self.disks_by_load.remove(&old_load);
             }
         }
-        self.insert(disk_index, slots + 1);
+        self.insert(disk_index, slot_count + 1);
     }
 
-    /// Draws the candidates for a row.
-    pub(crate) fn draw_candidates(&mut self, group: usize) {
+    /// Selects the candidate disks for the row of placement group `group_index`.
+    pub(crate) fn draw_candidates(&mut self, group_index: usize) {
         self.candidates.clear();
-        let group_hash = mix(&[group as u64]);
-        for (load_rank, same_load) in (0..).zip(self.by_load.values()) {
+        let group_hash = mix(&[group_index as u64]);
+        for (load_rank, same_load_disks) in (0..).zip(self.disks_by_load.values()) {
             let needed_count = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
             // Draws are uniform, so about `needed_count` of them fall below this threshold.
-            let max_draw = match same_load.len() > needed_count {
-                true => u64::MAX / same_load.len() as u64 * needed_count as u64,
+            let max_draw = match same_load_disks.len() > needed_count {
+                true => u64::MAX / same_load_disks.len() as u64 * needed_count as u64,
                 false => u64::MAX,
             };
-            let draws = same_load
+            let draws = same_load_disks
                 .iter()
                 .map(|&(id, disk_index)| (load_rank, mix_in(group_hash, id.0.into()), disk_index));
             self.candidates
                 .extend(draws.filter(|(_, draw, _)| *draw <= max_draw));
-            if same_load.len() >= needed_count {
+            if same_load_disks.len() >= needed_count {
                 break;
             }
         }
         self.candidates.sort_unstable();
     }
 
-    /// Returns the next disk for the row in `counts`, on a node that the row does not use yet.
-    /// `None` means that a full scan is needed.
+    /// Returns the best candidate for the row that `counts` describes, on a node that the row does
+    /// not use yet. `None` means that the caller must scan all disks.
     pub(crate) fn next(&self, counts: &ShardCounts<'_>) -> Option<usize> {
-        let min_crowding = counts.min_crowding_on_unused()?;
+        let min_crowding = counts.min_crowding_on_unused_nodes()?;
         let mut disk_indexes = self
             .candidates
             .iter()
@@ -102,8 +107,9 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Returns slots per weight after adding one slot, in fixed point. Weights have 32 bits, so
-/// different loads never round to the same value.
-fn load(slots: u64, weight: u64) -> u128 {
-    (u128::from(slots + 1) << 64) / u128::from(weight)
+/// Returns the load (slots per unit of weight) that a disk would have with one more slot, as a
+/// fixed-point number with 64 fractional bits. Weights have 32 bits, so different loads never round
+/// to the same value.
+fn load(slot_count: u64, weight: u64) -> u128 {
+    (u128::from(slot_count + 1) << 64) / u128::from(weight)
 }

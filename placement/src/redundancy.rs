@@ -1,17 +1,17 @@
 //! A stripe's redundancy according to the map: how many shards are missing, and how many more nodes
 //! may fail.
 //!
-//! The map knows the state of disks, not of shards, so undetected damage is not counted. While a
-//! slot is moving, a shard may be on the slot's new disk or on a previous one, and counts only if
-//! it is certain to be available.
+//! The map records the state of disks, not of shards, so undetected shard damage is not counted.
+//! While a slot is moving, its shard may be on the slot's new disk or on a previous disk. The shard
+//! then counts as available only if all those disks are usable.
 
 use crate::map::ClusterMap;
 use std::collections::BTreeMap;
 
 use tenfour_types::{DiskId, NodeId, Shape, ShardIndex, StripeRow};
 
-/// Number of node losses, and of disk losses, that a new stripe must survive however many disks are
-/// full. Lower only in clusters too small for it.
+/// Number of node losses, and of disk losses, that a new stripe must survive regardless of how many
+/// disks are full. A cluster that is too small to provide this tolerance uses a lower minimum.
 pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
@@ -20,15 +20,16 @@ pub struct Redundancy {
     /// Number of shards that no usable disk is certain to hold.
     pub missing: usize,
     /// Number of shards that are not on their slot's disk.
-    pub misplaced: usize,
-    /// Number of further arbitrary nodes that may be lost; `None` if the stripe is unreadable now.
+    pub misplaced_count: usize,
+    /// How many more nodes may fail, whichever they are, without making the stripe unreadable.
+    /// `None` if the stripe is already unreadable.
     pub node_tolerance: Option<usize>,
 }
 
 impl Redundancy {
     /// Whether all shards are available, each on its slot's disk.
     pub fn is_full(&self) -> bool {
-        (self.missing, self.misplaced) == (0, 0)
+        (self.missing, self.misplaced_count) == (0, 0)
     }
 }
 
@@ -43,7 +44,7 @@ impl ClusterMap {
         let nodes = holders.into_iter().filter_map(|disk| self.node_of(disk));
         Redundancy {
             missing,
-            misplaced: row.overrides.len(),
+            misplaced_count: row.overrides.len(),
             node_tolerance: node_tolerance(nodes, shape),
         }
     }
@@ -85,14 +86,16 @@ pub(crate) fn losses_survived<D: Ord>(
     Some(survivable_losses.count())
 }
 
-/// Returns how many arbitrary nodes a stripe can lose if it is spread evenly over `nodes` nodes.
+/// Returns how many nodes a stripe can lose in the worst case if it is spread evenly over
+/// `node_count` nodes.
 pub fn tolerance_with_even_spread(nodes: usize, shape: Shape) -> usize {
     let holders = (0..shape.total_shards()).filter_map(|shard| shard.checked_rem(nodes));
     node_tolerance(holders.map(|node| NodeId(node as u32)), shape).unwrap_or(0)
 }
 
-/// Returns the minimum number of node losses that a new stripe must survive with `nodes_up` nodes
-/// up, whether or not they are full. Full disks may reduce a stripe's tolerance only this far.
+/// Returns the minimum number of node losses that a new stripe must survive when `nodes_up`
+/// nodes are up, including full nodes. Full disks may not reduce a stripe's tolerance below this
+/// minimum.
 pub fn min_node_tolerance(nodes_up: usize, shape: Shape) -> usize {
     tolerance_with_even_spread(nodes_up, shape).min(MIN_TOLERANCE_WHEN_FULL)
 }
@@ -106,9 +109,9 @@ mod tests {
         Digest, Epoch, LeaseId, MetaGroupId, Override, PlacementGroupId, StripeId,
     };
 
-    fn cluster(nodes: u32) -> ClusterMap {
+    fn cluster(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap::default();
-        for number in 1..=nodes {
+        for number in 1..=node_count {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
@@ -197,21 +200,21 @@ mod tests {
         assert_eq!(redundancy(&map), (1, Some(3)));
         map.groups
             .iter_mut()
-            .flat_map(|row| &mut row.slots)
+            .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
         assert_eq!(redundancy(&map), (0, Some(4)));
         assert!(map.redundancy(&stripe()).is_full());
     }
 
     #[test]
-    fn misplaced_shards_count_but_colocation_reduces_tolerance() {
+    fn misplaced_shard_is_available_but_sharing_a_node_reduces_tolerance() {
         let map = cluster(14);
-        let home = map.home(&stripe(), ShardIndex::new(3).unwrap()).unwrap();
-        let neighbor = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
-        assert_ne!(home, neighbor);
+        let home_disk = map.home(&stripe(), ShardIndex::new(3).unwrap()).unwrap();
+        let neighbor_disk = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
+        assert_ne!(home_disk, neighbor_disk);
         let overrides = vec![Override {
             index: ShardIndex::new(3).unwrap(),
-            disk: neighbor,
+            disk: neighbor_disk,
         }];
         let redundancy = map.redundancy(&StripeRow {
             overrides,
@@ -220,7 +223,7 @@ mod tests {
         assert_eq!(
             (
                 redundancy.missing,
-                redundancy.misplaced,
+                redundancy.misplaced_count,
                 redundancy.node_tolerance
             ),
             (0, 1, Some(3))

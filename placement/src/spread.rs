@@ -1,17 +1,17 @@
-//! Measures how widely a row (placement group) is spread, by counting its shards per disk, node and
-//! rack.
+//! Measures how widely a placement group (a *row* of the placement table) is spread, by counting
+//! its shards per disk, node and rack.
 //!
-//! "Most even" means the smallest sum of squares. The three sums are compared in the order nodes,
-//! racks, disks. Since the domains nest, a row that no single exchange can widen is optimal (the
-//! sums are M-natural-convex over a laminar family: Murota, *Discrete Convex Analysis*, 2003), so
-//! checking single exchanges is enough.
+//! The spread is most even when the sum of the squared counts is smallest. The sums for nodes,
+//! racks and disks are compared in that order. Because the failure domains nest, a row is optimal
+//! if no single slot move can improve it, so only single moves need to be checked. (The sums are
+//! M-natural-convex over a laminar family; see Murota, *Discrete Convex Analysis*, 2003.)
 
 use crate::map::{ClusterMap, DiskState, NodeState};
 use std::collections::BTreeMap;
 use tenfour_types::DiskId;
 
-/// The disks that may hold slots, and their failure domains, as dense indexes. A disk is *open* if
-/// it may get new slots.
+/// The disks that may hold slots, and their nodes and racks. All three are identified by
+/// consecutive indexes. A disk is *open* if it may get new slots.
 pub(crate) struct FailureDomains {
     pub(crate) disks: Vec<DomainDisk>,
     nodes: Vec<DomainNode>,
@@ -37,8 +37,8 @@ pub(crate) struct DomainDisk {
 }
 
 impl FailureDomains {
-    /// Returns the disks eligible for slots. Excludes nodes that are out, but includes nodes that
-    /// are down, since those are expected back.
+    /// Returns the failure domains of the disks that are eligible for slots. Excludes nodes that
+    /// are out, but includes nodes that are down, since those are expected to return.
     pub(crate) fn for_eligible_disks(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.disks.get(&id).is_some_and(|disk| {
@@ -51,8 +51,8 @@ impl FailureDomains {
         })
     }
 
-    /// Like `for_eligible_disks`, plus draining and held disks. Their slots count, but they get no
-    /// new ones.
+    /// Like `for_eligible_disks`, but also includes draining and not yet admitted (`Held`) disks.
+    /// The slots on those disks are counted, but the disks get no new slots.
     pub(crate) fn for_in_service_disks(map: &ClusterMap) -> Self {
         Self::new(map, |id| {
             map.disks.get(&id).is_some_and(|disk| {
@@ -65,21 +65,23 @@ impl FailureDomains {
         })
     }
 
-    /// Returns the disks that `accept` selects, in id order.
-    pub(crate) fn new(map: &ClusterMap, accept: impl Fn(DiskId) -> bool) -> Self {
-        let mut node_numbers = BTreeMap::new();
-        let mut rack_numbers = BTreeMap::new();
+    /// Builds the failure domains of the disks that `include_disk` selects, in disk id order.
+    pub(crate) fn new(map: &ClusterMap, include_disk: impl Fn(DiskId) -> bool) -> Self {
+        let mut node_indexes = BTreeMap::new();
+        let mut rack_indexes = BTreeMap::new();
         let mut disks = Vec::new();
         let mut nodes = Vec::new();
         for (&id, disk) in &map.disks {
-            let Some(node) = map.nodes.get(&disk.node).filter(|_| accept(id)) else {
+            let Some(node) = map.nodes.get(&disk.node).filter(|_| include_disk(id)) else {
                 continue;
             };
-            let next_rack = rack_numbers.len();
-            let rack_number = *rack_numbers.entry(node.rack.as_str()).or_insert(next_rack);
-            let node_number = *node_numbers.entry(disk.node).or_insert_with(|| {
+            let next_rack_index = rack_indexes.len();
+            let rack_index = *rack_indexes
+                .entry(node.rack.as_str())
+                .or_insert(next_rack_index);
+            let node_index = *node_indexes.entry(disk.node).or_insert_with(|| {
                 nodes.push(DomainNode {
-                    rack: rack_number,
+                    rack: rack_index,
                     open_disks: Vec::new(),
                 });
                 nodes.len() - 1
@@ -87,24 +89,24 @@ impl FailureDomains {
             let weight = u64::from(disk.weight.max(1));
             let is_open = disk.state == DiskState::Up;
             if is_open {
-                nodes[node_number].open_disks.push(disks.len());
+                nodes[node_index].open_disks.push(disks.len());
             }
             disks.push(DomainDisk {
                 id,
                 weight,
                 is_open,
-                node: node_number,
-                rack: rack_number,
+                node: node_index,
+                rack: rack_index,
             });
         }
-        let mut open_nodes = vec![0; rack_numbers.len()];
+        let mut open_nodes_per_rack = vec![0; rack_indexes.len()];
         for node in nodes.iter().filter(|node| !node.open_disks.is_empty()) {
-            open_nodes[node.rack] += 1;
+            open_nodes_per_rack[node.rack] += 1;
         }
         Self {
             disks,
             nodes,
-            open_nodes_per_rack: open_nodes,
+            open_nodes_per_rack,
         }
     }
 
@@ -123,13 +125,13 @@ impl FailureDomains {
         !self.nodes[node].open_disks.is_empty()
     }
 
-    /// Returns a disk's dense index, if it is included.
+    /// Returns a disk's index in `disks`, or `None` if the disk is not included.
     pub(crate) fn find(&self, id: DiskId) -> Option<usize> {
         self.disks.binary_search_by_key(&id, |disk| disk.id).ok()
     }
 }
 
-/// The shards of one row, counted per domain.
+/// The number of one row's shards on each disk, node and rack.
 pub(crate) struct ShardCounts<'a> {
     domains: &'a FailureDomains,
     per_disk: Vec<u16>,
@@ -139,8 +141,8 @@ pub(crate) struct ShardCounts<'a> {
     unused_nodes_per_rack: Vec<u32>,
 }
 
-/// The cost of adding a shard to a disk: the shards already on its node, in its rack and on the
-/// disk itself. A lower cost gives a wider row.
+/// The cost of adding a shard to a disk: the numbers of the row's shards already on the disk's
+/// node, in its rack and on the disk itself. A lower cost gives a more even spread.
 pub(crate) type Crowding = (u16, u16, u16);
 
 impl<'a> ShardCounts<'a> {
@@ -155,19 +157,19 @@ impl<'a> ShardCounts<'a> {
         }
     }
 
-    pub(crate) fn add(&mut self, disk: usize) {
-        let location = &self.domains.disks[disk];
+    pub(crate) fn add(&mut self, disk_index: usize) {
+        let location = &self.domains.disks[disk_index];
         if self.per_node[location.node] == 0 && self.domains.is_open(location.node) {
             self.unused_nodes_per_rack[location.rack] -= 1;
         }
-        self.per_disk[disk] += 1;
+        self.per_disk[disk_index] += 1;
         self.per_node[location.node] += 1;
         self.per_rack[location.rack] += 1;
     }
 
-    pub(crate) fn remove(&mut self, disk: usize) {
-        let location = &self.domains.disks[disk];
-        self.per_disk[disk] -= 1;
+    pub(crate) fn remove(&mut self, disk_index: usize) {
+        let location = &self.domains.disks[disk_index];
+        self.per_disk[disk_index] -= 1;
         self.per_node[location.node] -= 1;
         self.per_rack[location.rack] -= 1;
         if self.per_node[location.node] == 0 && self.domains.is_open(location.node) {
@@ -175,48 +177,50 @@ impl<'a> ShardCounts<'a> {
         }
     }
 
-    pub(crate) fn crowding(&self, disk: usize) -> Crowding {
-        let location = &self.domains.disks[disk];
+    pub(crate) fn crowding(&self, disk_index: usize) -> Crowding {
+        let location = &self.domains.disks[disk_index];
         (
             self.per_node[location.node],
             self.per_rack[location.rack],
-            self.per_disk[disk],
+            self.per_disk[disk_index],
         )
     }
 
     /// Returns the number of shards in a rack.
-    pub(crate) fn in_rack(&self, rack: usize) -> u16 {
-        self.per_rack[rack]
+    pub(crate) fn shards_in_rack(&self, rack_index: usize) -> u16 {
+        self.per_rack[rack_index]
     }
 
-    /// Returns the lowest crowding of any open disk, or `None` if there is none.
+    /// Returns the lowest crowding of any open disk, or `None` if no disk is open.
     pub(crate) fn min_crowding(&self) -> Option<Crowding> {
-        self.min_crowding_on_unused()
+        self.min_crowding_on_unused_nodes()
             .or_else(|| self.least_crowded().map(|(crowding, _)| crowding))
     }
 
-    /// Like `min_crowding`, for nodes without a shard; `None` if every open node has one. Scans
-    /// racks instead of nodes, and can stop early because a row uses few racks.
-    pub(crate) fn min_crowding_on_unused(&self) -> Option<Crowding> {
-        let mut min_in_rack = None;
-        for (&in_rack, _) in self
+    /// Like `min_crowding`, but considers only nodes that hold no shard of the row. Returns `None`
+    /// if every node with an open disk already holds a shard. For speed, this scans racks instead
+    /// of nodes, and usually stops early because a row uses few racks.
+    pub(crate) fn min_crowding_on_unused_nodes(&self) -> Option<Crowding> {
+        let mut min_rack_shards = None;
+        for (&rack_shards, _) in self
             .per_rack
             .iter()
             .zip(&self.unused_nodes_per_rack)
-            .filter(|(_, unused)| **unused > 0)
+            .filter(|(_, unused_node_count)| **unused_node_count > 0)
         {
-            if in_rack == 0 {
+            if rack_shards == 0 {
                 return Some((0, 0, 0));
             }
-            min_in_rack = Some(min_in_rack.map_or(in_rack, |lowest: u16| lowest.min(in_rack)));
+            min_rack_shards =
+                Some(min_rack_shards.map_or(rack_shards, |lowest: u16| lowest.min(rack_shards)));
         }
-        min_in_rack.map(|in_rack| (0, in_rack, 0))
+        min_rack_shards.map(|rack_shards| (0, rack_shards, 0))
     }
 
     /// Returns the lowest crowding and the open disks that have it, or `None` if no disk is open.
     ///
-    /// Compares nodes first, since a node's disks differ only in their own shard counts, and a map
-    /// has about ten times as many disks as nodes.
+    /// For speed, compares nodes first: a map has about ten times as many disks as nodes, and the
+    /// disks of one node differ only in their own shard counts.
     pub(crate) fn least_crowded(&self) -> Option<(Crowding, impl Iterator<Item = usize> + Clone)> {
         let nodes = self
             .domains
@@ -224,19 +228,22 @@ impl<'a> ShardCounts<'a> {
             .iter()
             .zip(&self.per_node)
             .filter(|(node, _)| !node.open_disks.is_empty());
-        let node_crowding =
-            nodes.map(|(node, &on_node)| (on_node, self.per_rack[node.rack], &node.open_disks));
-        let (on_node, in_rack, _) = node_crowding
+        let node_crowding = nodes
+            .map(|(node, &node_shards)| (node_shards, self.per_rack[node.rack], &node.open_disks));
+        let (node_shards, rack_shards, _) = node_crowding
             .clone()
-            .min_by_key(|&(on_node, in_rack, _)| (on_node, in_rack))?;
+            .min_by_key(|&(node_shards, rack_shards, _)| (node_shards, rack_shards))?;
         let open_disks = node_crowding
-            .filter(move |entry| (entry.0, entry.1) == (on_node, in_rack))
+            .filter(move |entry| (entry.0, entry.1) == (node_shards, rack_shards))
             .flat_map(|entry| entry.2);
-        let on_disk = open_disks.clone().map(|&disk| self.per_disk[disk]).min()?;
+        let min_disk_shards = open_disks.clone().map(|&disk| self.per_disk[disk]).min()?;
         let least_crowded_disks = open_disks
             .copied()
-            .filter(move |&disk| self.per_disk[disk] == on_disk);
-        Some(((on_node, in_rack, on_disk), least_crowded_disks))
+            .filter(move |&disk| self.per_disk[disk] == min_disk_shards);
+        Some((
+            (node_shards, rack_shards, min_disk_shards),
+            least_crowded_disks,
+        ))
     }
 }
 
@@ -250,10 +257,15 @@ mod tests {
 
     #[test]
     fn fast_path_matches_full_scan() {
-        for (nodes, racks) in [(1, 1), (5, 2), (14, 1), (16, 3), (40, 1), (40, 7), (40, 40)] {
+        for (node_count, rack_count) in
+            [(1, 1), (5, 2), (14, 1), (16, 3), (40, 1), (40, 7), (40, 40)]
+        {
             let mut map = ClusterMap::default();
-            for id in 0..3 * nodes {
-                let (node, rack) = (NodeId(id % nodes), format!("r{}", id % nodes % racks));
+            for id in 0..3 * node_count {
+                let (node, rack) = (
+                    NodeId(id % node_count),
+                    format!("r{}", id % node_count % rack_count),
+                );
                 map.nodes.insert(
                     node,
                     Node {
@@ -291,10 +303,10 @@ mod tests {
                     assert_eq!(
                         counts.min_crowding(),
                         Some(min_crowding),
-                        "{nodes} nodes in {racks} racks"
+                        "{node_count} nodes in {rack_count} racks"
                     );
                     assert_eq!(
-                        counts.min_crowding_on_unused(),
+                        counts.min_crowding_on_unused_nodes(),
                         Some(min_crowding).filter(|least| least.0 == 0)
                     );
                     let is_least_crowded = |disk_index: &usize| {
@@ -306,7 +318,7 @@ mod tests {
                     assert_eq!(
                         disks.collect::<BTreeSet<_>>(),
                         expected,
-                        "{nodes} nodes in {racks} racks"
+                        "{node_count} nodes in {rack_count} racks"
                     );
                 }
             }

@@ -9,9 +9,9 @@ use tenfour_types::{DiskId, NodeId, Override, Shape, StripeRow};
 /// two are alternatives and do not add up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Tolerance {
-    /// Nodes, each with all of its disks.
+    /// Number of nodes that can be lost, each with all of its disks.
     pub nodes: usize,
-    /// Disks. Never fewer than `nodes`.
+    /// Number of disks that can be lost. Never less than `nodes`.
     pub disks: usize,
 }
 
@@ -21,7 +21,8 @@ impl Tolerance {
         nodes: PARITY_SHARDS,
         disks: PARITY_SHARDS,
     };
-    /// This many nodes satisfy every [floor](Self::floor), however few disks they have.
+    /// With this many nodes, a cluster can provide any [minimum tolerance](Self::floor), even with
+    /// one disk per node.
     pub const NODES_FOR_ANY_FLOOR: usize =
         TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
@@ -35,21 +36,24 @@ impl Tolerance {
         })
     }
 
-    /// The tolerance of a stripe that is spread as placement spreads it: evenly over nodes, and
-    /// then over each node's disks.
+    /// Returns the tolerance of a stripe in a cluster with these disk counts per node. Assumes the
+    /// spread that placement produces: evenly over nodes, and then over each node's disks.
     pub fn for_layout(disks_per_node: &[usize], shape: Shape) -> Self {
         let usable_nodes = disks_per_node
             .iter()
-            .filter(|disks| **disks > 0)
+            .filter(|disk_count| **disk_count > 0)
             .take(TOTAL_SHARDS);
-        let mut nodes: Vec<(usize, usize)> = usable_nodes.map(|disks| (0, *disks)).collect();
+        let mut shard_and_disk_counts: Vec<(usize, usize)> =
+            usable_nodes.map(|disk_count| (0, *disk_count)).collect();
         let mut place_shard = |_| {
-            let indexed_nodes = nodes.iter_mut().enumerate();
-            let (node, (shard_count, disks)) = indexed_nodes
-                .min_by_key(|(_, (shard_count, disks))| (*shard_count, *shard_count / *disks))?;
-            let disk = *shard_count % *disks;
+            let indexed_nodes = shard_and_disk_counts.iter_mut().enumerate();
+            let (node_index, (shard_count, disk_count)) =
+                indexed_nodes.min_by_key(|(_, (shard_count, disk_count))| {
+                    (*shard_count, *shard_count / *disk_count)
+                })?;
+            let disk_index = *shard_count % *disk_count;
             *shard_count += 1;
-            Some((NodeId(node as u32), DiskId(disk as u32)))
+            Some((NodeId(node_index as u32), DiskId(disk_index as u32)))
         };
         let shards: Vec<_> = (0..shape.total_shards())
             .filter_map(&mut place_shard)
@@ -70,8 +74,9 @@ impl Tolerance {
         self.min_with(other) == other
     }
 
-    /// Returns the tolerance that a new stripe must keep when disks are full. A write that cannot
-    /// keep it is rejected.
+    /// For a cluster whose normal tolerance is `self`, returns the minimum tolerance that a new
+    /// stripe must have when some disks are full. A write that cannot reach this minimum is
+    /// rejected.
     pub fn floor(self) -> Self {
         self.min_with(Self {
             nodes: MIN_TOLERANCE_WHEN_FULL,
@@ -93,10 +98,12 @@ impl Tolerance {
             .unwrap_or(TOTAL_SHARDS)
     }
 
-    /// Whether a stripe fits on these disks within both limits.
+    /// Whether a stripe can be placed on nodes with these disk counts without exceeding the shard
+    /// limits per node and per disk.
     pub fn fits(self, disks_per_node: &[usize], shape: Shape) -> bool {
-        let node_capacity =
-            |disks: &usize| (disks * self.max_shards_per_disk()).min(self.max_shards_per_node());
+        let node_capacity = |disk_count: &usize| {
+            (disk_count * self.max_shards_per_disk()).min(self.max_shards_per_node())
+        };
         disks_per_node.iter().map(node_capacity).sum::<usize>() >= shape.total_shards()
     }
 }
@@ -144,7 +151,7 @@ impl ClusterMap {
         overrides: &[Override],
         shape: Shape,
     ) -> Option<Tolerance> {
-        let tolerance_with = |holder: &dyn Fn(&Slot) -> Option<DiskId>| {
+        let tolerance_for_holders = |holder: &dyn Fn(&Slot) -> Option<DiskId>| {
             self.tolerance_on(
                 shape.shards().filter_map(|index| {
                     match overrides.iter().find(|entry| entry.index == index) {
@@ -155,13 +162,15 @@ impl ClusterMap {
                 shape,
             )
         };
-        let old_stripe_tolerance = tolerance_with(&|slot| self.guaranteed_holder(slot))?;
+        let old_stripe_tolerance = tolerance_for_holders(&|slot| self.guaranteed_holder(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(old_stripe_tolerance);
         }
-        Some(old_stripe_tolerance.min_with(tolerance_with(&|slot| {
-            self.guaranteed_holder(slot).map(|_| slot.disk)
-        })?))
+        Some(
+            old_stripe_tolerance.min_with(tolerance_for_holders(&|slot| {
+                self.guaranteed_holder(slot).map(|_| slot.disk)
+            })?),
+        )
     }
 
     fn tolerance_on(&self, disks: impl Iterator<Item = DiskId>, shape: Shape) -> Option<Tolerance> {
@@ -180,14 +189,14 @@ mod tests {
 
     fn cluster(disks_per_node: &[usize]) -> ClusterMap {
         let mut map = ClusterMap::default();
-        for (id, disks) in (1..).zip(disks_per_node) {
+        for (id, disk_count) in (1..).zip(disks_per_node) {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "r".to_owned(),
                 state: NodeState::Up,
             };
             map.nodes.insert(NodeId(id), node);
-            for disk in 0..*disks as u32 {
+            for disk in 0..*disk_count as u32 {
                 let new_disk = Disk {
                     node: NodeId(id),
                     weight: 1,
@@ -237,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn floor_needs_enough_nodes_and_enough_disks() {
+    fn minimum_tolerance_needs_enough_nodes_and_enough_disks() {
         let one_disk = Tolerance { nodes: 0, disks: 1 };
         assert!(
             one_disk.fits(&[4], Shape::FULL)

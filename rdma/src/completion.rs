@@ -9,21 +9,22 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::oneshot;
 
-/// Resolves when the peer has executed the operation: a WRITE is in its memory, a READ's bytes have
-/// arrived, or a message is in its receive queue. This does not imply durability.
+/// Resolves when the peer has executed the operation: a WRITE's data is in the peer's memory, a
+/// READ's data has arrived, or a message is in the peer's receive queue. This does not imply
+/// durability.
 ///
 /// On `shm`, a completion costs a wake-up only if it is awaited. A caller that learns the outcome
-/// from the peer's next message may keep the completion until then, or drop it at once. The
-/// operation's memory is released when the connection's next event is handled, when a task waits
-/// for pool memory, or after at most a second.
+/// from the peer's next message need not await the completion, and may drop it at any time. The
+/// operation's memory is then released by whichever comes first: the connection's next event, a
+/// task waiting for pool memory, or one second passing.
 pub struct Completion<T> {
     receiver: oneshot::Receiver<Result<T, OperationError>>,
     /// Used to tell the connection that a task is waiting. `None` once the connection has been
     /// notified or the operation has completed.
-    interest: Option<CompletionInterest>,
+    interest: Option<CompletionNotifier>,
 }
 
-pub(crate) struct CompletionInterest {
+pub(crate) struct CompletionNotifier {
     pub(crate) connection: Arc<OpenLink>,
     pub(crate) sequence: u64,
 }
@@ -31,9 +32,12 @@ pub(crate) struct CompletionInterest {
 impl<T> Completion<T> {
     pub(crate) fn new(
         receiver: oneshot::Receiver<Result<T, OperationError>>,
-        interest: Option<CompletionInterest>,
+        notifier: Option<CompletionNotifier>,
     ) -> Self {
-        Self { receiver, interest }
+        Self {
+            receiver,
+            interest: notifier,
+        }
     }
 }
 
@@ -43,12 +47,12 @@ impl<T> Future for Completion<T> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let mut poll_result = Pin::new(&mut self.receiver).poll(context);
         if poll_result.is_pending()
-            && let Some(interest) = self.interest.take()
+            && let Some(notifier) = self.interest.take()
         {
-            interest
+            notifier
                 .connection
                 .link
-                .request_completion(interest.sequence);
+                .request_completion(notifier.sequence);
             poll_result = Pin::new(&mut self.receiver).poll(context);
         }
         poll_result.map(|result| {

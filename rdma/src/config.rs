@@ -7,34 +7,34 @@ use tenfour_types::{Scaled, WireEncryption};
 
 /// Maximum size of one SEND, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 10;
-/// Maximum private data in a connection request or response, in bytes. This is the limit of RDMA
-/// connection management.
+/// Maximum size of the private data in a connection request or response, in bytes. This is the
+/// limit of RDMA connection management.
 pub const PRIVATE_DATA_BYTES_MAX: usize = 56;
-/// TTL for a grant (a peer's permission to access local memory) that has no time limit and lasts
-/// until its connection ends.
+/// TTL for a grant that lasts until its connection ends. A grant is a peer's permission to access
+/// local memory.
 pub const WHILE_CONNECTED: Duration = Duration::MAX;
-/// Maximum outstanding operations per connection. Further posts wait.
-pub(crate) const SEND_QUEUE_OPERATIONS: usize = 128;
-/// Maximum messages and immediates per connection waiting for `recv`. Beyond this, the sender gets
-/// receiver-not-ready.
-pub(crate) const RECEIVE_QUEUE_ENTRIES: usize = 256;
+/// Maximum outstanding operations per connection. Posting a further operation waits for space.
+pub(crate) const SEND_QUEUE_OPERATIONS_MAX: usize = 128;
+/// Maximum number of received messages and immediate values that can be queued for `recv` on one
+/// connection. Beyond this, the sender gets a receiver-not-ready (RNR) error.
+pub(crate) const RECEIVE_QUEUE_ENTRIES_MAX: usize = 256;
 /// Maximum concurrent grants per connection.
 pub(crate) const GRANTS_MAX: usize = 4096;
-/// Maximum connections per domain; more are rejected. A gateway has one per node, and sometimes a
-/// second that is about to replace it.
+/// Maximum connections per domain; more are rejected. A gateway has one connection per node, and
+/// briefly a second one while it replaces the first.
 pub(crate) const CONNECTIONS_MAX: usize = 4096;
 /// Maximum connection requests per listener that are in their handshake or waiting for `accept`.
-pub(crate) const INCOMING_MAX: usize = 256;
-/// Time for an incoming connection to authenticate and send its request.
+pub(crate) const PENDING_CONNECTIONS_MAX: usize = 256;
+/// Time allowed for an incoming connection to authenticate and send its request.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Options for opening a [`crate::Domain`].
 #[derive(Clone, Debug)]
 pub struct DomainConfig {
-    /// At least one provider. Each connection uses the provider of its endpoint, and all share one
-    /// pool.
+    /// The providers to enable; must not be empty. Each connection uses the provider of its
+    /// endpoint, and all connections share one pool.
     pub providers: Vec<Provider>,
-    /// Used in logs, and as the name of the memory in `/proc`.
+    /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
     /// The key that peers must prove they have.
     pub cluster_key: ClusterKey,
@@ -43,10 +43,12 @@ pub struct DomainConfig {
     pub pool_bytes: usize,
     /// Whether `tcp` connections are encrypted. Defaults to the process-wide setting.
     pub encryption: WireEncryption,
-    /// Whether `shm` and `verbs` connections can be encrypted too; off by default. On such a
-    /// connection, WRITEs need exclusively owned memory, no byte can be sent twice, and read grants
-    /// are unavailable. With `encryption = auto`, a connection is encrypted only if the peer
-    /// requests it.
+    /// Whether `shm` and `verbs` connections can be encrypted too; off by default. With `encryption
+    /// = auto`, such a connection is encrypted only if the peer requests it.
+    ///
+    /// Data is encrypted in place, which restricts an encrypted connection: a WRITE needs
+    /// exclusively owned memory, the same memory cannot be sent twice, and read grants are
+    /// unavailable.
     pub encrypts_payloads: bool,
     /// Timeouts and other settings that have sensible defaults.
     pub tunables: Tunables,
@@ -83,13 +85,14 @@ impl DomainConfig {
 /// process's [`tenfour_types::TimeScale`] when the domain is opened.
 #[derive(Clone, Debug)]
 pub struct Tunables {
-    /// An operation fails with `RetryExceeded` if the peer has not executed it this long after the
-    /// preceding ones. On `verbs`, also the interval at which an idle connection probes the peer's
-    /// device. Default 10 s.
+    /// An operation fails with `RetryExceeded` if the peer has not executed it within this time,
+    /// counted from the completion of the preceding operations. On `verbs`, this is also the
+    /// interval at which an idle connection probes the peer's device. Default 10 s.
     pub operation_timeout: Duration,
     /// Delay before each retry when the peer's receive queue is full. Default 100 ms.
-    pub receiver_not_ready_timer: Duration,
-    /// Number of such retries before failing with `ReceiverNotReady`. Default 20.
+    pub receiver_not_ready_delay: Duration,
+    /// Number of retries on a full receive queue before failing with `ReceiverNotReady`. Default
+    /// 20.
     pub receiver_not_ready_retries: u32,
     /// `shm` and `verbs`: how long to busy-poll before sleeping. Trades a whole core for latency,
     /// which pays off between two busy processes with a core each. On a shared core, it delays
@@ -104,8 +107,8 @@ pub struct Tunables {
     pub service_level: u8,
 }
 
-/// DSCP 26 with ECN, which vendors' RoCE guides map to lossless priority 3. On other networks it is
-/// best effort.
+/// Default traffic class: DSCP 26 with ECN. Vendors' RoCE guides map it to lossless priority 3;
+/// other networks treat it as best effort.
 pub const TRAFFIC_CLASS: u8 = 26 << 2 | 2;
 /// Number of InfiniBand service levels.
 pub const SERVICE_LEVELS: u8 = 16;
@@ -129,7 +132,7 @@ impl Tunables {
     pub(crate) fn scaled(self) -> Self {
         Self {
             operation_timeout: self.operation_timeout.scaled(),
-            receiver_not_ready_timer: self.receiver_not_ready_timer.scaled(),
+            receiver_not_ready_delay: self.receiver_not_ready_delay.scaled(),
             ..self
         }
     }
@@ -139,7 +142,7 @@ impl Default for Tunables {
     fn default() -> Self {
         Self {
             operation_timeout: Duration::from_secs(10),
-            receiver_not_ready_timer: Duration::from_millis(100),
+            receiver_not_ready_delay: Duration::from_millis(100),
             receiver_not_ready_retries: 20,
             busy_poll: Duration::from_micros(PROCESS_BUSY_POLL_US.load(Ordering::Relaxed).into()),
             traffic_class: PROCESS_TRAFFIC_CLASS.load(Ordering::Relaxed),

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 impl Domain {
     /// Returns the peer's advertised endpoints that are usable from this host, in the order to try
-    /// them. The peer's order is kept, except that among endpoints of one provider, those that
-    /// match this host's ports come first. Different values of `rotation` spread connections over
-    /// equally good endpoints.
+    /// them. Providers stay in the order in which the peer advertised them. Within one provider,
+    /// endpoints that match this host's network interfaces come first. Callers vary `rotation` to
+    /// spread connections over equally good endpoints.
     pub fn candidate_endpoints(
         &self,
         advertised_endpoints: &[String],
@@ -88,7 +88,7 @@ impl Domain {
                 verbs::connect(local_end, self.devices()?, *address, private_data).await?,
             ),
             // Unreachable in practice: a domain never has a provider that was not compiled in, and
-            // host names were resolved by the caller.
+            // the caller has already resolved host names.
             #[cfg(not(feature = "verbs"))]
             Endpoint::Verbs(_) => {
                 return Err(ConnectError::WrongProvider {

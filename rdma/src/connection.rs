@@ -1,6 +1,6 @@
 //! The public connection type: an RC queue pair with async operations and owned buffers.
 
-use crate::completion::{Completion, CompletionInterest};
+use crate::completion::{Completion, CompletionNotifier};
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::domain::OpenLink;
 use crate::engine::QueuePair;
@@ -12,8 +12,8 @@ use crate::engine::send_queue::{Completer, Operation};
 use crate::link::Link;
 use crate::sealed;
 use crate::{
-    Buffer, ConnectionError, DeviceRegion, Frozen, GrantError, NotGranted, OperationError, Pool,
-    Provider, Remote,
+    Buffer, ConnectionError, DeviceRegion, Frozen, GrantError, OperationError, Pool, Provider,
+    Remote, WriteGrantError,
 };
 use bytes::Bytes;
 use std::fmt;
@@ -25,8 +25,8 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// How long `close` waits for the peer to release our memory. After that, the release continues in
-/// the background.
+/// How long `close` waits for the peer to stop using this process's memory. After that, the memory
+/// is released in the background.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One end of a reliable, ordered connection. Clones share it, and dropping the last one closes it.
@@ -48,16 +48,16 @@ impl Connection {
     }
 
     /// Allows the peer to WRITE to exactly this range of the buffer, over this connection. On
-    /// failure, the error returns the buffer.
+    /// failure, the buffer is handed back inside the error.
     pub fn grant_write(
         &self,
         buffer: Buffer,
         range: Range<usize>,
         ttl: Duration,
-    ) -> Result<Grant<Open>, NotGranted> {
+    ) -> Result<Grant<Open>, WriteGrantError> {
         let queue_pair = self.queue_pair();
         if !queue_pair.pool.owns(&buffer) {
-            return Err(NotGranted {
+            return Err(WriteGrantError {
                 error: GrantError::OtherDomain,
                 buffer,
             });
@@ -81,7 +81,7 @@ impl Connection {
         if !queue_pair.pool.owns_frozen(&source) {
             return Err(GrantError::OtherDomain);
         }
-        if self.is_inaccessible(&source) || queue_pair.payload_cipher().is_some() {
+        if self.needs_copy(&source) || queue_pair.payload_cipher().is_some() {
             return Err(GrantError::NotShared);
         }
         let link = &self.handle.link;
@@ -92,8 +92,8 @@ impl Connection {
     }
 
     /// Allows the peer to READ exactly this range of device memory. Requires an unencrypted `verbs`
-    /// connection; on others it fails with [`GrantError::NotShared`], and the caller must send a
-    /// copy.
+    /// connection. On other connections, this fails with [`GrantError::NotShared`], and the caller
+    /// must send a copy of the data instead.
     pub fn grant_device_read(
         &self,
         region: &DeviceRegion,
@@ -144,12 +144,12 @@ impl Connection {
         Ok(grant)
     }
 
-    /// Whether these bytes can be the source of a WRITE without being copied into the pool. This
-    /// holds for pool memory. For memory outside the pool, it never holds on `shm`, and holds on
-    /// `verbs` if the device can register the memory. On a connection that encrypts payloads, it
-    /// holds only for whole, exclusively owned buffers.
-    pub fn can_send(&self, source: &Frozen) -> bool {
-        !self.is_inaccessible(source)
+    /// Whether `source` can be used for a WRITE without being copied into the pool. Pool memory
+    /// always can. Memory outside the pool never can on `shm`. On `verbs`, it can if the device is
+    /// able to register it. In addition, a connection that encrypts payloads accepts only whole,
+    /// exclusively owned buffers.
+    pub fn can_send_in_place(&self, source: &Frozen) -> bool {
+        !self.needs_copy(source)
             && self
                 .handle
                 .link
@@ -157,11 +157,11 @@ impl Connection {
                 .is_ok()
     }
 
-    /// Whether the connection cannot use `source` in place: `shm` peers map only the pool, and
-    /// in-place encryption must not modify shared bytes.
-    fn is_inaccessible(&self, source: &Frozen) -> bool {
+    /// Whether `source` must be copied before this connection can send it. On `shm`, peers can map
+    /// only the pool. With payload encryption, shared bytes must not be encrypted in place.
+    fn needs_copy(&self, source: &Frozen) -> bool {
         (source.is_host() && matches!(self.handle.link, Link::Shm(_)))
-            || (self.queue_pair().payload_cipher().is_some() && !source.is_unique())
+            || (self.queue_pair().payload_cipher().is_some() && !source.is_exclusively_owned())
     }
 
     /// Waits for space in the send queue, and posts a one-sided WRITE of all of `source` to the
@@ -209,7 +209,7 @@ impl Connection {
         let sequence = self.post(operations).await?;
         Ok(Completion::new(
             receiver,
-            self.completion_interest(sequence),
+            self.completion_notifier(sequence),
         ))
     }
 
@@ -230,7 +230,7 @@ impl Connection {
     ) -> Result<Completion<()>, OperationError> {
         self.check_write(&source, destination)?;
         check_message(&message)?;
-        let write = (
+        let write_operation = (
             Operation::Write {
                 source,
                 destination,
@@ -238,7 +238,8 @@ impl Connection {
             },
             Completer::Unsignaled,
         );
-        self.post_chain([write], Operation::Send { message }).await
+        self.post_chain([write_operation], Operation::Send { message })
+            .await
     }
 
     /// Calls [`Connection::post_write`] and waits for the completion.
@@ -261,9 +262,10 @@ impl Connection {
         self.post_send(message).await?.await
     }
 
-    /// Returns the next message or immediate, in the order the peer posted them. Anything that
-    /// arrived before a connection failure is still delivered. Meant for a single consumer:
-    /// concurrent consumers would each get only some of the messages. Cancel safe.
+    /// Returns the next message or immediate value, in the order in which the peer posted them.
+    /// Anything that arrived before a connection failure is still delivered. Intended for a single
+    /// consumer: concurrent consumers would each get only some of the messages. This method is
+    /// cancel safe.
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
         let queue_pair = self.queue_pair();
         loop {
@@ -282,8 +284,8 @@ impl Connection {
         }
     }
 
-    /// Returns the domain's pool. With several NUMA nodes, it prefers memory near this connection's
-    /// device.
+    /// Returns the domain's pool. On a machine with several NUMA nodes, the returned handle
+    /// allocates near this connection's device if possible.
     pub fn pool(&self) -> &Pool {
         &self.queue_pair().pool
     }
@@ -300,11 +302,11 @@ impl Connection {
         self.handle.link.provider()
     }
 
-    /// Returns a value unique to this encrypted connection and known only to its two ends.
-    /// Including it in an authentication proof rules out a man in the middle, even one who has the
-    /// cluster key. `None` on a plaintext connection.
+    /// Returns a value that is unique to this encrypted connection and known only to its two ends.
+    /// Including the value in an authentication proof rules out a man in the middle, even one who
+    /// has the cluster key. Returns `None` on a plaintext connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
-        self.queue_pair().protection.get()?.binding
+        self.queue_pair().protection.get()?.channel_binding
     }
 
     /// Whether all traffic on the connection is encrypted.
@@ -312,17 +314,18 @@ impl Connection {
         self.channel_binding().is_some()
     }
 
-    /// Whether this end requested encryption. If the peer supports it, the connection is then
-    /// encrypted, unless the handshake was tampered with.
+    /// Whether this end requested encryption. If it did and the peer supports encryption, the
+    /// connection is encrypted, unless the handshake was tampered with.
     pub fn requested_encryption(&self) -> bool {
         self.queue_pair()
             .protection
             .get()
-            .is_some_and(|protection| protection.is_preferred)
+            .is_some_and(|protection| protection.prefers_encryption)
     }
 
-    /// Returns the descriptor whose closing tells the peer that this process has exited. A forked
-    /// child inherits it, and a killed parent appears alive as long as the child keeps it open.
+    /// Returns the file descriptor that the peer watches to detect that this process has exited. A
+    /// forked child inherits the descriptor, so a killed parent appears alive for as long as the
+    /// child keeps it open.
     pub fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.handle.link.liveness_fd()
     }
@@ -332,8 +335,8 @@ impl Connection {
         self.queue_pair().id
     }
 
-    /// Whether the connection is not in the error state. This does not probe the peer, so it
-    /// reflects only failures already noticed.
+    /// Whether the connection is still usable, meaning that it is not in the error state. This does
+    /// not probe the peer, so it reflects only failures that were already noticed.
     pub fn is_connected(&self) -> bool {
         self.queue_pair().error().is_none()
     }
@@ -348,9 +351,9 @@ impl Connection {
         self.queue_pair().wait_for_failure().await;
     }
 
-    /// Enters the error state, flushing all outstanding operations and notifying the peer. Waits
-    /// briefly for the peer to release our memory; memory that the peer still holds stays in
-    /// quarantine (it is not reused).
+    /// Puts the connection in the error state, which flushes all outstanding operations and
+    /// notifies the peer. Waits briefly for the peer to stop using this process's memory. Memory
+    /// that the peer can still access stays in quarantine (it is not reused).
     pub async fn close(&self) {
         let link = &self.handle.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
@@ -362,9 +365,9 @@ impl Connection {
         self.handle.link.queue_pair()
     }
 
-    fn completion_interest(&self, sequence: u64) -> Option<CompletionInterest> {
+    fn completion_notifier(&self, sequence: u64) -> Option<CompletionNotifier> {
         match self.handle.link {
-            Link::Shm(_) => Some(CompletionInterest {
+            Link::Shm(_) => Some(CompletionNotifier {
                 connection: self.handle.clone(),
                 sequence,
             }),
@@ -376,7 +379,7 @@ impl Connection {
 
     fn check_write(&self, source: &Frozen, destination: Remote) -> Result<(), OperationError> {
         let is_usable_source =
-            self.queue_pair().pool.owns_frozen(source) && !self.is_inaccessible(source);
+            self.queue_pair().pool.owns_frozen(source) && !self.needs_copy(source);
         if !is_usable_source || source.len() > destination.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
@@ -400,11 +403,12 @@ impl Connection {
             .await?;
         Ok(Completion::new(
             receiver,
-            self.completion_interest(sequence),
+            self.completion_notifier(sequence),
         ))
     }
 
-    /// Posts a chain of operations with no others in between, and notifies the peer once.
+    /// Posts a chain of operations, without other operations in between, and notifies the peer
+    /// once. Returns the sequence number that identifies the chain's completion.
     async fn post(
         &self,
         chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
@@ -413,23 +417,23 @@ impl Connection {
         let (link, send_queue) = (&self.handle.link, &self.queue_pair().send_queue);
         if let Some(cipher) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
-            let queue_entries = sealed::queue_entry_count(&chain);
-            if !send_queue.has_capacity(queue_entries) {
+            let queue_entry_count = sealed::queue_entry_count(&chain);
+            if !send_queue.has_capacity(queue_entry_count) {
                 link.request_completion(u64::MAX);
             }
-            let reservation = send_queue.reserve(queue_entries).await?;
+            let reservation = send_queue.reserve(queue_entry_count).await?;
             // Hold the guard while posting, so that operations are posted in the order in which
             // they are encrypted.
-            let mut seal_guard = cipher.lock_for_sealing();
+            let mut seal_guard = cipher.lock_for_encryption();
             let sequence = link.post(sealed::seal(&mut seal_guard, chain)?.into_iter())?;
             reservation.commit();
             return Ok(sequence);
         }
-        let queue_entries = chain.queue_entries();
-        if !send_queue.try_reserve(queue_entries)? {
+        let queue_entry_count = chain.queue_entry_count();
+        if !send_queue.try_reserve(queue_entry_count)? {
             // The queue is full, so ask for completions to be processed promptly.
             link.request_completion(u64::MAX);
-            let reservation = send_queue.reserve(queue_entries).await?;
+            let reservation = send_queue.reserve(queue_entry_count).await?;
             let sequence = link.post(chain)?;
             reservation.commit();
             return Ok(sequence);
@@ -450,11 +454,11 @@ impl fmt::Debug for Connection {
 
 /// A chain of operations that knows its length.
 trait ExactSizeChain: Iterator<Item = (Operation, Completer)> {
-    fn queue_entries(&self) -> u32;
+    fn queue_entry_count(&self) -> u32;
 }
 
 impl<I: Iterator<Item = (Operation, Completer)>> ExactSizeChain for I {
-    fn queue_entries(&self) -> u32 {
+    fn queue_entry_count(&self) -> u32 {
         self.size_hint().0 as u32
     }
 }

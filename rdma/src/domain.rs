@@ -1,9 +1,9 @@
-//! A domain: one registered pool, the providers for its connections, and a watchdog for their
-//! timeouts.
+//! A domain: one registered pool, the providers for its connections, and a watchdog that enforces
+//! operation timeouts.
 //!
-//! Pool memory can be used on any of the connections, so one fan-out may reach some peers over
-//! shared memory and others over TCP. The `shm` module describes what peers can see of the pool;
-//! peers that must not see it need a separate domain.
+//! Pool memory can be used on any of the domain's connections, so the shards of one stripe may
+//! reach some peers over shared memory and others over TCP. The `shm` module describes what peers
+//! can see of the pool. Peers that must not see the pool need a separate domain.
 
 use crate::config::{CONNECTIONS_MAX, DomainConfig};
 use crate::link::{Link, WeakLink};
@@ -17,10 +17,12 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Interval between checks of outstanding operations. A timeout fires late by at most twice this.
+/// Interval between checks for timed-out operations. A timeout is detected at most two intervals
+/// late.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Clones share the domain, which lives until all clones, listeners and connections are dropped.
+/// A registered memory pool and the connections that use it. Clones share the domain, which lives
+/// until all clones, listeners and connections are dropped.
 #[derive(Clone)]
 pub struct Domain {
     shared: Arc<Shared>,
@@ -32,11 +34,11 @@ struct Shared {
     #[cfg(feature = "verbs")]
     devices: Option<Arc<verbs::Devices>>,
     local_end: LocalEnd,
-    links: Mutex<Links>,
+    links: Mutex<LinkRegistry>,
 }
 
 #[derive(Default)]
-struct Links {
+struct LinkRegistry {
     entries: Vec<WeakLink>,
     /// Number of connections being established.
     reserved_count: usize,
@@ -65,11 +67,11 @@ impl Domain {
             local_end: LocalEnd { config, pool },
             links: Mutex::default(),
         });
-        let weak_shared = Arc::downgrade(&shared);
-        shared.local_end.pool.on_shortage(move || {
-            let shared = weak_shared.upgrade();
-            let links = shared.map(|shared| {
-                shared
+        let weak_state = Arc::downgrade(&shared);
+        shared.local_end.pool.set_reclaim_callback(move || {
+            let state = weak_state.upgrade();
+            let links = state.map(|state| {
+                state
                     .links
                     .lock()
                     .entries
@@ -137,7 +139,7 @@ impl Domain {
     }
 
     /// Reserves capacity for one connection, within `CONNECTIONS_MAX`.
-    pub(crate) fn reserve_connection(&self) -> Result<Reservation, ConnectError> {
+    pub(crate) fn reserve_connection(&self) -> Result<ConnectionReservation, ConnectError> {
         let mut links = self.shared.links.lock();
         if links.entries.len() + links.reserved_count >= CONNECTIONS_MAX {
             links.entries.retain(|link| link.upgrade().is_some());
@@ -146,7 +148,7 @@ impl Domain {
             return Err(ConnectError::TooMany);
         }
         links.reserved_count += 1;
-        Ok(Reservation {
+        Ok(ConnectionReservation {
             domain: self.clone(),
         })
     }
@@ -157,7 +159,7 @@ fn create_pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
     if config.providers.contains(&Provider::Verbs) {
-        let numa_nodes = Rails::discover().numa_nodes();
+        let numa_nodes = Rails::discover().nearest_numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
             true => Pool::create_on_numa_nodes(&name, config.pool_bytes, numa_nodes),
             false => Pool::create_for_devices(&name, config.pool_bytes, numa_nodes),
@@ -182,12 +184,12 @@ fn open_devices(
     })
 }
 
-/// Capacity for one more connection, released on drop.
-pub(crate) struct Reservation {
+/// Reserved capacity for one connection that is being established. Released on drop.
+pub(crate) struct ConnectionReservation {
     domain: Domain,
 }
 
-impl Reservation {
+impl ConnectionReservation {
     /// Registers a new link with the domain's watchdog, starting the watchdog if needed.
     pub(crate) fn register_link(self, link: Link) -> OpenLink {
         let shared = &self.domain.shared;
@@ -205,13 +207,14 @@ impl Reservation {
     }
 }
 
-impl Drop for Reservation {
+impl Drop for ConnectionReservation {
     fn drop(&mut self) {
         self.domain.shared.links.lock().reserved_count -= 1;
     }
 }
 
-/// Shared by a connection's clones and completions. Dropping it closes the connection.
+/// A link that is shared by a connection's clones and completions. Dropping the last reference
+/// closes the connection.
 pub(crate) struct OpenLink {
     pub(crate) link: Link,
     /// Keeps the domain, and so its watchdog, alive.
@@ -249,9 +252,10 @@ async fn watchdog(shared: Weak<Shared>, interval: Duration) {
                 let Some(link) = weak_link.upgrade() else {
                     return false;
                 };
-                // Process pending completions first, so that none of them counts as late.
+                // Process pending completions first, so that an operation that has already
+                // completed does not time out.
                 link.request_completion(0);
-                if link.queue_pair().send_queue.oldest_age()
+                if link.queue_pair().send_queue.oldest_operation_age()
                     > Some(shared.local_end.config.tunables.operation_timeout)
                 {
                     timed_out_links.push(link);

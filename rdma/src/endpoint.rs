@@ -131,8 +131,8 @@ impl Endpoint {
         })
     }
 
-    /// Like `resolved`, but returns the addresses to listen on. For `verbs`, the name must resolve
-    /// to the device's address.
+    /// Resolves a host name into the addresses to listen on. For `verbs`, the name must resolve to
+    /// the device's address.
     pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
         let endpoints = self.resolved().await?;
         let addresses = endpoints.iter().filter_map(Self::ip).collect();
@@ -162,9 +162,9 @@ impl Endpoint {
         }
     }
 
-    /// Returns the endpoint to advertise: the host name, if any, with the port that was actually
-    /// bound.
-    pub(crate) fn with_port_of(&self, bound_endpoint: Self) -> Self {
+    /// Returns the endpoint to advertise after binding. If `self` has a host name, the result is
+    /// that name with the bound port; otherwise it is `bound_endpoint`.
+    pub(crate) fn with_bound_port(&self, bound_endpoint: Self) -> Self {
         match (self, bound_endpoint) {
             (Self::TcpHost(name), Self::Tcp(address)) => {
                 Self::TcpHost(name.with_port(address.port()))
@@ -208,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn build_without_verbs_reports_requirements() {
+    fn opening_verbs_without_the_feature_explains_how_to_build() {
         if cfg!(feature = "verbs") {
             return;
         }

@@ -26,11 +26,11 @@ pub enum OperationError {
     /// The peer died, or did not execute the operation in time.
     #[error("retries exceeded: the peer is unreachable or timed out")]
     RetryExceeded,
-    /// Longer than [`crate::MESSAGE_BYTES_MAX`]. Nothing was posted.
-    #[error("message exceeds the maximum SEND size")]
+    /// The message is longer than [`crate::MESSAGE_BYTES_MAX`]. Nothing was posted.
+    #[error("the message exceeds the maximum size of a fabric SEND (16 KiB)")]
     MessageTooLong,
-    /// The peer rejected the request as malformed, or violated the protocol itself.
-    #[error("protocol violation")]
+    /// The peer rejected the request as malformed, or the peer itself violated the protocol.
+    #[error("remote operation error: the fabric protocol was violated")]
     RemoteOperation,
 }
 
@@ -72,10 +72,10 @@ impl OperationError {
 /// Why a connection is in its error state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ConnectionError {
-    /// This end closed it.
+    /// This end closed the connection.
     #[error("connection closed locally")]
     Closed,
-    /// The peer closed it cleanly.
+    /// The peer closed the connection cleanly.
     #[error("connection closed by the peer")]
     PeerClosed,
     /// The peer's process died or the network to it broke.
@@ -100,23 +100,24 @@ impl ConnectionError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum GrantError {
     /// The range is not inside the buffer, or longer than 4 GiB.
-    #[error("the range is outside the buffer")]
+    #[error("cannot grant the peer access to a range that is outside the buffer")]
     OutOfRange,
     /// The buffer belongs to another domain's pool.
-    #[error("the buffer belongs to another domain")]
+    #[error("the buffer belongs to another fabric domain")]
     OtherDomain,
     /// The connection's grant limit is reached.
-    #[error("too many grants on this connection")]
+    #[error("too many memory access grants on this fabric connection")]
     TooMany,
     /// The connection is in its error state.
     #[error("the connection has failed or was closed")]
     Disconnected,
     /// The device could not allocate a memory window or registration.
-    #[error("the RDMA device is out of resources for grants")]
+    #[error("the RDMA device has no resources left for granting memory access")]
     NoResources,
-    /// A shared-memory peer can read only pool memory. Copy the data into a pool buffer, or send it
+    /// The peer cannot access this memory in place: a shared-memory peer can read only pool memory,
+    /// and an encrypted connection has no read grants. Copy the data into a pool buffer, or send it
     /// in a message.
-    #[error("a shared-memory peer can only read pool memory")]
+    #[error("the peer cannot access this memory directly over this connection")]
     NotShared,
 }
 
@@ -127,16 +128,16 @@ impl GrantError {
     }
 }
 
-/// A failed write grant, which returns the buffer to the caller.
+/// A failed write grant. It holds the buffer, so that the caller gets the buffer back.
 #[derive(Debug, Error)]
 #[error("{error}")]
-pub struct NotGranted {
+pub struct WriteGrantError {
     pub error: GrantError,
     /// The buffer, unchanged.
     pub buffer: Buffer,
 }
 
-impl NotGranted {
+impl WriteGrantError {
     /// Whether the same call can succeed later.
     pub fn is_retryable(&self) -> bool {
         self.error.is_retryable()
@@ -147,10 +148,10 @@ impl NotGranted {
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// No provider was configured.
-    #[error("a domain needs at least one provider")]
+    #[error("no fabric provider is configured")]
     NoProvider,
     /// The pool could not be allocated.
-    #[error("failed to allocate a pool of {bytes} bytes: {source}")]
+    #[error("failed to allocate a fabric memory pool of {bytes} bytes: {source}")]
     Memory { bytes: usize, source: io::Error },
     /// The RDMA device could not register the pool.
     #[error(
@@ -208,8 +209,8 @@ pub enum ConnectError {
         /// The endpoint's provider.
         endpoint: Provider,
     },
-    /// Longer than [`crate::PRIVATE_DATA_BYTES_MAX`].
-    #[error("private data exceeds 56 bytes")]
+    /// The private data is longer than [`crate::PRIVATE_DATA_BYTES_MAX`].
+    #[error("the connection request's private data exceeds 56 bytes")]
     PrivateDataTooLong,
     /// Nothing is listening on the endpoint, or the network failed.
     #[error("failed to reach the peer: {0}")]
@@ -228,7 +229,7 @@ pub enum ConnectError {
     #[error("invalid connection setup from the peer: {0}")]
     Setup(&'static str),
     /// The domain's connection limit is reached.
-    #[error("too many connections")]
+    #[error("this process has reached its limit of fabric connections")]
     TooMany,
 }
 
@@ -253,7 +254,7 @@ impl ConnectError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AcceptError {
     /// The listening task ended because its runtime shut down.
-    #[error("the listener has stopped")]
+    #[error("the fabric listener has stopped")]
     Stopped,
 }
 

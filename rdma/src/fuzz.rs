@@ -2,8 +2,8 @@
 //! `fuzz/corpus`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
-//! input could be decoded. Input protected by a MAC is also tried with a valid MAC, since a peer
-//! with the key must not be able to cause harm either.
+//! input could be decoded. Input that is protected by a MAC is also tried with a valid MAC, because
+//! even a peer that has the key must not be able to cause harm.
 
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_first_message};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
@@ -13,7 +13,7 @@ use crate::{AdvertisedEndpoint, ClusterKey, Endpoint};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-/// The `verbs` message codec. It is pure, so it can be fuzzed in builds without that provider.
+/// The `verbs` message codec. It does no I/O, so it can be fuzzed in builds without that provider.
 #[path = "verbs/message.rs"]
 #[cfg_attr(feature = "verbs", allow(clippy::duplicate_mod))] // With `verbs`, the provider includes the same file.
 #[allow(dead_code, reason = "only its codecs are used here")]
@@ -48,8 +48,8 @@ pub fn frame(bytes: &[u8]) -> bool {
     true
 }
 
-/// Checks that `shm` ring descriptors have a canonical encoding, and a length that a ring position
-/// can represent.
+/// Checks that `shm` ring descriptors have a canonical encoding, and that their length is aligned
+/// and small enough for ring position arithmetic.
 pub fn descriptor(bytes: &[u8]) -> bool {
     let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else {
         return false;
@@ -76,23 +76,27 @@ pub fn setup(bytes: &[u8]) -> bool {
     let decodes_unmodified = bytes
         .first_chunk::<SETUP_BYTES>()
         .is_some_and(|message_bytes| check_setup_round_trip(message_bytes, &key));
-    let mut with_valid_mac = [0; SETUP_BYTES];
+    let mut message_with_valid_mac = [0; SETUP_BYTES];
     let mac = mac(&key, Role::Initiator, signed_bytes);
-    with_valid_mac
+    message_with_valid_mac
         .iter_mut()
         .zip(signed_bytes.iter().chain(mac.as_bytes()))
         .for_each(|(output_byte, byte)| *output_byte = *byte);
-    check_setup_round_trip(&with_valid_mac, &key) | decodes_unmodified
+    check_setup_round_trip(&message_with_valid_mac, &key) | decodes_unmodified
 }
 
 fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
-    let decoded =
+    let results_by_role =
         [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
     assert!(
-        decoded.iter().filter(|(_, setup)| setup.is_some()).count() <= 1,
+        results_by_role
+            .iter()
+            .filter(|(_, setup)| setup.is_some())
+            .count()
+            <= 1,
         "a setup message must not decode for both roles"
     );
-    decoded.into_iter().any(|(role, setup)| {
+    results_by_role.into_iter().any(|(role, setup)| {
         let Some(setup) = setup else { return false };
         let reencoded = setup
             .encode(key, role)
@@ -102,23 +106,24 @@ fn check_setup_round_trip(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     })
 }
 
-/// Checks the handshake's opening message, and that a peer without the key is never authenticated.
+/// Checks the handshake's first message, and that a peer without the key is never authenticated.
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
-    let is_opening = poll_once(read_first_message(&mut input)).is_some_and(|result| match result {
-        Ok((opening, hello)) => {
-            assert!(hello.len() <= HELLO_BYTES_MAX && opening.ends_with(&hello));
-            assert_eq!(
-                [&opening, input].concat(),
-                bytes,
-                "an opening must be consumed exactly"
-            );
-            true
-        }
-        Err(_) => false,
-    });
-    // The local nonce is fresh each time, so no recorded proof is valid.
+    let is_first_message =
+        poll_once(read_first_message(&mut input)).is_some_and(|result| match result {
+            Ok((first_message, hello)) => {
+                assert!(hello.len() <= HELLO_BYTES_MAX && first_message.ends_with(&hello));
+                assert_eq!(
+                    [&first_message, input].concat(),
+                    bytes,
+                    "the parser must consume exactly the bytes of the opening message"
+                );
+                true
+            }
+            Err(_) => false,
+        });
+    // The local nonce is random each time, so no proof in the fuzz input can be valid.
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
     assert!(
         poll_once(accept_session(&mut stream, &key, b"ours"))
@@ -129,7 +134,7 @@ pub fn opening(bytes: &[u8]) -> bool {
         poll_once(initiate_session(&mut stream, &key, b"ours"))
             .is_some_and(|session| session.is_err())
     );
-    is_opening
+    is_first_message
 }
 
 /// Polls a future once, and returns its output if it is ready.
@@ -140,7 +145,8 @@ fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     }
 }
 
-/// Checks that the endpoints in the cluster map round-trip.
+/// Checks that endpoint strings, as stored in the cluster map, round-trip through parsing and
+/// formatting.
 pub fn endpoint(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
@@ -219,7 +225,7 @@ mod tests {
         use super::message::{Bye, Greeting, Header, Kind};
         let encode =
             |kind, payload: &[u8]| [&Header { kind, credits: 300 }.encode()[..], payload].concat();
-        let (local_error, remote_error) = (
+        let (sender_error, receiver_error) = (
             crate::OperationError::RemoteAccess,
             crate::OperationError::ReceiverNotReady,
         );
@@ -230,11 +236,11 @@ mod tests {
             ("closed", encode(Kind::Bye(Bye::Closed), b"")),
             (
                 "mine",
-                encode(Kind::Bye(Bye::SenderError(local_error)), b""),
+                encode(Kind::Bye(Bye::SenderError(sender_error)), b""),
             ),
             (
                 "yours",
-                encode(Kind::Bye(Bye::ReceiverError(remote_error)), b""),
+                encode(Kind::Bye(Bye::ReceiverError(receiver_error)), b""),
             ),
             (
                 "greeting",
@@ -329,11 +335,18 @@ mod tests {
     }
 
     #[test]
-    fn openings_parse_but_never_authenticate() {
+    fn opening_messages_parse_but_never_authenticate() {
         // The format of the handshake's first message, with a fixed nonce.
-        let encode = |hello: &[u8], trailing: &[u8]| {
+        let encode = |hello: &[u8], trailing_bytes: &[u8]| {
             let hello_length = u16::try_from(hello.len()).unwrap().to_le_bytes();
-            [b"10-4 v1\n", &[9; 32][..], &hello_length, hello, trailing].concat()
+            [
+                b"10-4 v1\n",
+                &[9; 32][..],
+                &hello_length,
+                hello,
+                trailing_bytes,
+            ]
+            .concat()
         };
         let seeds = [
             ("no-hello", encode(b"", b"")),

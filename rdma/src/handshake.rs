@@ -7,19 +7,23 @@
 //! initiator → acceptor   MAC("initiator", transcript)
 //! ```
 //!
-//! The MAC is BLAKE3 keyed with the cluster key, over a role label and the transcript: both nonces
-//! and both hellos. Fresh nonces prevent replay, and the role label prevents reflection. Hellos are
-//! authenticated but not secret: anyone who can reach the port sees the acceptor's.
+//! A hello is a short payload chosen by the caller. Hellos are authenticated but not secret: anyone
+//! who can reach the port sees the acceptor's hello.
 //!
-//! The two ends can then encrypt the rest of the stream ([`Session::encrypt`]): with TLS 1.3 if
-//! both nonces carry the TLS flag, and otherwise with the legacy key exchange, whose X25519 public
-//! keys are the nonces. Callers negotiate whether to encrypt in their authenticated messages. The
-//! handshake has no timeout of its own; the caller must set one (the fabric uses 5 s).
+//! The MAC is BLAKE3 keyed with the cluster key, over a role label and the transcript: both nonces
+//! and both hellos. Fresh nonces prevent replay, and the role label prevents reflection.
+//!
+//! The two ends can then encrypt the rest of the stream ([`Session::encrypt`]). They use TLS 1.3 if
+//! both nonces carry the TLS flag. Otherwise they use the legacy key exchange, in which the nonces
+//! serve as X25519 public keys. Callers negotiate whether to encrypt in their own authenticated
+//! messages.
+//!
+//! The handshake has no timeout of its own; the caller must set one (the fabric uses 5 s).
 
 pub(crate) mod key;
 pub(crate) mod unauthenticated_peers;
 
-use crate::wire::legacy::{EphemeralKeyPair, PUBLIC_BYTES};
+use crate::wire::legacy::{EphemeralKeyPair, PUBLIC_KEY_BYTES};
 use crate::wire::payload::PayloadCipher;
 use crate::wire::stream::{Channel, KeyExchange, Opener, Sealer};
 use crate::wire::tls::Tls;
@@ -38,11 +42,13 @@ use tokio::time::timeout;
 pub const HELLO_BYTES_MAX: usize = 256;
 
 const MAGIC: [u8; 8] = *b"10-4 v1\n";
-const NONCE_BYTES: usize = PUBLIC_BYTES;
-const OPENING_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
-/// A flag in the last byte of a nonce. Release be64bb09 uses an X25519 public key as its nonce, so
-/// this bit is always clear, and that release ignores the bit on receipt (RFC 7748, section 5).
-/// Release d270f17 sends random bytes, but never encrypts.
+const NONCE_BYTES: usize = PUBLIC_KEY_BYTES;
+const FIRST_MESSAGE_HEADER_BYTES: usize = MAGIC.len() + NONCE_BYTES + 2;
+/// Flag in the last byte of a nonce, set if the sender supports TLS.
+///
+/// Older releases tolerate the flag. Release be64bb09 uses an X25519 public key as its nonce, so it
+/// never sets this bit, and ignores it on receipt (RFC 7748, section 5). Release d270f17 sends
+/// random bytes and may set the bit by chance, but never encrypts.
 const SUPPORTS_TLS: u8 = 0x80;
 const TLS_TIMEOUT: Duration = Duration::from_secs(5);
 const KEY_DERIVATION_CONTEXT: &str = "tenfour handshake v1";
@@ -58,7 +64,7 @@ pub fn use_legacy_records(is_legacy: bool) {
 /// Why the handshake failed.
 #[derive(Debug, Error)]
 pub enum HandshakeError {
-    /// The stream failed. This is also what happens when the peer rejects our proof and
+    /// The stream failed. This error also occurs when the peer rejects this end's proof and
     /// disconnects.
     #[error(
         "connection lost during the handshake ({0}): the peer stopped, the network failed, or the \
@@ -68,11 +74,11 @@ pub enum HandshakeError {
     /// The peer uses another protocol or version.
     #[error("the peer uses another protocol or protocol version")]
     Protocol,
-    /// The peer has another cluster key.
+    /// The peer has a different cluster key.
     #[error("the peer does not have this cluster's key")]
     WrongKey,
     /// The hello to send is longer than [`HELLO_BYTES_MAX`].
-    #[error("hello exceeds 256 bytes")]
+    #[error("the handshake's hello message exceeds 256 bytes")]
     HelloTooLong,
 }
 
@@ -122,8 +128,9 @@ impl Session {
         &self.peer_hello
     }
 
-    /// Exchanges keys over `stream`, for two ends that have agreed to encrypt everything that
-    /// follows. Both ends must call this at the same point of the stream.
+    /// Exchanges keys over `stream`, and returns the ciphers for sending and receiving. Both ends
+    /// must have agreed to encrypt everything that follows, and must call this at the same point of
+    /// the stream.
     pub async fn encrypt<S>(self, stream: &mut S) -> Result<(Sealer, Opener), HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -143,7 +150,7 @@ impl Session {
             .map_err(|_| HandshakeError::Protocol)
     }
 
-    /// Returns the protection state of an `shm` or `verbs` connection, with a payload cipher if
+    /// Returns the encryption state of an `shm` or `verbs` connection, with a payload cipher if
     /// `should_encrypt` is set.
     pub(crate) async fn into_protection<S>(
         self,
@@ -157,7 +164,7 @@ impl Session {
         let prefers_encryption = offer >= EncryptionOffer::Preferred;
         if !should_encrypt {
             return Ok(Protection {
-                is_preferred: prefers_encryption,
+                prefers_encryption,
                 ..Protection::default()
             });
         }
@@ -165,19 +172,19 @@ impl Session {
         let exchange = self.exchange_keys(stream).await?;
         let payload_cipher = PayloadCipher::derive(exchange.secret(), is_initiator)
             .map_err(|_| HandshakeError::Protocol)?;
-        let binding = exchange
+        let channel_binding = exchange
             .secret()
             .derive_bytes("binding")
             .map_err(|_| HandshakeError::Protocol)?;
         Ok(Protection {
-            binding: Some(binding),
-            is_preferred: prefers_encryption,
+            channel_binding: Some(channel_binding),
+            prefers_encryption,
             payload_cipher: Some(payload_cipher),
         })
     }
 
-    /// The TLS flag in the authenticated nonces selects the protocol; a TLS failure never falls
-    /// back to the legacy exchange.
+    /// Runs TLS if the peer's authenticated nonce has the TLS flag, and the legacy exchange
+    /// otherwise. A TLS failure never falls back to the legacy exchange.
     async fn exchange_keys<S>(self, stream: &mut S) -> Result<KeyExchange, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -190,7 +197,8 @@ impl Session {
                 secret.map_err(|_| HandshakeError::Protocol)?,
             )));
         }
-        // Boxed, since the state of rustls would add kilobytes to the future of every caller.
+        // Box the future, since rustls's state would otherwise add kilobytes to every caller's
+        // future.
         let tls_handshake = Box::pin(Tls::establish(stream, self.key.expose(), self.is_initiator));
         let tls = timeout(TLS_TIMEOUT.scaled(), tls_handshake)
             .await
@@ -210,22 +218,22 @@ pub async fn initiate_session<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (local_message, ephemeral_key) = build_opening(hello)?;
+    let (local_message, ephemeral_key) = build_first_message(hello)?;
     stream.write_all(&local_message).await?;
     let (peer_message, peer_hello) = read_first_message(stream).await?;
-    let proofs = Proofs::new(key, &local_message, &peer_message);
-    let mut proof = [0; 32];
-    stream.read_exact(&mut proof).await?;
-    if blake3::Hash::from_bytes(proof) != proofs.derive("acceptor") {
+    let secrets = HandshakeSecrets::new(key, &local_message, &peer_message);
+    let mut peer_proof = [0; 32];
+    stream.read_exact(&mut peer_proof).await?;
+    if blake3::Hash::from_bytes(peer_proof) != secrets.derive("acceptor") {
         return Err(HandshakeError::WrongKey);
     }
     stream
-        .write_all(proofs.derive("initiator").as_bytes())
+        .write_all(secrets.derive("initiator").as_bytes())
         .await?;
     let peer_nonce = extract_nonce(&peer_message)?;
     Ok(Session {
         peer_hello,
-        key: proofs.session_key(),
+        key: secrets.session_key(),
         ephemeral_key,
         peer_nonce,
         is_initiator: true,
@@ -253,38 +261,38 @@ pub async fn accept_session_with<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let (mut local_message, ephemeral_key) = build_opening(hello)?;
+    let (mut local_message, ephemeral_key) = build_first_message(hello)?;
     let (peer_message, peer_hello) = read_first_message(stream).await?;
-    let proofs = Proofs::new(&select_key(&peer_hello), &peer_message, &local_message);
-    local_message.extend_from_slice(proofs.derive("acceptor").as_bytes());
+    let secrets = HandshakeSecrets::new(&select_key(&peer_hello), &peer_message, &local_message);
+    local_message.extend_from_slice(secrets.derive("acceptor").as_bytes());
     stream.write_all(&local_message).await?;
-    let mut proof = [0; 32];
-    stream.read_exact(&mut proof).await?;
-    if blake3::Hash::from_bytes(proof) != proofs.derive("initiator") {
+    let mut peer_proof = [0; 32];
+    stream.read_exact(&mut peer_proof).await?;
+    if blake3::Hash::from_bytes(peer_proof) != secrets.derive("initiator") {
         return Err(HandshakeError::WrongKey);
     }
     let peer_nonce = extract_nonce(&peer_message)?;
     Ok(Session {
         peer_hello,
-        key: proofs.session_key(),
+        key: secrets.session_key(),
         ephemeral_key,
         peer_nonce,
         is_initiator: false,
     })
 }
 
-fn extract_nonce(opening: &[u8]) -> Result<[u8; NONCE_BYTES], HandshakeError> {
-    let nonce = opening
+fn extract_nonce(first_message: &[u8]) -> Result<[u8; NONCE_BYTES], HandshakeError> {
+    let nonce = first_message
         .get(MAGIC.len()..)
         .and_then(|rest| rest.first_chunk());
     nonce.copied().ok_or(HandshakeError::Protocol)
 }
 
-fn build_opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> {
+fn build_first_message(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> {
     if hello.len() > HELLO_BYTES_MAX {
         return Err(HandshakeError::HelloTooLong);
     }
-    let mut bytes = Vec::with_capacity(OPENING_HEADER_BYTES + hello.len() + 32);
+    let mut bytes = Vec::with_capacity(FIRST_MESSAGE_HEADER_BYTES + hello.len() + 32);
     bytes.extend_from_slice(&MAGIC);
     let rng_error =
         |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
@@ -302,13 +310,13 @@ fn build_opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeE
 pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
     stream: &mut S,
 ) -> Result<(Vec<u8>, Vec<u8>), HandshakeError> {
-    let mut header = [0; OPENING_HEADER_BYTES];
+    let mut header = [0; FIRST_MESSAGE_HEADER_BYTES];
     stream.read_exact(&mut header).await?;
     if !header.starts_with(&MAGIC) {
         return Err(HandshakeError::Protocol);
     }
-    let [.., low, high] = header;
-    let hello_len = usize::from(u16::from_le_bytes([low, high]));
+    let [.., len_low, len_high] = header;
+    let hello_len = usize::from(u16::from_le_bytes([len_low, len_high]));
     if hello_len > HELLO_BYTES_MAX {
         return Err(HandshakeError::Protocol);
     }
@@ -317,17 +325,17 @@ pub(crate) async fn read_first_message<S: AsyncRead + Unpin>(
     Ok(([&header[..], &hello].concat(), hello))
 }
 
-struct Proofs {
+struct HandshakeSecrets {
     key: ClusterKey,
     transcript: blake3::Hash,
 }
 
-impl Proofs {
-    fn new(key: &ClusterKey, initiator_opening: &[u8], acceptor_opening: &[u8]) -> Self {
+impl HandshakeSecrets {
+    fn new(key: &ClusterKey, initiator_message: &[u8], acceptor_message: &[u8]) -> Self {
         // Each message contains its own length, so the concatenation is unambiguous.
         let transcript = blake3::Hasher::new_derive_key(KEY_DERIVATION_CONTEXT)
-            .update(initiator_opening)
-            .update(acceptor_opening)
+            .update(initiator_message)
+            .update(acceptor_message)
             .finalize();
         Self {
             key: key.clone(),
@@ -353,24 +361,26 @@ mod tests {
     use crate::document::assert_documented;
     use tokio::io::{DuplexStream, duplex};
 
-    /// Uses the well-known handshake key of the listener for external clients.
+    /// The test vectors use the public handshake key, which external clients use to connect to a
+    /// gateway.
     #[test]
     fn handshake_matches_documented_vectors() {
-        let opening_with_nonce = |nonce: u8| {
-            let (mut opening, _) = build_opening(b"fabric").unwrap();
-            opening[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce);
-            opening
+        let first_message_with_nonce = |nonce: u8| {
+            let (mut first_message, _) = build_first_message(b"fabric").unwrap();
+            first_message[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce);
+            first_message
         };
-        let (initiator, acceptor) = (opening_with_nonce(1), opening_with_nonce(2));
+        let (initiator_message, acceptor_message) =
+            (first_message_with_nonce(1), first_message_with_nonce(2));
         let key = ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
-        let proofs = Proofs::new(&key, &initiator, &acceptor);
+        let secrets = HandshakeSecrets::new(&key, &initiator_message, &acceptor_message);
         assert_documented(&[
-            ("initiator's opening", &initiator),
-            ("acceptor's opening", &acceptor),
-            ("transcript", proofs.transcript.as_bytes()),
-            ("acceptor", proofs.derive("acceptor").as_bytes()),
-            ("initiator", proofs.derive("initiator").as_bytes()),
-            ("session", proofs.session_key().expose()),
+            ("initiator's opening", &initiator_message),
+            ("acceptor's opening", &acceptor_message),
+            ("transcript", secrets.transcript.as_bytes()),
+            ("acceptor", secrets.derive("acceptor").as_bytes()),
+            ("initiator", secrets.derive("initiator").as_bytes()),
+            ("session", secrets.session_key().expose()),
         ]);
     }
 
@@ -392,12 +402,12 @@ mod tests {
             acceptor.into_channel(&mut right)
         )
         .unwrap();
-        assert_eq!(initiator.binding, acceptor.binding);
+        assert_eq!(initiator.channel_binding, acceptor.channel_binding);
         let (mut sealer, mut opener, mut record) = (initiator.sealer, acceptor.opener, Vec::new());
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
         assert!(
             record.starts_with(&[23, 3, 3]),
-            "a TLS application data record"
+            "expected a TLS application data record"
         );
         let mut plaintext = [0; 18];
         let read_result = opener.read(&mut plaintext, |buffer| {
@@ -410,8 +420,8 @@ mod tests {
         );
     }
 
-    /// The handshake of release be64bb09, which neither sets nor reads the TLS flag.
-    async fn legacy_peer(
+    /// Runs the handshake as release be64bb09 does, which neither sets nor reads the TLS flag.
+    async fn run_legacy_handshake(
         stream: &mut DuplexStream,
         key: &ClusterKey,
         is_initiator: bool,
@@ -420,19 +430,25 @@ mod tests {
         let local_message = [&MAGIC[..], &ephemeral_key.public_key, &[0, 0]].concat();
         stream.write_all(&local_message).await.unwrap();
         let peer_message = read_first_message(stream).await.unwrap().0;
-        let (proofs, role) = match is_initiator {
-            true => (Proofs::new(key, &local_message, &peer_message), "initiator"),
-            false => (Proofs::new(key, &peer_message, &local_message), "acceptor"),
+        let (secrets, role) = match is_initiator {
+            true => (
+                HandshakeSecrets::new(key, &local_message, &peer_message),
+                "initiator",
+            ),
+            false => (
+                HandshakeSecrets::new(key, &peer_message, &local_message),
+                "acceptor",
+            ),
         };
         stream
-            .write_all(proofs.derive(role).as_bytes())
+            .write_all(secrets.derive(role).as_bytes())
             .await
             .unwrap();
         stream.read_exact(&mut [0; 32]).await.unwrap();
         let secret = ephemeral_key
             .agree(
                 &extract_nonce(&peer_message).unwrap(),
-                proofs.session_key().expose(),
+                secrets.session_key().expose(),
             )
             .unwrap();
         KeyExchange::Legacy(Box::new(secret))
@@ -445,16 +461,18 @@ mod tests {
         let key = ClusterKey::generate();
         for is_initiator in [true, false] {
             let (mut left, mut right) = duplex(4096);
-            let current_peer = async {
+            let current_release_handshake = async {
                 let session = match is_initiator {
                     true => initiate_session(&mut left, &key, b"").await,
                     false => accept_session(&mut left, &key, b"").await,
                 };
                 session.unwrap().into_channel(&mut left).await.unwrap()
             };
-            let (new_channel, legacy_channel) =
-                tokio::join!(current_peer, legacy_peer(&mut right, &key, !is_initiator));
-            assert_eq!(new_channel.binding, legacy_channel.binding);
+            let (new_channel, legacy_channel) = tokio::join!(
+                current_release_handshake,
+                run_legacy_handshake(&mut right, &key, !is_initiator)
+            );
+            assert_eq!(new_channel.channel_binding, legacy_channel.channel_binding);
             for (mut sealer, mut opener) in [
                 (new_channel.sealer, legacy_channel.opener),
                 (legacy_channel.sealer, new_channel.opener),
@@ -479,13 +497,15 @@ mod tests {
             let ((mut left, mut relay_left), (mut relay_right, mut right)) =
                 (duplex(4096), duplex(4096));
             let relay = async move {
-                let (mut request, mut response) =
-                    ([0; OPENING_HEADER_BYTES], [0; OPENING_HEADER_BYTES + 32]);
+                let (mut request, mut response) = (
+                    [0; FIRST_MESSAGE_HEADER_BYTES],
+                    [0; FIRST_MESSAGE_HEADER_BYTES + 32],
+                );
                 relay_left.read_exact(&mut request).await.unwrap();
-                request[OPENING_HEADER_BYTES - 3] &= !mask[0];
+                request[FIRST_MESSAGE_HEADER_BYTES - 3] &= !mask[0];
                 relay_right.write_all(&request).await.unwrap();
                 relay_right.read_exact(&mut response).await.unwrap();
-                response[OPENING_HEADER_BYTES - 3] &= !mask[1];
+                response[FIRST_MESSAGE_HEADER_BYTES - 3] &= !mask[1];
                 relay_left.write_all(&response).await.unwrap();
             };
             let results = tokio::join!(
@@ -500,11 +520,11 @@ mod tests {
         }
     }
 
-    /// The key of the client listener is public, so a relay can complete both handshakes. The login
-    /// then fails, because its proof includes the channel binding, which differs between the two
-    /// connections.
+    /// The client listener's key is public, so a man in the middle can complete a handshake with
+    /// each end. The login then fails, because its proof includes the channel binding, which
+    /// differs between the two connections.
     #[tokio::test]
-    async fn relay_with_key_causes_different_bindings() {
+    async fn man_in_the_middle_with_the_key_causes_different_channel_bindings() {
         let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let ((left, relay_left), (relay_right, right)) = (duplex(4096), duplex(4096));
         let establish_binding = |mut stream: DuplexStream, is_initiator| async move {
@@ -517,15 +537,15 @@ mod tests {
                 .into_channel(&mut stream)
                 .await
                 .unwrap()
-                .binding
+                .channel_binding
         };
-        let (client, _, _, gateway) = tokio::join!(
+        let (client_binding, _, _, gateway_binding) = tokio::join!(
             establish_binding(left, true),
             establish_binding(relay_left, false),
             establish_binding(relay_right, true),
             establish_binding(right, false)
         );
-        assert_ne!(client, gateway);
+        assert_ne!(client_binding, gateway_binding);
     }
 
     #[tokio::test]
@@ -537,29 +557,33 @@ mod tests {
             result
         };
         let acceptor_key = ClusterKey::generate();
-        let (initiator, acceptor) = tokio::join!(initiator, accept(&mut right, &acceptor_key, b""));
-        assert!(matches!(initiator, Err(HandshakeError::WrongKey)));
-        assert!(acceptor.is_err());
+        let (initiator_result, acceptor_result) =
+            tokio::join!(initiator, accept(&mut right, &acceptor_key, b""));
+        assert!(matches!(initiator_result, Err(HandshakeError::WrongKey)));
+        assert!(acceptor_result.is_err());
     }
 
     #[tokio::test]
     async fn tampered_hello_or_reflected_proof_is_rejected() {
         let key = ClusterKey::generate();
-        let (mut left, mut wire) = duplex(4096);
+        let (mut left, mut attacker_stream) = duplex(4096);
         let attack = async {
             // Reflect the initiator's first message back to it, with a bogus proof.
-            let mut opening = [0; OPENING_HEADER_BYTES];
-            wire.read_exact(&mut opening).await.unwrap();
-            wire.write_all(&opening).await.unwrap();
-            wire.write_all(&[0; 32]).await.unwrap();
+            let mut first_message = [0; FIRST_MESSAGE_HEADER_BYTES];
+            attacker_stream
+                .read_exact(&mut first_message)
+                .await
+                .unwrap();
+            attacker_stream.write_all(&first_message).await.unwrap();
+            attacker_stream.write_all(&[0; 32]).await.unwrap();
         };
         let (result, ()) = tokio::join!(initiate(&mut left, &key, b""), attack);
         assert!(matches!(result, Err(HandshakeError::WrongKey)));
-        let proofs = Proofs::new(&key, b"a", b"b");
-        assert_ne!(proofs.derive("initiator"), proofs.derive("acceptor"));
+        let secrets = HandshakeSecrets::new(&key, b"a", b"b");
+        assert_ne!(secrets.derive("initiator"), secrets.derive("acceptor"));
         assert_ne!(
-            proofs.derive("initiator"),
-            Proofs::new(&key, b"a", b"c").derive("initiator")
+            secrets.derive("initiator"),
+            HandshakeSecrets::new(&key, b"a", b"c").derive("initiator")
         );
     }
 
@@ -574,16 +598,16 @@ mod tests {
             accept(&mut right, &key, b"").await,
             Err(HandshakeError::Protocol)
         ));
-        let too_long = [0; HELLO_BYTES_MAX + 1];
+        let oversized_hello = [0; HELLO_BYTES_MAX + 1];
         assert!(matches!(
-            initiate(&mut left, &key, &too_long).await,
+            initiate(&mut left, &key, &oversized_hello).await,
             Err(HandshakeError::HelloTooLong)
         ));
-        let (mut opening, _) = build_opening(b"").unwrap();
-        opening.truncate(OPENING_HEADER_BYTES - 2);
-        opening.extend_from_slice(&u16::MAX.to_le_bytes());
+        let (mut first_message, _) = build_first_message(b"").unwrap();
+        first_message.truncate(FIRST_MESSAGE_HEADER_BYTES - 2);
+        first_message.extend_from_slice(&u16::MAX.to_le_bytes());
         let (mut left, mut right) = duplex(4096);
-        left.write_all(&opening).await.unwrap();
+        left.write_all(&first_message).await.unwrap();
         assert!(matches!(
             accept(&mut right, &key, b"").await,
             Err(HandshakeError::Protocol)

@@ -62,11 +62,11 @@ pub use endpoint::resolve::{
     connect_stream, listen_addresses_for_name, reachable_addresses, resolve,
 };
 pub use endpoint::{Endpoint, EndpointError, Provider, Unavailable};
-pub use engine::grants::{DeviceGrant, Grant, Open, ReadGrant, Sealed};
+pub use engine::grants::{DeviceGrant, Grant, Open, ReadGrant, SealedBuffer};
 pub use engine::receive_queue::Received;
 pub use error::{
-    AcceptError, ConnectError, ConnectionError, GrantError, ListenError, NotGranted, OpenError,
-    OperationError,
+    AcceptError, ConnectError, ConnectionError, GrantError, ListenError, OpenError, OperationError,
+    WriteGrantError,
 };
 #[cfg(not(feature = "verbs"))]
 pub use foreign::absent::{ExposedMemory, ForeignCompletion, ForeignDomain, ForeignPair};
@@ -82,9 +82,9 @@ pub use memory::{
     Buffer, DeviceMemory, DeviceRegion, Frozen, HostCounters, HostMemory, HostRegion, LeaseError,
     Pool,
 };
-pub use port::{Port, PortKind, list_ports};
+pub use port::{PortKind, RdmaPort, list_ports};
 pub use rails::sort_nearest_first;
-pub use selection::{Fabric, ListenEndpoint, SelectionError, providers_of};
+pub use selection::{Fabric, ListenEndpoint, SelectionError, all_and_optional_providers};
 pub use tcp::configure_socket as prepare_stream;
 pub use tenfour_types::Remote;
 #[cfg(feature = "verbs")]

@@ -51,14 +51,14 @@ impl Link {
         }
     }
 
-    /// Signals that a task is waiting for the operation with this sequence number. A number beyond
-    /// the last posted operation means all posted operations.
+    /// Tells the provider that a task is waiting for the operation with this sequence number. A
+    /// number greater than that of the last posted operation means all posted operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
             Self::Shm(link) => link.request_completion(sequence),
-            // TCP delivers completions unprompted.
+            // TCP delivers completions without being asked.
             Self::Tcp(_) => {}
-            // An RDMA device also delivers completions unprompted.
+            // An RDMA device also delivers completions without being asked.
             #[cfg(feature = "verbs")]
             Self::Verbs(_) => {}
         }
@@ -85,19 +85,19 @@ impl Link {
         }
     }
 
-    /// Returns the function that allocates a grant's key. `host` is the adopted (caller-owned)
-    /// memory region, if the grant is for memory outside the pool.
+    /// Returns the function that allocates a grant's key. `adopted_memory` is the externally owned
+    /// memory that the grant covers, or `None` for pool memory.
     #[cfg_attr(
         not(feature = "verbs"),
         allow(unused_variables, clippy::needless_pass_by_value)
     )]
     pub(crate) fn key_allocator(
         &self,
-        host: Option<Arc<AdoptedMemory>>,
+        adopted_memory: Option<Arc<AdoptedMemory>>,
     ) -> impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError> {
         move |address, bytes, right| match self {
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.open_window(address, bytes, right, host),
+            Self::Verbs(link) => link.open_window(address, bytes, right, adopted_memory),
             _ => random_key(address, bytes, right),
         }
     }
@@ -109,11 +109,11 @@ impl Link {
     )]
     pub(crate) fn register_host_memory(
         &self,
-        host: Option<&Arc<AdoptedMemory>>,
+        adopted_memory: Option<&Arc<AdoptedMemory>>,
     ) -> Result<(), OperationError> {
         #[cfg(feature = "verbs")]
-        if let (Self::Verbs(link), Some(host)) = (self, host) {
-            return link.register_host_memory(host);
+        if let (Self::Verbs(link), Some(adopted_memory)) = (self, adopted_memory) {
+            return link.register_host_memory(adopted_memory);
         }
         Ok(())
     }

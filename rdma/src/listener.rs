@@ -1,8 +1,9 @@
 //! Accepts fabric connections. Each connection authenticates with the cluster key in its own task,
-//! so that a slow or silent peer does not delay others, and only then reaches `accept` with its
-//! private data. If too many connections are unauthenticated, the oldest is evicted.
+//! so that a slow or silent peer does not delay others. `accept` returns only authenticated
+//! connections, with their private data. If too many connections are unauthenticated, the oldest is
+//! evicted.
 
-use crate::config::{HANDSHAKE_TIMEOUT, INCOMING_MAX, PRIVATE_DATA_BYTES_MAX};
+use crate::config::{HANDSHAKE_TIMEOUT, PENDING_CONNECTIONS_MAX, PRIVATE_DATA_BYTES_MAX};
 use crate::connection::Connection;
 use crate::domain::Domain;
 use crate::handshake::unauthenticated_peers::UnauthenticatedPeers;
@@ -28,7 +29,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Pause after a failed `accept(2)`, such as when file descriptors run out.
+/// Delay after a failed `accept(2)`, for example when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Domain {
@@ -37,9 +38,12 @@ impl Domain {
         Listener::bind(self.clone(), listen_endpoint).await
     }
 
-    /// Listens on all these endpoints. An optional endpoint that fails is logged and skipped. So is
-    /// an address that this host lacks (a network port may be down), as long as another endpoint of
-    /// the same provider works. The error includes the failed endpoint.
+    /// Listens on all of `endpoints`, and returns the first failure with its endpoint. Two kinds of
+    /// failure are only logged, and their endpoints skipped:
+    ///
+    /// - any failure of an optional endpoint;
+    /// - an address that this host does not have (a network port may be down), provided that
+    ///   another endpoint of the same provider works.
     pub async fn listen_all(
         &self,
         endpoints: &[ListenEndpoint],
@@ -49,7 +53,7 @@ impl Domain {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if !required => {
-                    tracing::info!(%endpoint, %error, "skipping an optional listen endpoint");
+                    tracing::info!(%endpoint, %error, "failed to listen on an optional fabric endpoint; skipping it");
                 }
                 Err(error) if error.is_address_unavailable() => {
                     unavailable_endpoints.push((endpoint.clone(), error));
@@ -66,8 +70,8 @@ impl Domain {
             }
             tracing::warn!(
                 %endpoint,
-                "not listening on this endpoint until the next restart: this host does not have \
-                 the address"
+                "skipping a fabric endpoint until the next restart: this host does not have \
+                 its IP address"
             );
         }
         Ok(listeners)
@@ -103,7 +107,7 @@ impl Listener {
             .await
             .map_err(to_listen_error)?
         {
-            match Socket::bind(&domain, &endpoint).await {
+            match ListenSocket::bind(&domain, &endpoint).await {
                 Ok(bound_socket) => {
                     socket = Some(bound_socket);
                     break;
@@ -112,18 +116,20 @@ impl Listener {
             }
         }
         let socket = socket.ok_or_else(|| to_listen_error(last_error))?;
-        let endpoint = listen_endpoint.with_port_of(match &socket {
-            Socket::Tcp(listener) => Endpoint::Tcp(listener.local_addr().map_err(to_listen_error)?),
-            Socket::Shm(..) => listen_endpoint.clone(),
+        let endpoint = listen_endpoint.with_bound_port(match &socket {
+            ListenSocket::Tcp(listener) => {
+                Endpoint::Tcp(listener.local_addr().map_err(to_listen_error)?)
+            }
+            ListenSocket::Shm(..) => listen_endpoint.clone(),
             #[cfg(feature = "verbs")]
-            Socket::Verbs(listener) => Endpoint::Verbs(listener.local_address()),
+            ListenSocket::Verbs(listener) => Endpoint::Verbs(listener.local_address()),
         });
-        let (sender, incoming_rx) = mpsc::channel(INCOMING_MAX);
-        let task = tokio::spawn(accept_loop(domain, socket, sender));
+        let (incoming_tx, incoming_rx) = mpsc::channel(PENDING_CONNECTIONS_MAX);
+        let accept_task = tokio::spawn(accept_loop(domain, socket, incoming_tx));
         Ok(Self {
             endpoint,
             incoming_rx,
-            task,
+            task: accept_task,
         })
     }
 
@@ -150,14 +156,14 @@ impl fmt::Debug for Listener {
     }
 }
 
-enum Socket {
+enum ListenSocket {
     Shm(UnixListener, PathBuf),
     Tcp(TcpListener),
     #[cfg(feature = "verbs")]
     Verbs(verbs::VerbsListener),
 }
 
-impl Socket {
+impl ListenSocket {
     async fn bind(
         #[allow(unused_variables)] domain: &Domain,
         listen_endpoint: &Endpoint,
@@ -169,7 +175,7 @@ impl Socket {
             Endpoint::Verbs(address) => Ok(Self::Verbs(verbs::VerbsListener::bind(
                 domain.devices()?.clone(),
                 *address,
-                INCOMING_MAX,
+                PENDING_CONNECTIONS_MAX,
             )?)),
             // Unreachable: no domain supports a provider that is not built in, and host names are
             // already resolved.
@@ -182,10 +188,10 @@ impl Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for ListenSocket {
     fn drop(&mut self) {
         if let Self::Shm(_, path) = self {
-            // Best effort: a stale file is taken over by the next listener.
+            // Best effort: the next listener replaces a stale socket file.
             let _ = std::fs::remove_file(path);
         }
     }
@@ -210,8 +216,8 @@ impl Stream {
 }
 
 impl Stream {
-    /// Returns whether the stream closes before its first byte, as the health checks of load
-    /// balancers and supervisors do.
+    /// Returns whether the peer closes the stream without sending anything. Health checks of load
+    /// balancers and supervisors do this.
     async fn is_probe(&self) -> bool {
         match self {
             Self::Tcp(stream) => !matches!(stream.peek(&mut [0]).await, Ok(1..)),
@@ -220,23 +226,27 @@ impl Stream {
     }
 }
 
-async fn accept_loop(domain: Domain, mut socket: Socket, sender: mpsc::Sender<IncomingConnection>) {
+async fn accept_loop(
+    domain: Domain,
+    mut socket: ListenSocket,
+    incoming_tx: mpsc::Sender<IncomingConnection>,
+) {
     let (unauthenticated_peers, log_limiter) = (
-        UnauthenticatedPeers::new(INCOMING_MAX),
+        UnauthenticatedPeers::new(PENDING_CONNECTIONS_MAX),
         Arc::<Mutex<LogLimiter>>::default(),
     );
     loop {
         let accept_result = match &mut socket {
-            Socket::Shm(listener, _) => listener
+            ListenSocket::Shm(listener, _) => listener
                 .accept()
                 .await
                 .map(|(stream, _)| Stream::Shm(stream)),
-            Socket::Tcp(listener) => listener
+            ListenSocket::Tcp(listener) => listener
                 .accept()
                 .await
                 .map(|(stream, _)| Stream::Tcp(stream)),
             #[cfg(feature = "verbs")]
-            Socket::Verbs(listener) => listener.accept().await.map(Stream::Verbs),
+            ListenSocket::Verbs(listener) => listener.accept().await.map(Stream::Verbs),
         };
         let stream = match accept_result {
             Ok(stream) => stream,
@@ -246,9 +256,9 @@ async fn accept_loop(domain: Domain, mut socket: Socket, sender: mpsc::Sender<In
                 continue;
             }
         };
-        let (domain, sender, peer) = (
+        let (domain, incoming_tx, unauthenticated_peer) = (
             domain.clone(),
-            sender.clone(),
+            incoming_tx.clone(),
             unauthenticated_peers.admit(),
         );
         let log_limiter = Arc::clone(&log_limiter);
@@ -260,10 +270,10 @@ async fn accept_loop(domain: Domain, mut socket: Socket, sender: mpsc::Sender<In
                     handshake(domain, stream).await.map(Some)
                 }
             });
-            let delivery = peer.unless_evicted(async {
+            let failure_reason_future = unauthenticated_peer.unless_evicted(async {
                 match handshake_future.await {
-                    Ok(Ok(Some(incoming))) => {
-                        drop(sender.send(incoming).await);
+                    Ok(Ok(Some(incoming_connection))) => {
+                        drop(incoming_tx.send(incoming_connection).await);
                         None
                     }
                     Ok(Ok(None)) => {
@@ -276,12 +286,12 @@ async fn accept_loop(domain: Domain, mut socket: Socket, sender: mpsc::Sender<In
             });
             let eviction_reason =
                 || Some("evicted: too many unauthenticated connections".to_owned());
-            if let Some(reason) = delivery.await.unwrap_or_else(eviction_reason)
-                && let Some(suppressed) = log_limiter.lock().admit(&reason, Instant::now())
+            if let Some(reason) = failure_reason_future.await.unwrap_or_else(eviction_reason)
+                && let Some(suppressed_count) = log_limiter.lock().admit(&reason, Instant::now())
             {
                 tracing::warn!(
                     why = reason,
-                    left_out = suppressed,
+                    left_out = suppressed_count,
                     "rejected a fabric connection"
                 );
             }
@@ -305,8 +315,12 @@ async fn handshake(domain: Domain, stream: Stream) -> Result<IncomingConnection,
         }
         Stream::Shm(mut stream) => {
             let session = accept_session(&mut stream, &key, b"fabric").await?;
-            let (request, exports) = shm::read_request(&stream, &session.key).await?;
-            (session, request, AuthenticatedStream::Shm(stream, exports))
+            let (request, exported_fds) = shm::read_request(&stream, &session.key).await?;
+            (
+                session,
+                request,
+                AuthenticatedStream::Shm(stream, exported_fds),
+            )
         }
         #[cfg(feature = "verbs")]
         Stream::Verbs(request) => {
@@ -345,22 +359,22 @@ enum AuthenticatedStream {
 impl AuthenticatedStream {
     /// Sends the peer a rejection.
     async fn reject(self, local_end: &LocalEnd, key: &ClusterKey) -> Result<(), ConnectError> {
-        let rejection_for =
+        let build_rejection =
             |provider| local_end.setup_message(SetupKind::Reject, provider, Vec::new());
         match self {
             Self::Tcp(pending_connection) => {
                 pending_connection
-                    .reject(&rejection_for(Provider::Tcp), key)
+                    .reject(&build_rejection(Provider::Tcp), key)
                     .await
             }
             Self::Shm(stream, _) => {
-                shm::write_reject(&stream, &rejection_for(Provider::Shm), key).await
+                shm::write_reject(&stream, &build_rejection(Provider::Shm), key).await
             }
             #[cfg(feature = "verbs")]
             Self::Verbs(mut pending_connection) => {
                 verbs::write_setup(
                     &mut pending_connection,
-                    &rejection_for(Provider::Verbs),
+                    &build_rejection(Provider::Verbs),
                     key,
                 )
                 .await
@@ -369,7 +383,8 @@ impl AuthenticatedStream {
     }
 }
 
-/// An authenticated peer that waits to be accepted or rejected. Dropping it disconnects.
+/// An authenticated peer that is waiting to be accepted or rejected. Dropping this value closes the
+/// connection.
 pub struct IncomingConnection {
     domain: Domain,
     session: Session,
@@ -394,10 +409,10 @@ impl IncomingConnection {
         self.accept_into(&domain, private_data).await
     }
 
-    /// Accepts the connection into `domain` instead of the listening one, so that it can reach only
-    /// that domain's memory. This isolates peers from each other where the provider cannot (`shm`).
-    /// A `verbs` connection stays in the protection domain of its request, so pass the listening
-    /// domain.
+    /// Accepts the connection into `domain` instead of the listener's domain, so that the peer can
+    /// reach only the memory of `domain`. This isolates `shm` peers from each other, which the
+    /// provider cannot do within one domain. For `verbs`, pass the listener's domain, because a
+    /// `verbs` connection cannot leave the protection domain in which its request arrived.
     pub async fn accept_into(
         self,
         domain: &Domain,
@@ -432,8 +447,16 @@ impl IncomingConnection {
                         .accept(local_end, session, request, private_data)
                         .await?,
                 ),
-                AuthenticatedStream::Shm(stream, exports) => Link::Shm(
-                    shm::accept(local_end, stream, exports, session, request, private_data).await?,
+                AuthenticatedStream::Shm(stream, exported_fds) => Link::Shm(
+                    shm::accept(
+                        local_end,
+                        stream,
+                        exported_fds,
+                        session,
+                        request,
+                        private_data,
+                    )
+                    .await?,
                 ),
                 #[cfg(feature = "verbs")]
                 AuthenticatedStream::Verbs(pending_connection) => Link::Verbs(
@@ -459,7 +482,7 @@ impl IncomingConnection {
             .reject(self.domain.local_end(), &self.session.key);
         let timed_reject = timeout(HANDSHAKE_TIMEOUT.scaled(), reject_future);
         if let Ok(Err(error)) = timed_reject.await {
-            tracing::debug!(%error, "failed to send the rejection to the peer");
+            tracing::debug!(%error, "failed to tell the peer that its fabric connection was rejected");
         }
     }
 }
@@ -494,16 +517,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_of_several_addresses_may_be_unavailable() {
+    async fn unavailable_address_is_skipped_if_another_one_works() {
         let config =
             crate::DomainConfig::new(Provider::Tcp, "test", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
         // 192.0.2.1 is reserved for documentation (RFC 5737).
-        let [first, unavailable, second] = ["127.0.0.2", "192.0.2.1", "127.0.0.3"].map(|address| {
-            ListenEndpoint::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap())
-        });
+        let [first_endpoint, unavailable_endpoint, second_endpoint] =
+            ["127.0.0.2", "192.0.2.1", "127.0.0.3"].map(|address| {
+                ListenEndpoint::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap())
+            });
         let listeners = domain
-            .listen_all(&[first.clone(), unavailable.clone(), second])
+            .listen_all(&[
+                first_endpoint.clone(),
+                unavailable_endpoint.clone(),
+                second_endpoint,
+            ])
             .await
             .unwrap();
         let bound_addresses: Vec<_> = listeners
@@ -511,10 +539,12 @@ mod tests {
             .map(|listener| listener.endpoint.ip().unwrap().to_string())
             .collect();
         assert_eq!(bound_addresses, ["127.0.0.2", "127.0.0.3"]);
-        assert!(domain.listen_all(&[unavailable]).await.is_err());
-        let in_use = ListenEndpoint::from(listeners[0].local_endpoint());
+        assert!(domain.listen_all(&[unavailable_endpoint]).await.is_err());
+        let occupied_endpoint = ListenEndpoint::from(listeners[0].local_endpoint());
         assert!(matches!(
-            domain.listen_all(&[first, in_use]).await,
+            domain
+                .listen_all(&[first_endpoint, occupied_endpoint])
+                .await,
             Err((_, ListenError::InUse { .. }))
         ));
     }

@@ -70,7 +70,7 @@ impl LocalEnd {
         }
     }
 
-    /// Returns the encryption offer for providers whose peers access memory directly.
+    /// Returns the encryption offer for `shm` and `verbs`, whose peers access memory directly.
     pub(crate) fn encryption_offer(&self) -> EncryptionOffer {
         match self.config.encrypts_payloads {
             true => EncryptionOffer::for_payloads(self.config.encryption),
@@ -91,7 +91,7 @@ impl LocalEnd {
         protection: Protection,
     ) -> QueuePair {
         let queue_pair = self.unconnected_queue_pair();
-        // Cannot fail, since a new queue pair has neither value set.
+        // Cannot fail, since neither value is set yet in a new queue pair.
         let _ = (
             queue_pair.peer_private_data.set(peer_private_data),
             queue_pair.protection.set(protection),

@@ -1,8 +1,8 @@
-//! The NUMA nodes that this process may run on, and their distances to devices. Read from
-//! `/sys/devices/system/node` under a root directory that tests can replace.
+//! The NUMA nodes that this process may run on, and their distances to devices. The topology is
+//! read from `/sys/devices/system/node`, under a root directory that tests can replace.
 //!
-//! If the process can run on only one node, as on most machines, no NUMA decisions or queries are
-//! made.
+//! If the process can run on only one node, as on most machines, this module makes no NUMA
+//! decisions or queries.
 
 use rustix::process::getpid;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu};
@@ -24,8 +24,8 @@ pub(crate) struct NumaTopology {
 struct NumaNode {
     id: usize,
     /// The node's CPUs that the process may use.
-    processors: Vec<usize>,
-    /// Distance to each online node.
+    cpus: Vec<usize>,
+    /// Each online node's id, and this node's distance to it.
     distances: Vec<(usize, u32)>,
 }
 
@@ -38,10 +38,10 @@ impl NumaTopology {
             // machines with more CPUs than a `CpuSet` holds; all CPUs are then assumed to be
             // allowed.
             let allowed_cpus = sched_getaffinity(Some(getpid())).ok();
-            Self::read(Path::new("/"), |processor| {
-                allowed_cpus.as_ref().is_none_or(|allowed_cpus| {
-                    processor < CpuSet::MAX_CPU && allowed_cpus.is_set(processor)
-                })
+            Self::read(Path::new("/"), |cpu| {
+                allowed_cpus
+                    .as_ref()
+                    .is_none_or(|allowed_cpus| cpu < CpuSet::MAX_CPU && allowed_cpus.is_set(cpu))
             })
         })
     }
@@ -50,18 +50,18 @@ impl NumaTopology {
     pub(crate) fn read(root: &Path, may_run_on: impl Fn(usize) -> bool) -> Self {
         let dir = root.join("sys/devices/system/node");
         let read_file = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
-        let online_nodes = parse_list(&read_file("online"));
+        let online_nodes = parse_id_list(&read_file("online"));
         let read_node = |node_id: usize| {
-            let mut processors = parse_list(&read_file(&format!("node{node_id}/cpulist")));
-            processors.retain(|processor| may_run_on(*processor));
-            let distances = read_file(&format!("node{node_id}/distance"));
-            let distances = distances
+            let mut cpus = parse_id_list(&read_file(&format!("node{node_id}/cpulist")));
+            cpus.retain(|cpu| may_run_on(*cpu));
+            let distance_text = read_file(&format!("node{node_id}/distance"));
+            let distance_values = distance_text
                 .split_whitespace()
                 .filter_map(|distance| distance.parse().ok());
-            let distances = online_nodes.iter().copied().zip(distances).collect();
-            (!processors.is_empty()).then_some(NumaNode {
+            let distances = online_nodes.iter().copied().zip(distance_values).collect();
+            (!cpus.is_empty()).then_some(NumaNode {
                 id: node_id,
-                processors,
+                cpus,
                 distances,
             })
         };
@@ -70,8 +70,8 @@ impl NumaTopology {
         }
     }
 
-    /// Returns the distance from the process's nearest CPU to a device, or the minimum if the
-    /// device's node is unknown.
+    /// Returns the NUMA distance from the process's nearest CPU to a device, or `LOCAL_DISTANCE` if
+    /// the device's node is unknown.
     pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
         let distance_from = |node: &NumaNode| {
             node.distances
@@ -92,25 +92,25 @@ impl NumaTopology {
         if self.nodes.len() < 2 {
             return None;
         }
-        let processor = sched_getcpu();
+        let cpu = sched_getcpu();
         self.nodes
             .iter()
-            .find(|node| node.processors.contains(&processor))
+            .find(|node| node.cpus.contains(&cpu))
             .map(|node| node.id)
     }
 
     /// Returns a node's usable CPUs, or `None` if the process has only one node.
     #[cfg(feature = "verbs")]
-    pub(crate) fn processors_of(&self, node_id: usize) -> Option<&[usize]> {
+    pub(crate) fn cpus_of_node(&self, node_id: usize) -> Option<&[usize]> {
         let matching_node = self.nodes.iter().find(|node| node.id == node_id);
         matching_node
             .filter(|_| self.nodes.len() > 1)
-            .map(|node| &*node.processors)
+            .map(|node| &*node.cpus)
     }
 }
 
-/// Parses a kernel list such as `0-3,8`.
-fn parse_list(list: &str) -> Vec<usize> {
+/// Parses a kernel list of CPU or node ids, such as `0-3,8`.
+fn parse_id_list(list: &str) -> Vec<usize> {
     let parse_range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?);
@@ -131,32 +131,30 @@ mod tests {
     #[test]
     fn distance_is_that_of_nearest_cpu() {
         let root = mock_sysfs(TWO_NIC_SYSFS);
-        let topology_for_cpus = |processors: &'static [usize]| {
-            NumaTopology::read(root.path(), move |processor| {
-                processors.contains(&processor)
-            })
+        let topology_for_cpus = |cpus: &'static [usize]| {
+            NumaTopology::read(root.path(), move |cpu| cpus.contains(&cpu))
         };
-        let both_nodes = topology_for_cpus(&[0, 1, 2, 3]);
+        let two_node_topology = topology_for_cpus(&[0, 1, 2, 3]);
         assert_eq!(
-            [Some(0), Some(1), None].map(|device_node| both_nodes.distance_to(device_node)),
+            [Some(0), Some(1), None].map(|device_node| two_node_topology.distance_to(device_node)),
             [10, 10, 10]
         );
-        let second_node_only = topology_for_cpus(&[3]);
+        let second_node_topology = topology_for_cpus(&[3]);
         assert_eq!(
-            [Some(0), Some(1)].map(|device_node| second_node_only.distance_to(device_node)),
+            [Some(0), Some(1)].map(|device_node| second_node_topology.distance_to(device_node)),
             [21, 10]
         );
         assert_eq!(
-            second_node_only.current_node(),
+            second_node_topology.current_node(),
             None,
-            "a single node offers no choice"
+            "a process on a single NUMA node must have no preferred node"
         );
     }
 
     #[test]
     fn parses_kernel_cpu_lists() {
-        assert_eq!(parse_list("0-2,8,10-11\n"), [0, 1, 2, 8, 10, 11]);
-        assert_eq!(parse_list("\n"), [0; 0]);
-        assert_eq!(parse_list("0-99999999999"), [0; 0]);
+        assert_eq!(parse_id_list("0-2,8,10-11\n"), [0, 1, 2, 8, 10, 11]);
+        assert_eq!(parse_id_list("\n"), [0; 0]);
+        assert_eq!(parse_id_list("0-99999999999"), [0; 0]);
     }
 }

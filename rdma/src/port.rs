@@ -20,7 +20,7 @@ pub enum PortKind {
 }
 
 #[derive(Clone, Debug)]
-pub struct Port {
+pub struct RdmaPort {
     /// The device, such as `mlx5_0`.
     pub device: String,
     number: String,
@@ -31,20 +31,20 @@ pub struct Port {
     pub is_active: bool,
     /// The device's NUMA node, on hosts with several.
     pub numa_node: Option<usize>,
-    /// Its network interface, such as `eth1`.
+    /// The port's network interface, such as `eth1`.
     pub interface: Option<String>,
     /// The port's GIDs and their types: `RoCE v2` or `IB/RoCE v1`.
     pub gids: Vec<(Ipv6Addr, String)>,
 }
 
-impl Port {
+impl RdmaPort {
     fn read(root: &Path, device: &str, number: &str) -> Self {
         let device_dir = root.join("sys/class/infiniband").join(device);
         let read_device_attribute = |name: &str| read_trimmed(&device_dir.join(name));
         let read_port_attribute =
             |name: &str| read_device_attribute(&format!("ports/{number}/{name}"));
         let kind = match () {
-            // RDMA_NODE_RNIC
+            // Node type 4 is RDMA_NODE_RNIC, an iWARP device.
             () if read_device_attribute("node_type").starts_with('4') => PortKind::Iwarp,
             () if read_port_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
             () => PortKind::Roce,
@@ -59,17 +59,18 @@ impl Port {
                 )
             })
         });
-        let gid_interface = |index: &String| {
+        let interface_of_gid = |index: &String| {
             Some(read_port_attribute(&format!("gid_attrs/ndevs/{index}")))
                 .filter(|name| !name.is_empty())
         };
-        // A multi-port device has one interface per port, numbered from 0 in `dev_port`.
+        // A multi-port device has one interface per port. An interface's `dev_port` attribute is
+        // its port's index, counted from 0.
         let belongs_to_port = |interface: &&String| {
             let dev_port =
                 read_device_attribute(&format!("device/net/{interface}/dev_port")).parse::<u32>();
             dev_port.is_ok_and(|dev_port| number.parse() == Ok(dev_port + 1))
         };
-        let device_interface = || {
+        let find_device_interface = || {
             let interfaces = list_dir(&device_dir.join("device/net"));
             interfaces
                 .iter()
@@ -81,15 +82,17 @@ impl Port {
             device: device.to_owned(),
             number: number.to_owned(),
             kind,
-            // The same test as in verbs/device.rs.
+            // An emulated device has no physical `device` directory. verbs/device.rs uses the same
+            // check.
             is_software: !device_dir.join("device").exists(),
             is_active: read_port_attribute("state").ends_with("ACTIVE"),
-            // The file contains -1 on hosts with a single NUMA node.
+            // On hosts with a single NUMA node the file contains -1, which fails to parse and
+            // yields `None`.
             numa_node: read_device_attribute("device/numa_node").parse().ok(),
             interface: gid_indexes
                 .iter()
-                .find_map(gid_interface)
-                .or_else(device_interface),
+                .find_map(interface_of_gid)
+                .or_else(find_device_interface),
             gids: gids.collect(),
         }
     }
@@ -131,14 +134,14 @@ impl Port {
 }
 
 /// Returns all RDMA ports in the sysfs tree under `root`.
-pub fn list_ports(root: &Path) -> Vec<Port> {
+pub fn list_ports(root: &Path) -> Vec<RdmaPort> {
     let (devices_dir, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
     for device in list_dir(&devices_dir) {
         let port_numbers = list_dir(&devices_dir.join(&device).join("ports"));
         ports.extend(
             port_numbers
                 .iter()
-                .map(|number| Port::read(root, &device, number)),
+                .map(|number| RdmaPort::read(root, &device, number)),
         );
     }
     ports

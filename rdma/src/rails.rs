@@ -1,12 +1,12 @@
-//! This host's rails: its RDMA ports, each with its own link to the other hosts.
+//! This host's rails. A rail is an RDMA port with its own link to the other hosts.
 //!
-//! Connections to peers with several addresses rotate among those addresses, so that together they
-//! use all links. Ports close to this process's CPUs are tried first; routes through other
-//! interfaces, and then through ports that are down, come last. The kernel's routing table
-//! determines which port leads to an address.
+//! Connections to a peer with several addresses rotate among those addresses, so that together the
+//! connections use all links. The kernel's routing table determines which port leads to an address.
+//! Routes are tried in this order: through active RDMA ports, nearest to this process's CPUs first;
+//! through other interfaces; through ports that are down.
 
 use crate::numa::NumaTopology;
-use crate::port::{Port, list_ports};
+use crate::port::{RdmaPort, list_ports};
 use crate::{Endpoint, Provider};
 use if_addrs::get_if_addrs;
 use parking_lot::Mutex;
@@ -15,10 +15,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long the list of ports is cached. Reading it takes hundreds of small sysfs files, and many
-/// peers may be resolved at once.
+/// How long the list of ports is cached. Building it reads hundreds of small sysfs files, and a
+/// process may connect to many peers at once.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Placeholder port for route lookups; nothing is sent to it.
+/// UDP port used for route lookups; nothing is sent to it.
 const PLACEHOLDER_PORT: u16 = 9;
 
 /// A snapshot of the host's rails.
@@ -34,7 +34,7 @@ struct Rail {
     is_active: bool,
     #[cfg_attr(not(feature = "verbs"), allow(dead_code))] // Used to place registered memory.
     numa_node: Option<usize>,
-    distance: u32,
+    numa_distance: u32,
 }
 
 /// The route that a connection would take, ordered from best to worst.
@@ -76,9 +76,9 @@ impl Rails {
         root: &Path,
         interface_addresses: impl Fn(&str) -> Vec<IpAddr>,
         source_address_for: fn(IpAddr) -> Option<IpAddr>,
-        numa: &NumaTopology,
+        numa_topology: &NumaTopology,
     ) -> Self {
-        let to_rail = |port: Port| {
+        let to_rail = |port: RdmaPort| {
             let mut addresses: Vec<IpAddr> = port.addresses().collect();
             if addresses.is_empty() {
                 // InfiniBand GIDs, for example, contain no IP addresses.
@@ -95,7 +95,7 @@ impl Rails {
                 addresses,
                 is_active,
                 numa_node,
-                distance: numa.distance_to(numa_node),
+                numa_distance: numa_topology.distance_to(numa_node),
             }
         };
         Self {
@@ -122,30 +122,30 @@ impl Rails {
 
     /// Returns the NUMA nodes of the active ports closest to this process.
     #[cfg(feature = "verbs")]
-    pub(crate) fn numa_nodes(&self) -> Vec<usize> {
+    pub(crate) fn nearest_numa_nodes(&self) -> Vec<usize> {
         let active_rails = || self.rails.iter().filter(|rail| rail.is_active);
-        let min_distance = active_rails().map(|rail| rail.distance).min();
-        let nearest_rails = active_rails().filter(|rail| Some(rail.distance) == min_distance);
-        let mut nodes: Vec<usize> = nearest_rails.filter_map(|rail| rail.numa_node).collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        nodes
+        let min_distance = active_rails().map(|rail| rail.numa_distance).min();
+        let nearest_rails = active_rails().filter(|rail| Some(rail.numa_distance) == min_distance);
+        let mut numa_nodes: Vec<usize> = nearest_rails.filter_map(|rail| rail.numa_node).collect();
+        numa_nodes.sort_unstable();
+        numa_nodes.dedup();
+        numa_nodes
     }
 
     fn route_to(&self, endpoint: &Endpoint) -> Route {
-        let source = endpoint
+        let source_address = endpoint
             .ip()
             .filter(|_| !self.rails.is_empty())
             .and_then(self.source_address_for);
-        let rail = source.and_then(|source| {
+        let rail = source_address.and_then(|source_address| {
             self.rails
                 .iter()
-                .find(|rail| rail.addresses.contains(&source))
+                .find(|rail| rail.addresses.contains(&source_address))
         });
         match rail {
             Some(Rail {
                 is_active: true,
-                distance,
+                numa_distance: distance,
                 ..
             }) => Route::Rail(*distance),
             Some(_) => Route::Down,
@@ -154,9 +154,9 @@ impl Rails {
     }
 }
 
-/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternatives.
-/// They are sorted by route quality, and `rotation` selects which of the equally good ones comes
-/// first.
+/// Orders a peer's endpoints for connecting. Adjacent endpoints of one provider are alternative
+/// routes to the peer, and are sorted best route first. `rotation` selects which of several equally
+/// good endpoints comes first.
 pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
@@ -165,8 +165,9 @@ pub(crate) fn order_endpoints(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<
     sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint))
 }
 
-/// Sorts each run of adjacent `verbs` endpoints: those reached through this host's nearest ports
-/// first, and those through ports that are down last. Other endpoints keep their order.
+/// Sorts each run of adjacent `verbs` endpoints. Endpoints that are reached through this host's
+/// nearest ports come first, and those reached through ports that are down come last. Endpoints of
+/// other providers keep their order.
 pub fn sort_nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
@@ -195,8 +196,8 @@ fn sort_by_route(
         .collect();
     for alternatives in routes.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
         alternatives.sort_by_key(|(route, _)| *route);
-        for ties in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
-            ties.rotate_left(rotation % ties.len());
+        for equal_routes in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
+            equal_routes.rotate_left(rotation % equal_routes.len());
         }
     }
     routes.into_iter().map(|(_, endpoint)| endpoint).collect()
@@ -209,14 +210,14 @@ fn interface_addresses(interface: &str) -> Vec<IpAddr> {
     matching_entries.map(|entry| entry.ip()).collect()
 }
 
-/// Looks up the route's source address without sending anything.
-fn source_address_for(address: IpAddr) -> Option<IpAddr> {
-    let unspecified: IpAddr = match address {
+/// Returns the source address that the kernel would use to reach `destination`. Sends nothing.
+fn source_address_for(destination: IpAddr) -> Option<IpAddr> {
+    let wildcard_address: IpAddr = match destination {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
-    socket.connect((address, PLACEHOLDER_PORT)).ok()?;
+    let socket = UdpSocket::bind((wildcard_address, 0)).ok()?;
+    socket.connect((destination, PLACEHOLDER_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -225,15 +226,17 @@ mod tests {
     use super::*;
     use crate::port::{TWO_NIC_SYSFS, mock_sysfs};
 
-    /// The ports are on the networks 10.0.1, 10.0.3 (down) and 10.0.2; 10.0.9 is on another
-    /// interface.
-    fn mock_rails(processors: &[usize]) -> Rails {
+    /// The mock ports are on the subnets 10.0.1.0/24, 10.0.3.0/24 (down) and 10.0.2.0/24. The
+    /// subnet 10.0.9.0/24 is on an interface without RDMA.
+    fn mock_rails(cpus: &[usize]) -> Rails {
         let root = mock_sysfs(TWO_NIC_SYSFS);
-        let numa = NumaTopology::read(root.path(), |processor| processors.contains(&processor));
+        let numa_topology = NumaTopology::read(root.path(), |cpu| cpus.contains(&cpu));
         let interface_addresses = |interface: &str| match interface {
             "ib0" => vec!["2001:db8::4".parse().unwrap(), "10.0.1.4".parse().unwrap()],
             "ib1" => vec!["10.0.3.4".parse().unwrap()],
-            other => panic!("unexpected lookup of {other}, whose GIDs already contain addresses"),
+            interface => {
+                panic!("unexpected lookup of {interface}, whose GIDs already contain addresses")
+            }
         };
         let source_address_for = |destination: IpAddr| match destination {
             IpAddr::V4(destination) => {
@@ -241,13 +244,19 @@ mod tests {
             }
             IpAddr::V6(_) => None,
         };
-        Rails::read(root.path(), interface_addresses, source_address_for, &numa)
+        Rails::read(
+            root.path(),
+            interface_addresses,
+            source_address_for,
+            &numa_topology,
+        )
     }
 
     fn sorted_endpoints(rails: &Rails, endpoints: &[&str], rotation: usize) -> Vec<String> {
         let endpoints = endpoints.iter().map(|text| text.parse().unwrap()).collect();
-        let arranged = sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint));
-        arranged.iter().map(ToString::to_string).collect()
+        let ordered_endpoints =
+            sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint));
+        ordered_endpoints.iter().map(ToString::to_string).collect()
     }
 
     #[test]
@@ -255,11 +264,12 @@ mod tests {
         let rails = mock_rails(&[0, 1, 2, 3]);
         let expected: Vec<IpAddr> = vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         assert_eq!(rails.listen_addresses(), expected);
-        let [down, first, second] = ["verbs:10.0.3.7:1", "verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
+        let [down_endpoint, first_endpoint, second_endpoint] =
+            ["verbs:10.0.3.7:1", "verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
         let peer_endpoints = [
-            down,
-            first,
-            second,
+            down_endpoint,
+            first_endpoint,
+            second_endpoint,
             "shm:/a",
             "tcp:10.0.9.7:1",
             "tcp:10.0.2.7:1",
@@ -267,11 +277,19 @@ mod tests {
         let other_endpoints = ["shm:/a", "tcp:10.0.2.7:1", "tcp:10.0.9.7:1"];
         assert_eq!(
             sorted_endpoints(&rails, &peer_endpoints, 6),
-            [&[first, second, down][..], &other_endpoints].concat()
+            [
+                &[first_endpoint, second_endpoint, down_endpoint][..],
+                &other_endpoints
+            ]
+            .concat()
         );
         assert_eq!(
             sorted_endpoints(&rails, &peer_endpoints, 7),
-            [&[second, first, down][..], &other_endpoints].concat()
+            [
+                &[second_endpoint, first_endpoint, down_endpoint][..],
+                &other_endpoints
+            ]
+            .concat()
         );
     }
 
@@ -290,7 +308,7 @@ mod tests {
         }
         #[cfg(feature = "verbs")]
         assert_eq!(
-            [&[1][..], &[3], &[0, 3]].map(|processors| mock_rails(processors).numa_nodes()),
+            [&[1][..], &[3], &[0, 3]].map(|processors| mock_rails(processors).nearest_numa_nodes()),
             [vec![0], vec![1], vec![0, 1]]
         );
     }

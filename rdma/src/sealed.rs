@@ -5,10 +5,10 @@ use crate::OperationError;
 use crate::engine::QueuePair;
 use crate::engine::receive_queue::Received;
 use crate::engine::send_queue::{Completer, Operation};
-use crate::wire::payload::{MessageBody, PayloadCipher, SealGuard, WriteNotice};
+use crate::wire::payload::{EncryptGuard, MessageBody, PayloadCipher, WriteNotice};
 
-/// Returns the number of send queue entries for an encrypted chain. A trailing WRITE needs an extra
-/// entry, for the message that announces it.
+/// Returns the number of send queue entries that a chain needs once it is encrypted. A trailing
+/// WRITE needs an extra entry, for the message that announces the WRITE to the peer.
 pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
     let ends_with_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(ends_with_write)
@@ -16,30 +16,31 @@ pub(crate) fn queue_entry_count(chain: &[(Operation, Completer)]) -> u32 {
 
 /// Encrypts a chain of operations. The result must be posted before the next chain is encrypted.
 pub(crate) fn seal(
-    seal_guard: &mut SealGuard<'_>,
+    seal_guard: &mut EncryptGuard<'_>,
     chain: Vec<(Operation, Completer)>,
 ) -> Result<Vec<(Operation, Completer)>, OperationError> {
-    let mut sealed_chain = Vec::with_capacity(chain.len() + 1);
-    // A WRITE that no message has announced yet.
+    let mut encrypted_chain = Vec::with_capacity(chain.len() + 1);
+    // The latest WRITE, if no message has announced it to the peer yet.
     let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, completer) in chain {
         match operation {
             Operation::Write {
                 source,
-                destination: to,
+                destination,
                 immediate,
             } => {
-                push_write_notice(seal_guard, &mut sealed_chain, pending_notice.take());
+                push_write_notice(seal_guard, &mut encrypted_chain, pending_notice.take());
                 let mut buffer = source
                     .try_unfreeze()
                     .map_err(|_| OperationError::LocalProtection)?;
-                let write_notice = seal_guard.seal_write(&mut buffer, to.key, to.address);
-                let write = Operation::Write {
+                let write_notice =
+                    seal_guard.encrypt_write(&mut buffer, destination.key, destination.address);
+                let write_operation = Operation::Write {
                     source: buffer.freeze(),
-                    destination: to,
+                    destination,
                     immediate: None,
                 };
-                sealed_chain.push((write, Completer::Unsignaled));
+                encrypted_chain.push((write_operation, Completer::Unsignaled));
                 pending_notice = Some((
                     write_notice,
                     immediate.map_or(MessageBody::Empty, MessageBody::Immediate),
@@ -52,38 +53,40 @@ pub(crate) fn seal(
                         Some(write_notice)
                     }
                     earlier_notice => {
-                        push_write_notice(seal_guard, &mut sealed_chain, earlier_notice);
+                        push_write_notice(seal_guard, &mut encrypted_chain, earlier_notice);
                         None
                     }
                 };
                 let message = seal_guard
-                    .seal_message(
+                    .encrypt_message(
                         write_notice.as_ref(),
                         &MessageBody::Message(message.to_vec()),
                     )
                     .into();
-                sealed_chain.push((Operation::Send { message }, completer));
+                encrypted_chain.push((Operation::Send { message }, completer));
             }
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
     }
-    push_write_notice(seal_guard, &mut sealed_chain, pending_notice);
-    Ok(sealed_chain)
+    push_write_notice(seal_guard, &mut encrypted_chain, pending_notice);
+    Ok(encrypted_chain)
 }
 
 fn push_write_notice(
-    seal_guard: &mut SealGuard<'_>,
-    sealed_chain: &mut Vec<(Operation, Completer)>,
+    seal_guard: &mut EncryptGuard<'_>,
+    encrypted_chain: &mut Vec<(Operation, Completer)>,
     pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
 ) {
     if let Some((write_notice, body, completer)) = pending_notice {
-        let message = seal_guard.seal_message(Some(&write_notice), &body).into();
-        sealed_chain.push((Operation::Send { message }, completer));
+        let message = seal_guard
+            .encrypt_message(Some(&write_notice), &body)
+            .into();
+        encrypted_chain.push((Operation::Send { message }, completer));
     }
 }
 
 /// Decrypts a received message. Returns `Ok(None)` if the message only announces a WRITE and has
-/// nothing to deliver to `recv`. Fails if it is not authentic or is out of order.
+/// nothing to deliver to `recv`. Fails if the message is not authentic or is out of order.
 pub(crate) fn open(
     queue_pair: &QueuePair,
     cipher: &PayloadCipher,
@@ -95,7 +98,7 @@ pub(crate) fn open(
     let (write_notice, body) = cipher
         .open(message)
         .ok_or(OperationError::RemoteOperation)?;
-    let bytes = write_notice
+    let written_bytes = write_notice
         .as_ref()
         .map_or(0, |(write_notice, _)| write_notice.bytes);
     if let Some((write_notice, write_key)) = write_notice {
@@ -105,7 +108,10 @@ pub(crate) fn open(
     }
     Ok(match body {
         MessageBody::Message(message) => Some(Received::Message(message.into())),
-        MessageBody::Immediate(value) => Some(Received::Immediate { value, bytes }),
+        MessageBody::Immediate(value) => Some(Received::Immediate {
+            value,
+            bytes: written_bytes,
+        }),
         MessageBody::Empty => None,
     })
 }

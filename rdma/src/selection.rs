@@ -1,7 +1,7 @@
 //! Fabric selection: one named provider, or the best that both ends support.
 //!
-//! Invariant: if a provider is named, it is the only one used. A [`Fabric`] never falls back to
-//! another silently.
+//! Invariant: if the configuration names a provider, only that provider is used. A [`Fabric`] never
+//! silently falls back to another provider.
 
 use crate::rails::Rails;
 use crate::{Endpoint, Provider, Unavailable};
@@ -13,9 +13,9 @@ use tenfour_types::HostPort;
 use thiserror::Error;
 
 /// The providers that `auto` considers, in order of preference.
-const PREFERENCE: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
+const PROVIDER_PREFERENCE: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
-/// `auto`, `verbs`, `shm` or `tcp`.
+/// The `fabric` setting: `auto`, `verbs`, `shm` or `tcp`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Fabric {
     /// Every provider available on this machine. The one to use is chosen per peer.
@@ -81,9 +81,9 @@ impl From<Endpoint> for ListenEndpoint {
     }
 }
 
-/// Returns the distinct providers of these endpoints in order, and the subset that is optional
-/// because none of its endpoints is required.
-pub fn providers_of(endpoints: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
+/// Returns two lists: the distinct providers of these endpoints, in order, and the optional
+/// providers among them. A provider is optional if it has no required endpoint.
+pub fn all_and_optional_providers(endpoints: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
     let mut providers = Vec::new();
     for provider in endpoints
         .iter()
@@ -133,7 +133,7 @@ impl Fabric {
                 Ok(()) => Ok(vec![provider]),
                 Err(reason) => Err(SelectionError::Unavailable { provider, reason }),
             },
-            Self::Auto => Ok(PREFERENCE
+            Self::Auto => Ok(PROVIDER_PREFERENCE
                 .into_iter()
                 .filter(|provider| is_available(*provider))
                 .collect()),
@@ -142,24 +142,24 @@ impl Fabric {
 
     /// Expands listen addresses into endpoints. An entry may be an endpoint, an address (for
     /// `verbs` and `tcp`), an absolute path (for `shm`), or `auto:PORT` (one address per active
-    /// port of this host's RDMA devices). The result is sorted by provider preference, and
-    /// otherwise keeps its order.
+    /// port of this host's RDMA devices). The result is sorted by provider preference. Endpoints of
+    /// one provider keep their order.
     pub fn listen_endpoints(
         self,
         addresses: &[String],
     ) -> Result<Vec<ListenEndpoint>, SelectionError> {
-        self.endpoints_with_rails(addresses, || Rails::discover().listen_addresses())
+        self.expand_listen_addresses(addresses, || Rails::discover().listen_addresses())
     }
 
-    fn endpoints_with_rails(
+    fn expand_listen_addresses(
         self,
         addresses: &[String],
-        rail_addresses: impl Fn() -> Vec<IpAddr>,
+        get_rail_addresses: impl Fn() -> Vec<IpAddr>,
     ) -> Result<Vec<ListenEndpoint>, SelectionError> {
         let providers = self.providers()?;
         let mut endpoints = Vec::new();
         for address in addresses {
-            match ListenSpec::parse(address, &rail_addresses)? {
+            match ListenSpec::parse(address, &get_rail_addresses)? {
                 ListenSpec::Endpoint(endpoint) => {
                     let provider = endpoint.provider();
                     if let Self::Only(fabric) = self
@@ -172,8 +172,8 @@ impl Fabric {
                         .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
                     endpoints.push(ListenEndpoint::from(endpoint));
                 }
-                // Without an active port, other hosts could not reach this process, whatever else
-                // it listens on.
+                // `auto:PORT` found no active RDMA port. Fail even if other addresses are listed,
+                // since other hosts could not reach this process.
                 ListenSpec::Candidates(candidates) if candidates.is_empty() => {
                     let hint = "auto:PORT expands to the active ports of RDMA devices, and this host has \
                          none: specify an ADDRESS:PORT";
@@ -193,7 +193,7 @@ impl Fabric {
             }
         }
         endpoints.sort_by_key(|candidate| {
-            PREFERENCE
+            PROVIDER_PREFERENCE
                 .iter()
                 .position(|provider| *provider == candidate.endpoint.provider())
         });
@@ -223,17 +223,21 @@ fn is_available(provider: Provider) -> bool {
 enum ListenSpec {
     /// An endpoint with an explicit provider.
     Endpoint(Endpoint),
-    /// Candidates, of which the available ones are used.
+    /// Endpoints that an address without a provider may stand for. Only those with an enabled
+    /// provider are used.
     Candidates(Vec<Endpoint>),
 }
 
 impl ListenSpec {
-    fn parse(text: &str, rail_addresses: impl Fn() -> Vec<IpAddr>) -> Result<Self, SelectionError> {
+    fn parse(
+        text: &str,
+        get_rail_addresses: impl Fn() -> Vec<IpAddr>,
+    ) -> Result<Self, SelectionError> {
         if text.starts_with('/') {
             return Ok(Self::Candidates(vec![Endpoint::Shm(PathBuf::from(text))]));
         }
         if let Some(Ok(port)) = text.strip_prefix("auto:").map(str::parse::<u16>) {
-            let addresses = rail_addresses()
+            let addresses = get_rail_addresses()
                 .into_iter()
                 .map(|address| SocketAddr::new(address, port));
             return Ok(Self::Candidates(
@@ -247,7 +251,7 @@ impl ListenSpec {
                     .collect(),
             ));
         }
-        // `tcp:7001` is an endpoint without an address, not a host named `tcp`.
+        // Treat `tcp:7001` as a malformed endpoint, not as port 7001 of a host named `tcp`.
         let is_provider_name = |address: &HostPort| matches!(address, HostPort::Name(name) if name.name().parse::<Provider>().is_ok());
         match text.parse::<HostPort>() {
             Ok(address) if !is_provider_name(&address) => Ok(Self::Candidates(vec![
@@ -333,13 +337,13 @@ mod tests {
             listen_endpoints("auto", &["node-4.lan:7001"]).unwrap(),
             ["tcp:node-4.lan:7001"]
         );
-        for invalid in ["run/a.sock", "tcp:7001", "10.0.0:7001"] {
+        for invalid_address in ["run/a.sock", "tcp:7001", "10.0.0:7001"] {
             assert!(
                 matches!(
-                    listen_endpoints("auto", &[invalid]),
+                    listen_endpoints("auto", &[invalid_address]),
                     Err(SelectionError::Malformed(_))
                 ),
-                "{invalid}"
+                "{invalid_address}"
             );
         }
         assert!(matches!(
@@ -353,7 +357,7 @@ mod tests {
         let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
         let rail_addresses = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         let endpoints = Fabric::Only(Provider::Tcp)
-            .endpoints_with_rails(&addresses, rail_addresses)
+            .expand_listen_addresses(&addresses, rail_addresses)
             .unwrap();
         let endpoints: Vec<_> = endpoints
             .iter()
@@ -369,7 +373,7 @@ mod tests {
             ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|endpoint| (endpoint.to_owned(), true))
         );
         let error = Fabric::Auto
-            .endpoints_with_rails(&addresses, Vec::new)
+            .expand_listen_addresses(&addresses, Vec::new)
             .unwrap_err();
         assert!(
             error.to_string().contains("specify an ADDRESS:PORT"),
@@ -378,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn provider_is_optional_if_all_its_endpoints_are() {
+    fn provider_without_required_endpoint_is_optional() {
         let listen_endpoint_for = |endpoint: &str, required| ListenEndpoint {
             endpoint: endpoint.parse().unwrap(),
             required,
@@ -392,7 +396,7 @@ mod tests {
         let (all_providers, optional_providers) =
             (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
         assert_eq!(
-            providers_of(&addresses),
+            all_and_optional_providers(&addresses),
             (all_providers, optional_providers)
         );
     }

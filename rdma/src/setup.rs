@@ -8,8 +8,8 @@
 //! ```
 //!
 //! In a request, the encryption byte is the initiator's offer ([`EncryptionOffer`]). In an accept,
-//! it states whether all later traffic is encrypted (0 or 2). In a reject, 3 means that plaintext
-//! is not allowed. Older versions write zero and ignore the byte.
+//! it states whether all later traffic is encrypted (2) or not (0). In a reject, 3 means that
+//! plaintext is not allowed. Older releases write zero and ignore the byte.
 
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::wire::{EncryptionOffer, PlainTextRejected};
@@ -20,7 +20,8 @@ pub(crate) const SETUP_BYTES: usize = 128;
 pub(crate) const SIGNED_BYTES: usize = 96;
 const ENCRYPTION_OFFSET: usize = 59;
 
-/// The sender of a message. Part of the MAC, which prevents reflection.
+/// The role of a message's sender. It is included in the MAC, so that a message cannot be reflected
+/// back to its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Role {
     Initiator,
@@ -44,8 +45,8 @@ pub(crate) struct Setup {
 }
 
 impl Setup {
-    /// Interprets the response to a request that made `offer`, and returns whether the connection
-    /// is encrypted.
+    /// Interprets `self`, the response to a request that offered `offer`. Returns whether the
+    /// connection is encrypted.
     pub(crate) fn negotiate_encryption(
         &self,
         offer: EncryptionOffer,
@@ -58,38 +59,38 @@ impl Setup {
             SetupKind::Reject => return Err(ConnectError::Rejected),
             SetupKind::Request => {
                 return Err(ConnectError::Setup(
-                    "received a request instead of a response",
+                    "received a connection request instead of a response",
                 ));
             }
         }
         let is_encrypted = offer.negotiate(self.encryption)?;
         if is_encrypted != (self.encryption > EncryptionOffer::PlainText) {
             return Err(ConnectError::Setup(
-                "the peer's encryption setting does not match what was offered",
+                "the peer's encryption choice does not match this end's offer",
             ));
         }
         Ok(is_encrypted)
     }
 
-    /// Returns `None` if the private data is too long.
+    /// Encodes the message and appends its MAC. Returns `None` if the private data is too long.
     pub(crate) fn encode(&self, key: &ClusterKey, role: Role) -> Option<[u8; SETUP_BYTES]> {
         let mut bytes = [0; SETUP_BYTES];
-        let length = self.private_data.len();
-        if length > PRIVATE_DATA_BYTES_MAX {
+        let private_data_len = self.private_data.len();
+        if private_data_len > PRIVATE_DATA_BYTES_MAX {
             return None;
         }
-        let kind = match self.kind {
+        let kind_code = match self.kind {
             SetupKind::Request => 1,
             SetupKind::Accept => 2,
             SetupKind::Reject => 3,
         };
-        let provider = match self.provider {
+        let provider_code = match self.provider {
             Provider::Shm => 1,
             Provider::Tcp => 2,
             Provider::Verbs => 3,
         };
-        bytes[..3].copy_from_slice(&[kind, provider, length as u8]);
-        bytes[3..3 + length].copy_from_slice(&self.private_data);
+        bytes[..3].copy_from_slice(&[kind_code, provider_code, private_data_len as u8]);
+        bytes[3..3 + private_data_len].copy_from_slice(&self.private_data);
         bytes[ENCRYPTION_OFFSET] = self.encryption.code();
         bytes[64..72].copy_from_slice(&self.pool_bytes.to_le_bytes());
         let mac = mac(key, role, bytes.first_chunk()?);
@@ -97,21 +98,21 @@ impl Setup {
         Some(bytes)
     }
 
-    /// Decodes a message from the end with `role`. Returns `None` if it is malformed or fails
-    /// authentication.
+    /// Decodes a message whose sender has `role`. Returns `None` if the message is malformed or
+    /// fails authentication.
     pub(crate) fn decode(bytes: &[u8; SETUP_BYTES], key: &ClusterKey, role: Role) -> Option<Self> {
         let signed_bytes = bytes.first_chunk::<SIGNED_BYTES>()?;
         if mac(key, role, signed_bytes) != blake3::Hash::from_bytes(*bytes.last_chunk()?) {
             return None;
         }
-        let [kind, provider, length, ..] = *signed_bytes;
-        let kind = match kind {
+        let [kind_code, provider_code, private_data_len, ..] = *signed_bytes;
+        let kind = match kind_code {
             1 => SetupKind::Request,
             2 => SetupKind::Accept,
             3 => SetupKind::Reject,
             _ => return None,
         };
-        let provider = match provider {
+        let provider = match provider_code {
             1 => Provider::Shm,
             2 => Provider::Tcp,
             3 => Provider::Verbs,
@@ -119,7 +120,7 @@ impl Setup {
         };
         let private_data = signed_bytes
             .get(3..59)?
-            .get(..usize::from(length))?
+            .get(..usize::from(private_data_len))?
             .to_vec();
         let pool_bytes = u64::from_le_bytes(*signed_bytes.get(64..72)?.first_chunk()?);
         let encryption = EncryptionOffer::from_code(signed_bytes[ENCRYPTION_OFFSET]);

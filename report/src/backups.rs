@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{Backups, ClusterQuery, ClusterResponse};
 
-/// Returns the cluster's backups, or none if the query fails, as during an upgrade from a version
-/// without backups.
+/// Returns the cluster's backups. Returns an empty list if the query fails, as it does during an
+/// upgrade from a release without backups.
 pub async fn fetch(metadata: &Metadata) -> Backups {
     match metadata.cluster_query(ClusterQuery::Backups).await {
         Ok(ClusterResponse::Backups(backups)) => backups,
@@ -18,12 +18,15 @@ pub async fn fetch(metadata: &Metadata) -> Backups {
 pub fn to_text(backups: &Backups) -> String {
     match backups.newest() {
         None => "metadata backup: NONE yet".to_owned(),
-        Some(newest) => {
-            let bytes = backups.retained.iter().map(|backup| backup.bytes).sum();
-            let (age, kept_count) = (format_age_since(newest.taken_ms), backups.retained.len());
+        Some(newest_backup) => {
+            let total_bytes = backups.retained.iter().map(|backup| backup.bytes).sum();
+            let (age, retained_count) = (
+                format_age_since(newest_backup.taken_ms),
+                backups.retained.len(),
+            );
             format!(
-                "metadata backup: {age} ago; {kept_count} kept, {}",
-                ByteSize(bytes)
+                "metadata backup: {age} ago; {retained_count} kept, {}",
+                ByteSize(total_bytes)
             )
         }
     }

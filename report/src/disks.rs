@@ -9,24 +9,24 @@ use tenfour_types::{DiskId, NodeId, Scaled};
 /// A disk that has spent this long on one operation counts as out of service.
 const HANG_THRESHOLD: Duration = Duration::from_secs(30);
 
-/// Reconciles what nodes report about their disks with the map, so that each disk's `healthy` flag
-/// alone says whether it is in service.
+/// Combines the nodes' disk reports with the cluster map, so that each disk's `healthy` flag alone
+/// says whether the disk is in service.
 ///
 /// A failed disk stays in the report until it is replaced or removed from its node's configuration,
 /// even after its shards were rebuilt.
 pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
     let ClusterStatus {
         map,
-        disks: targets,
+        disks: disks_by_node,
         offline_disks,
-        disk_metrics: metrics,
+        disk_metrics: metrics_by_node,
         ..
     } = &mut status;
-    // A node reports all of its disks or none, with one exception: it omits a replacement disk
-    // whose directory is unreadable.
-    for (id, mapped_disk) in &map.disks {
-        let holds_shards = matches!(mapped_disk.state, DiskState::Up | DiskState::Draining);
-        if let Some(reported_disks) = targets.get_mut(&mapped_disk.node)
+    // A node reports either all of its disks or none, with one exception: it omits a replacement
+    // disk whose directory is unreadable. Add any such disk as unhealthy.
+    for (id, map_disk) in &map.disks {
+        let holds_shards = matches!(map_disk.state, DiskState::Up | DiskState::Draining);
+        if let Some(reported_disks) = disks_by_node.get_mut(&map_disk.node)
             && holds_shards
             && !reported_disks.is_empty()
             && !reported_disks.iter().any(|disk| disk.disk == *id)
@@ -41,14 +41,14 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
             });
         }
     }
-    for (node, reported_disks) in targets {
+    for (node, reported_disks) in disks_by_node {
         let offline_reports = offline_disks.entry(*node).or_default();
-        // Nodes give no directory for a disk that is no longer in their configuration.
+        // A node reports an empty directory name for a disk that is no longer in its configuration.
         let is_retired = |id: DiskId| {
             let is_unconfigured = offline_reports
                 .iter()
                 .any(|report| report.disk == id && report.dir.is_empty());
-            is_unconfigured && map.is_lost(id) && map.slots_referencing(&[id]) == 0
+            is_unconfigured && map.is_lost(id) && map.count_slots_referencing(&[id]) == 0
         };
         reported_disks.retain(|disk| !is_retired(disk.disk));
         offline_reports.retain(|report| reported_disks.iter().any(|disk| disk.disk == report.disk));
@@ -56,14 +56,14 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
             // If other files fill the file system, the node's reported capacity can drop below the
             // bytes that its shards occupy.
             disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
-            let disk_metrics = metrics
+            let disk_metrics = metrics_by_node
                 .get(node)
                 .into_iter()
                 .flatten()
                 .find(|entry| entry.disk == disk.disk);
             let busy_time =
                 Duration::from_millis(disk_metrics.map_or(0, |disk_metrics| disk_metrics.busy_ms));
-            let cause = match () {
+            let reason = match () {
                 () if !disk.healthy => continue,
                 () if map.is_lost(disk.disk) => {
                     "it was declared lost and must be replaced".to_owned()
@@ -76,7 +76,7 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
             disk.healthy = false;
             offline_reports.push(OfflineDisk {
                 disk: disk.disk,
-                reason: cause,
+                reason,
                 ..OfflineDisk::default()
             });
         }
@@ -84,8 +84,8 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
     status
 }
 
-/// One line for each disk that is out of service. Disks of nodes that were taken out are reported
-/// with their node instead.
+/// Returns one line for each disk that is out of service. Skips the disks of nodes that are marked
+/// out, because those nodes are reported as a whole.
 pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
     let describe_node_disks = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
         let offline_reports = status
@@ -106,7 +106,7 @@ pub fn describe_offline_disks(status: &ClusterStatus) -> Vec<String> {
     status.disks.iter().flat_map(describe_node_disks).collect()
 }
 
-/// Describes one offline disk. Nodes of earlier versions report no reason.
+/// Describes one offline disk. Nodes that run an older release report no reason.
 fn describe_offline_disk(node: NodeId, disk_id: DiskId, offline_reports: &[OfflineDisk]) -> String {
     let Some(OfflineDisk {
         dir,

@@ -7,8 +7,8 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::Backlog;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 
-/// Returns each target's backlog, summed over the groups that respond. Empty at feature levels
-/// without events.
+/// Returns each notification target's backlog, summed over the metadata groups that respond.
+/// Returns an empty map if the cluster's feature level does not support events.
 pub async fn fetch_backlogs(metadata: &Metadata) -> BTreeMap<String, Backlog> {
     let query = IndexQuery::Events {
         target: String::new(),
@@ -46,7 +46,7 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
             |(
                 target,
                 Backlog {
-                    pending: waiting,
+                    pending: pending_count,
                     dropped,
                     error,
                     ..
@@ -57,7 +57,9 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
                 } else {
                     format!("; delivery is failing: {error}")
                 };
-                format!("events for {target:?}: {waiting} pending, {dropped} dropped{failure}")
+                format!(
+                    "events for {target:?}: {pending_count} pending, {dropped} dropped{failure}"
+                )
             },
         )
         .collect()
@@ -66,14 +68,14 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
 pub fn as_json(backlogs: &BTreeMap<String, Backlog>) -> Value {
     let to_json_entry = |(target, backlog): (&String, &Backlog)| {
         let Backlog {
-            pending: waiting,
+            pending: pending_count,
             dropped,
             error,
             ..
         } = backlog;
         (
             target.clone(),
-            json!({ "waiting": waiting, "dropped": dropped, "error": error }),
+            json!({ "waiting": pending_count, "dropped": dropped, "error": error }),
         )
     };
     Value::Object(backlogs.iter().map(to_json_entry).collect())

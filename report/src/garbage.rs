@@ -4,7 +4,8 @@ use crate::gateways::{GatewayLease, leases};
 use serde_json::json;
 use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
-/// Sums the progress of all nodes. `rounds` is the minimum over the nodes.
+/// Sums the progress of all nodes, except for `rounds` (completed collection passes), which is the
+/// minimum over the nodes.
 fn sum(status: &ClusterStatus) -> GcProgress {
     let mut total = GcProgress {
         rounds: u64::MAX,
@@ -35,7 +36,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     let total = sum(status);
     let to_mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
     let mut text = format!(
-        "garbage: {} copies collected since the nodes started, {:.1} MiB; {:.1} MiB of it not yet \
+        "garbage: {} shards ({:.1} MiB) collected since the nodes started; {:.1} MiB of that is not yet \
          reclaimed",
         total.copies_tombstoned,
         to_mib(total.bytes_tombstoned),
@@ -43,15 +44,15 @@ pub fn to_text(status: &ClusterStatus) -> String {
     );
     if total.disks_suspended > 0 {
         text += &format!(
-            "\nGARBAGE IS NOT COLLECTED on {} disks: the metadata service is not in the state \
-             that they last saw. If its current state is correct, run `tenfour admin collect \
+            "\nGARBAGE IS NOT COLLECTED on {} disks: the metadata was restored or replaced since \
+             they were last collected. If the current metadata is correct, run `tenfour admin collect \
              resume`",
             total.disks_suspended
         );
     }
     if total.copies_unknown > 0 {
         text += &format!(
-            "\n{} copies belong to stripes that are unknown to the metadata service; they are kept",
+            "\n{} shards belong to stripes that are unknown to the metadata service; these shards are kept",
             total.copies_unknown
         );
     }

@@ -10,7 +10,8 @@ use tenfour_types::{LeaseId, Scaled};
 /// seconds.
 const SILENCE_THRESHOLD: Duration = Duration::from_secs(45);
 
-/// A gateway's lease, which holds back garbage collection on its behalf.
+/// A gateway's lease. While the lease exists, data that the gateway may still use is not garbage
+/// collected.
 pub struct GatewayLease<'a> {
     pub id: LeaseId,
     /// The gateway's name.
@@ -30,7 +31,7 @@ impl GatewayLease<'_> {
 /// Returns the leases of all gateways.
 pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> {
     status.gateways().map(|(id, name)| {
-        let since_last_heartbeat = status
+        let heartbeat_age = status
             .holders_silent_ms
             .get(&id)
             .copied()
@@ -38,7 +39,7 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
         GatewayLease {
             id,
             name,
-            since_last_heartbeat,
+            since_last_heartbeat: heartbeat_age,
         }
     })
 }

@@ -1,4 +1,4 @@
-//! Derives health from the cluster map: which nodes and disks are in service, and how many more may
+//! Derives health from the cluster map: which nodes and disks are in service, and how many more can
 //! be lost.
 
 use std::collections::BTreeSet;
@@ -9,13 +9,13 @@ use tenfour_placement::{
 };
 use tenfour_types::{DiskId, NodeId, Shape};
 
-/// Returns the map with all currently unhealthy disks marked as lost. The real map marks a disk
-/// only once its loss is certain.
+/// Returns the map with all currently unhealthy disks marked as lost. The real map marks a disk as
+/// lost only once its loss is certain.
 pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
     for disk in status.disks.values().flatten().filter(|disk| !disk.healthy) {
-        if let Some(mapped_disk) = map.disks.get_mut(&disk.disk) {
-            mapped_disk.state = DiskState::Poisoned;
+        if let Some(map_disk) = map.disks.get_mut(&disk.disk) {
+            map_disk.state = DiskState::Poisoned;
         }
     }
     map
@@ -32,9 +32,10 @@ fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = Dis
 }
 
 /// Returns the nodes that are up in the map but have sent no heartbeat for longer than `max_age`.
-/// This includes a node that has just died, and all nodes just after a metadata leader change. With
-/// `requires_disk_report`, it also includes nodes that have not reported their disks, which nodes
-/// of the first feature level never do.
+/// That includes a node that has just died and, just after a metadata leader change, all nodes.
+///
+/// If `requires_disk_report` is set, also returns the nodes that have not reported their disks. At
+/// the lowest feature level, nodes never report their disks.
 pub fn silent_nodes(
     status: &ClusterStatus,
     max_age: Duration,
@@ -84,17 +85,17 @@ pub fn planned_node_tolerance(map: &ClusterMap, shape: Shape) -> Option<usize> {
 /// Returns a node's state as shown to operators.
 pub fn state_label(map: &ClusterMap, id: NodeId) -> &'static str {
     let disks = || map.disks.iter().filter(|(_, disk)| disk.node == id);
-    let all_disks_are = |state| {
+    let are_all_disks_in_state = |state| {
         let mut remaining_disks = disks()
             .filter(|(_, disk)| disk.state != DiskState::Poisoned)
             .peekable();
         remaining_disks.peek().is_some() && remaining_disks.all(|(_, disk)| disk.state == state)
     };
     match map.nodes.get(&id).map(|node| node.state) {
-        Some(NodeState::Up) if all_disks_are(DiskState::Held) => "waiting",
-        Some(NodeState::Up) if all_disks_are(DiskState::Draining) => {
+        Some(NodeState::Up) if are_all_disks_in_state(DiskState::Held) => "waiting",
+        Some(NodeState::Up) if are_all_disks_in_state(DiskState::Draining) => {
             let ids: Vec<_> = disks().map(|(id, _)| *id).collect();
-            if map.slots_referencing(&ids) == 0 {
+            if map.count_slots_referencing(&ids) == 0 {
                 "empty"
             } else {
                 "draining"
@@ -162,8 +163,12 @@ mod tests {
             .into(),
             ..ClusterStatus::default()
         };
-        let silent_node_ids = |ms, requires_disk_report| {
-            let nodes = silent_nodes(&status, Duration::from_millis(ms), requires_disk_report);
+        let silent_node_ids = |max_age_ms, requires_disk_report| {
+            let nodes = silent_nodes(
+                &status,
+                Duration::from_millis(max_age_ms),
+                requires_disk_report,
+            );
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(silent_node_ids(500, true), [2, 3, 4]);
@@ -221,7 +226,7 @@ mod tests {
         );
         assert!(
             silent_nodes(&status, Duration::from_secs(1), true).is_empty(),
-            "the node has reported its disks"
+            "a node that has reported its disks should not count as silent"
         );
     }
 }

@@ -2,7 +2,7 @@
 
 use tenfour_metadata_client::api::LevelStatus;
 
-/// Formats the level as a short phrase.
+/// Formats the feature level as a short phrase.
 pub fn to_text(status: &LevelStatus) -> String {
     match status.max_supported > status.level {
         true => format!(

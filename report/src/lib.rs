@@ -1,8 +1,10 @@
-//! Cluster status as data and text, shared by `tenfour status`, its check, the exporter and the
-//! gateway's console. Also implements operator actions on nodes, with their safety checks.
+//! Cluster status as data and text, shared by `tenfour status`, `tenfour status --check`, the
+//! exporter and the gateway's console. Also implements operator actions on nodes, with their safety
+//! checks.
 //!
-//! Start at [`model`], which collects the health model that all of them render. [`verdict`] rates
-//! it, [`overview`] presents the cluster, and [`node_actions`] has the operator actions.
+//! Start at [`model`], which collects the health model that all of these tools display. [`verdict`]
+//! rates the health, [`overview`] adds the rest of the cluster's status, and [`node_actions`] has
+//! the operator actions.
 
 pub mod backups;
 pub mod disks;

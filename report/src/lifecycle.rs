@@ -4,22 +4,22 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::index::LifecycleScanProgress;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tokio::time::timeout;
 
-/// Keeps a leaderless group, which does not respond, from blocking the report on the others.
+/// Time limit for each group's query, so that a group without a leader does not delay the report.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The latest lifecycle round of each metadata group that has run one.
+/// The progress of the latest daily lifecycle scan in each metadata group that has run one.
 #[derive(Default)]
 pub struct LifecycleProgress {
-    rounds: Vec<LifecycleRound>,
+    rounds: Vec<LifecycleScanProgress>,
 }
 
 impl LifecycleProgress {
-    /// Queries all groups, and skips those that fail or time out. Empty during an upgrade from a
-    /// version without lifecycle rules.
+    /// Queries all metadata groups, and skips those that fail or time out. The result is empty
+    /// during an upgrade from a release without lifecycle rules.
     pub async fn fetch(metadata: &Metadata) -> Self {
         let queries = metadata.index_groups().into_iter().map(async |group| {
             let response =
@@ -36,35 +36,34 @@ impl LifecycleProgress {
         }
     }
 
-    /// Returns the midnight at which the latest round started, in milliseconds since the Unix
-    /// epoch.
+    /// Returns the midnight at which the latest scan started, in milliseconds since the Unix epoch.
     pub fn midnight_ms(&self) -> Option<u64> {
-        self.rounds.iter().map(|round| round.midnight_ms).max()
+        self.rounds.iter().map(|scan| scan.midnight_ms).max()
     }
 
-    /// Returns the number of groups that have finished the latest round.
-    pub fn groups_done(&self) -> usize {
+    /// Returns the number of groups that have finished the latest scan.
+    pub fn finished_group_count(&self) -> usize {
         let latest_midnight_ms = self.midnight_ms();
         self.rounds
             .iter()
-            .filter(|round| round.is_done && Some(round.midnight_ms) == latest_midnight_ms)
+            .filter(|scan| scan.is_done && Some(scan.midnight_ms) == latest_midnight_ms)
             .count()
     }
 
-    fn sum_latest_round(&self, field: impl Fn(&LifecycleRound) -> u64) -> u64 {
+    fn sum_latest_scan(&self, get_field: impl Fn(&LifecycleScanProgress) -> u64) -> u64 {
         let latest_midnight_ms = self.midnight_ms();
         self.rounds
             .iter()
-            .filter(|round| Some(round.midnight_ms) == latest_midnight_ms)
-            .map(field)
+            .filter(|scan| Some(scan.midnight_ms) == latest_midnight_ms)
+            .map(get_field)
             .sum()
     }
 
-    /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first round.
+    /// Formats the lifecycle line of `tenfour status`, or returns `None` before the first scan.
     /// `format_date` formats milliseconds since the Unix epoch.
     pub fn to_text(&self, format_date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = format_date(self.midnight_ms()?);
-        let (done_groups, total_groups) = (self.groups_done(), self.rounds.len());
+        let (done_groups, total_groups) = (self.finished_group_count(), self.rounds.len());
         let progress = if done_groups == total_groups {
             "done".to_owned()
         } else {
@@ -73,15 +72,15 @@ impl LifecycleProgress {
         Some(format!(
             "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} \
              removed",
-            self.sum_latest_round(|round| round.rows),
-            self.sum_latest_round(|round| round.removed)
+            self.sum_latest_scan(|round| round.rows),
+            self.sum_latest_scan(|round| round.removed)
         ))
     }
 
     pub fn as_json(&self) -> Value {
         json!(self.midnight_ms().map(|midnight_ms| json!({
-            "midnight_ms": midnight_ms, "groups": self.rounds.len(), "groups_done": self.groups_done(),
-            "rows": self.sum_latest_round(|round| round.rows), "removed": self.sum_latest_round(|round| round.removed),
+            "midnight_ms": midnight_ms, "groups": self.rounds.len(), "groups_done": self.finished_group_count(),
+            "rows": self.sum_latest_scan(|round| round.rows), "removed": self.sum_latest_scan(|round| round.removed),
         })))
     }
 }
@@ -91,28 +90,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_round_is_reported() {
-        let round = |midnight_ms, is_done, rows, removed| LifecycleRound {
+    fn only_the_latest_scan_is_reported() {
+        let scan = |midnight_ms, is_done, rows, removed| LifecycleScanProgress {
             midnight_ms,
             is_done,
             rows,
             removed,
-            ..LifecycleRound::default()
+            ..LifecycleScanProgress::default()
         };
         let day_ms = 86_400_000;
-        let format_date = |ms: u64| format!("day {}", ms / day_ms);
-        let render = |rounds: &[LifecycleRound]| {
+        let format_date = |timestamp_ms: u64| format!("day {}", timestamp_ms / day_ms);
+        let render = |scans: &[LifecycleScanProgress]| {
             LifecycleProgress {
-                rounds: rounds.to_vec(),
+                rounds: scans.to_vec(),
             }
             .to_text(format_date)
         };
         assert_eq!(render(&[]), None);
         assert_eq!(
             render(&[
-                round(2 * day_ms, true, 7, 1),
-                round(2 * day_ms, false, 5, 2),
-                round(day_ms, true, 100, 100)
+                scan(2 * day_ms, true, 7, 1),
+                scan(2 * day_ms, false, 5, 2),
+                scan(day_ms, true, 100, 100)
             ])
             .as_deref(),
             Some(
@@ -120,7 +119,8 @@ mod tests {
                  removed"
             )
         );
-        let line = render(&[round(day_ms, true, 7, 0)]).expect("a line");
+        let line =
+            render(&[scan(day_ms, true, 7, 0)]).expect("a finished scan should have a status line");
         assert!(line.contains("day 1 done, 7 "), "{line}");
     }
 }

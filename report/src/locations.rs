@@ -41,14 +41,14 @@ mod tests {
     fn move_is_reported_while_in_progress() {
         assert_eq!((to_text(None), as_json(None)), (None, Value::Null));
         let locations_with_move = |is_cancelled| {
-            let current = GroupMove {
+            let current_move = GroupMove {
                 group: MetaGroupId(2),
                 from: 1,
                 to: 4,
                 is_cancelled,
             };
             Locations {
-                current_move: Some(current),
+                current_move: Some(current_move),
                 ..Locations::default()
             }
         };

@@ -8,7 +8,7 @@ use tenfour_types::MetaGroupId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataGroup {
     pub group: MetaGroupId,
-    /// The leader's replica number.
+    /// The leader's replica id.
     pub leader: Option<u64>,
     /// The leader's term.
     pub term: u64,
@@ -51,7 +51,7 @@ impl MetadataGroup {
     pub fn voters_text(&self) -> String {
         let suffix = match self.voters_catching_up {
             0 => String::new(),
-            count => format!(", {count} catching up"),
+            catching_up_count => format!(", {catching_up_count} catching up"),
         };
         format!("{} of {}{suffix}", self.voters_up_to_date, self.voters)
     }
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(
             leader_lines(&[(1, 2, 7), (3, 2, 7)]),
             ["NONE 7"],
-            "the leader is unreachable"
+            "an unreachable leader should be shown as NONE"
         );
     }
 

@@ -1,9 +1,9 @@
 //! The health model. `tenfour status` (text, JSON and `--check`), the console and the exporter all
 //! render one [`Health`].
 //!
-//! It counts only what is confirmed. A node without a recent heartbeat counts as down before the
-//! failure detector says so, and a metadata group counts as available only after it has served a
-//! linearizable read.
+//! The model counts only what is confirmed. A node without a recent heartbeat counts as down even
+//! before the failure detector marks it down. A metadata group counts as available only after it
+//! has served a linearizable read.
 
 use crate::health::{effective_map, silent_nodes};
 use crate::shapes::Shapes;
@@ -25,20 +25,22 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(NODE_HEARTBEAT_M
 /// Time limits for collecting a [`Health`].
 #[derive(Clone, Copy, Debug)]
 pub struct TimeBudget {
-    /// How long before the start of the collection a heartbeat may have arrived and still count.
+    /// Maximum age that a heartbeat may have when the collection starts. A node whose heartbeats
+    /// are all older counts as silent.
     pub max_heartbeat_age: Duration,
-    /// How long to wait for such a heartbeat from every node, and for a response from every
+    /// How long to wait for a recent heartbeat from every node, and for a response from every
     /// metadata group.
     pub response_timeout: Duration,
-    /// Limit for scanning the stripes with misplaced shards, which the tolerance depends on.
+    /// Time limit for scanning the stripes with misplaced shards (shards that are not on their
+    /// assigned disk). These stripes can lower the fault tolerance.
     pub misplaced_scan_timeout: Duration,
-    /// Limit for scanning all stripes while placement groups are degraded. Affects only the count
-    /// of degraded stripes.
+    /// Time limit for scanning all stripes, which is done only while placement groups are degraded.
+    /// Affects only the count of degraded stripes.
     pub full_scan_timeout: Duration,
 }
 
 impl TimeBudget {
-    /// For an operator who waits for exact numbers.
+    /// Limits for an operator who is willing to wait for exact numbers.
     pub fn thorough() -> Self {
         let scan_timeout = Duration::from_secs(20).scaled();
         Self {
@@ -48,7 +50,7 @@ impl TimeBudget {
         }
     }
 
-    /// For a monitoring system that needs a current tolerance within ten seconds.
+    /// Limits for a monitoring system that needs the current fault tolerance within ten seconds.
     pub fn for_check() -> Self {
         Self {
             max_heartbeat_age: Duration::ZERO,
@@ -58,7 +60,7 @@ impl TimeBudget {
         }
     }
 
-    /// For periodic polling: a healthy cluster is reported without waiting.
+    /// Limits for periodic polling: a healthy cluster is reported without waiting.
     pub fn polling() -> Self {
         Self {
             max_heartbeat_age: Duration::from_millis(2 * NODE_HEARTBEAT_MS).scaled(),
@@ -72,7 +74,7 @@ impl TimeBudget {
 /// The state of a cluster at one moment. [`Verdict`](crate::verdict::Verdict) rates it.
 #[derive(Clone, Debug)]
 pub struct Health {
-    /// The view of nodes, disks and gateways held by the cluster configuration group (group 0).
+    /// Group 0's view of the nodes, disks and gateways.
     pub status: ClusterStatus,
     /// Nodes that are up in the map, but sent no heartbeat in time.
     pub silent_nodes: BTreeSet<NodeId>,
@@ -83,14 +85,14 @@ pub struct Health {
     pub stripes: StripeRedundancy,
     /// The shapes of the stripes.
     pub shapes: Shapes,
-    /// How many more nodes or disks may be lost; `None` if some objects cannot be read, or if there
+    /// How many more nodes or disks can be lost; `None` if some objects cannot be read, or if there
     /// are no placement groups.
     pub tolerance: Option<Tolerance>,
-    /// The metadata replicas.
+    /// Status of the metadata replicas.
     pub metadata: MetadataStatus,
     /// Metadata groups that served no read in time.
     pub unavailable_groups: Vec<MetaGroupId>,
-    /// Undelivered events, by target.
+    /// Undelivered events, by notification target.
     pub event_backlogs: BTreeMap<String, Backlog>,
 }
 
@@ -98,8 +100,8 @@ impl Health {
     /// Queries the cluster. Fails if group 0 is unavailable.
     pub async fn collect(metadata: &Metadata, budget: TimeBudget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
-        let (heartbeats, replicas, responsiveness, events) = futures::join!(
-            await_heartbeats(metadata, budget),
+        let (heartbeats_result, replicas, responsiveness, backlogs_result) = futures::join!(
+            wait_for_heartbeats(metadata, budget),
             metadata.status(),
             join_all(groups.iter().map(|group| is_responsive(
                 metadata,
@@ -108,7 +110,7 @@ impl Health {
             ))),
             timeout(budget.response_timeout, events::fetch_backlogs(metadata)),
         );
-        let (status, silent_nodes) = heartbeats?;
+        let (status, silent_nodes) = heartbeats_result?;
         let shapes = timeout(
             budget.response_timeout,
             Shapes::fetch(metadata, &status.map),
@@ -116,7 +118,7 @@ impl Health {
         .await;
         let shapes = shapes.unwrap_or_else(|_| Shapes::unknown(&status.map));
         let mut health = Self::new(status, silent_nodes, replicas?).with_shapes(shapes);
-        health.event_backlogs = events.unwrap_or_default();
+        health.event_backlogs = backlogs_result.unwrap_or_default();
         let mut available_groups = Vec::new();
         for (group, has_responded) in groups.into_iter().zip(responsiveness) {
             let group_list = if has_responded {
@@ -181,9 +183,9 @@ impl Health {
         }
     }
 
-    /// Adds the result of a scan, which can only lower the tolerance.
+    /// Adds the result of a stripe scan, which can only lower the fault tolerance.
     pub fn with_stripes(self, stripes: StripeRedundancy) -> Self {
-        let map_tolerance = self.tolerance.filter(|_| stripes.unreadable == 0);
+        let map_tolerance = self.tolerance.filter(|_| stripes.unreadable_count == 0);
         let tolerance = map_tolerance.map(|group_tolerance| {
             group_tolerance.min_with(stripes.worst_tolerance.unwrap_or(group_tolerance))
         });
@@ -199,7 +201,7 @@ impl Health {
         self.silent_nodes.contains(&node) || self.status.suspected_nodes.contains(&node)
     }
 
-    /// How many more metadata replicas may be lost; `None` if a group is unavailable.
+    /// How many more metadata replicas can be lost; `None` if a group is unavailable.
     pub fn tolerated_replica_failures(&self) -> Option<usize> {
         self.metadata
             .tolerated_failures()
@@ -218,14 +220,15 @@ impl Health {
 
 /// Waits until every node has a recent heartbeat or the timeout expires. Returns the status, and
 /// the nodes that have no recent heartbeat.
-async fn await_heartbeats(
+async fn wait_for_heartbeats(
     metadata: &Metadata,
     budget: TimeBudget,
 ) -> Result<(ClusterStatus, BTreeSet<NodeId>), ReportError> {
-    let start = Instant::now();
+    let start_time = Instant::now();
     loop {
-        // Measured before the query, so that a slow response cannot make an old heartbeat count.
-        let elapsed = start.elapsed();
+        // Measure the time before the query, so that a slow response cannot make an old heartbeat
+        // count as recent.
+        let elapsed = start_time.elapsed();
         let status = cluster_status(metadata).await?;
         let silent_node_ids = silent_nodes(
             &status,

@@ -1,8 +1,8 @@
 //! Operator actions on nodes, shared by `tenfour admin node` and the console.
 //!
-//! Each action changes the map and returns a description of what follows; the cluster does the
-//! rest. An action that would lose redundancy, space or objects is rejected with the reason, unless
-//! the operator passes an explicit override.
+//! Each action changes the cluster map and returns a message that says what will happen next. The
+//! cluster then moves the data in the background. An action that would reduce redundancy, overfill
+//! nodes or lose objects is rejected with a reason, unless the operator passes an override flag.
 
 use crate::ReportError;
 use crate::health::{is_unreadable, planned_node_tolerance};
@@ -17,13 +17,13 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{DiskId, NodeId};
 use thiserror::Error;
 
-/// Maximum percentage of the remaining capacity that an action may fill.
+/// An action may fill at most this percentage of the capacity of the nodes that receive the data.
 const FILL_PERCENT_MAX: u64 = 90;
 
 /// The flag that an operator must pass to confirm a risky action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OverrideFlag {
-    /// Accepts reduced redundancy or space, or the loss of a dead node's copies.
+    /// Accepts reduced redundancy, overfull nodes, or the loss of a dead node's shards.
     Force,
     /// Accepts the loss of objects.
     AcceptLoss,
@@ -55,7 +55,7 @@ pub enum NodeActionError {
     NeedsOverride {
         /// The risk, and what to do instead.
         reason: String,
-        /// The flag that confirms it.
+        /// The flag that confirms the action.
         flag: OverrideFlag,
     },
     /// The action is not possible yet.
@@ -68,7 +68,7 @@ pub enum NodeActionError {
     #[error("{0}")]
     Impossible(String),
     /// The metadata service rejected the command.
-    #[error("rejected: {0}")]
+    #[error("the metadata service rejected the command: {0}")]
     Rejected(#[from] ClusterRejection),
     /// A request to the cluster failed.
     #[error(transparent)]
@@ -89,15 +89,15 @@ async fn commit_cluster_command(
     Ok(())
 }
 
-/// Admits waiting nodes, or cancels their drain.
-pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, NodeActionError> {
-    let node_list = describe_nodes(&nodes);
-    commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
+/// Admits nodes that are waiting to join, or cancels the drain of nodes that are draining.
+pub async fn add(metadata: &Metadata, node_ids: Vec<NodeId>) -> Result<String, NodeActionError> {
+    let node_list = describe_nodes(&node_ids);
+    commit_cluster_command(metadata, ClusterCommand::AdmitNodes { nodes: node_ids }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
         "{node_list} let in: {} of {} slots will move; `tenfour status` shows the progress",
         pending_slots(&map),
-        total_slots(&map)
+        total_slot_count(&map)
     ))
 }
 
@@ -108,7 +108,7 @@ pub async fn drain(
     force: bool,
 ) -> Result<String, NodeActionError> {
     let node_number = node.0;
-    let needs_override = |reason: String| NodeActionError::NeedsOverride {
+    let override_error = |reason: String| NodeActionError::NeedsOverride {
         reason,
         flag: OverrideFlag::Force,
     };
@@ -127,7 +127,7 @@ pub async fn drain(
         planned_node_tolerance(&drained_map, widest),
     );
     if drained_tolerance < current_tolerance && !force {
-        return Err(needs_override(format!(
+        return Err(override_error(format!(
             "without node {node_number}, some objects would survive the loss of {} nodes instead of \
              {}: add a node first",
             drained_tolerance.map_or("no more".to_owned(), |tolerance| tolerance.to_string()),
@@ -137,19 +137,19 @@ pub async fn drain(
     let (used_bytes, capacity_bytes) =
         (stored_bytes(metadata).await?, usable_capacity(&drained_map));
     if used_bytes > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
-        return Err(needs_override(format!(
-            "the other nodes have a capacity of {}, but {} are stored: add a node first",
+        return Err(override_error(format!(
+            "the other nodes would be too full: their capacity is {}, and the cluster stores {}; add a node first",
             ByteSize(capacity_bytes),
             ByteSize(used_bytes)
         )));
     }
     commit_cluster_command(metadata, ClusterCommand::DrainNode { node }).await?;
-    let slot_count = map.slots_referencing(&node_disks(&map, node)) as u64;
+    let slot_count = map.count_slots_referencing(&node_disks(&map, node)) as u64;
     Ok(format!(
-        "draining node {node_number}: {slot_count} of {} slots will move, about {}; it keeps serving \
-         until they are complete on other nodes",
-        total_slots(&map),
-        ByteSize(used_bytes / (total_slots(&map) as u64).max(1) * slot_count)
+        "draining node {node_number}: {slot_count} of {} slots (about {}) will move; the node keeps serving \
+         its shards until they have been copied to other nodes",
+        total_slot_count(&map),
+        ByteSize(used_bytes / (total_slot_count(&map) as u64).max(1) * slot_count)
     ))
 }
 
@@ -167,19 +167,20 @@ pub async fn replace(
             new_node.0
         )));
     }
-    let slot_count = map.slots_referencing(&node_disks(&map, old_node)) as u64;
-    let bytes = stored_bytes(metadata).await? / (total_slots(&map) as u64).max(1) * slot_count;
+    let slot_count = map.count_slots_referencing(&node_disks(&map, old_node)) as u64;
+    let bytes_to_move =
+        stored_bytes(metadata).await? / (total_slot_count(&map) as u64).max(1) * slot_count;
     let new_disks = map.disks.values().filter(|disk| disk.node == new_node);
     let capacity_bytes = new_disks
         .map(|disk| u64::from(disk.weight) << 30)
         .sum::<u64>();
-    if bytes > capacity_bytes / 100 * FILL_PERCENT_MAX {
+    if bytes_to_move > capacity_bytes / 100 * FILL_PERCENT_MAX {
         return Err(NodeActionError::Impossible(format!(
-            "node {} has a capacity of {}, but node {} holds {}",
+            "node {} is too small: it has a capacity of {}, and node {} holds {}",
             new_node.0,
             ByteSize(capacity_bytes),
             old_node.0,
-            ByteSize(bytes)
+            ByteSize(bytes_to_move)
         )));
     }
     commit_cluster_command(
@@ -191,14 +192,14 @@ pub async fn replace(
     )
     .await?;
     Ok(format!(
-        "node {} is replacing node {}: {slot_count} slots, about {}",
+        "node {} is replacing node {}: {slot_count} placement group slots (about {}) will move",
         new_node.0,
         old_node.0,
-        ByteSize(bytes)
+        ByteSize(bytes_to_move)
     ))
 }
 
-/// Returns a node to service. It must have been marked out, and its disks must be intact.
+/// Returns a node to service. The node must have been marked out, and its disks must be intact.
 pub async fn return_to_service(
     metadata: &Metadata,
     node: NodeId,
@@ -211,7 +212,10 @@ pub async fn return_to_service(
         },
     )
     .await?;
-    Ok(format!("node {} is returned to service: start it", node.0))
+    Ok(format!(
+        "node {} has been returned to service: start it now",
+        node.0
+    ))
 }
 
 /// Declares a node and its disks lost, so that its shards are rebuilt elsewhere.
@@ -238,8 +242,8 @@ pub async fn declare_lost(
             flag: OverrideFlag::AcceptLoss,
         });
     }
-    // Mark the node out first, or the slots of one disk could move to another disk of the same
-    // node.
+    // Mark the node out before its disks are marked lost. Otherwise the slots of one disk could
+    // move to another disk of the same node.
     commit_cluster_command(
         metadata,
         ClusterCommand::SetNodeState {
@@ -252,33 +256,33 @@ pub async fn declare_lost(
         commit_cluster_command(metadata, ClusterCommand::PoisonDisk { disk }).await?;
     }
     Ok(format!(
-        "node {node_number} is declared lost: its shards are being rebuilt on the other nodes"
+        "node {node_number} has been declared lost: its shards are being rebuilt on the other nodes"
     ))
 }
 
-/// Closes a node that no placement group uses, so that no new object can have a shard on it.
-/// Returns its disks.
+/// Closes a node to new shards, in preparation for its removal. Fails if a placement group still
+/// uses the node. Returns the node's disks.
 pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, NodeActionError> {
     let node_number = node.0;
     let map = metadata.refresh_map().await?;
     let state = node_state(&map, node)?;
     let disks = node_disks(&map, node);
-    let slot_count = map.slots_referencing(&disks);
+    let slot_count = map.count_slots_referencing(&disks);
     if slot_count > 0 {
-        let usage_text =
+        let still_used_text =
             format!("node {node_number} is still used by {slot_count} placement group slots");
         return Err(if is_leaving(&map, node) {
             NodeActionError::NotYet {
-                reason: format!("{usage_text}: they are being moved"),
+                reason: format!("{still_used_text}: they are being moved"),
                 retry_hint: "try again later",
             }
         } else if state == NodeState::Up {
             NodeActionError::Impossible(format!(
-                "{usage_text}: drain it first with `tenfour admin node drain {node_number}`"
+                "{still_used_text}: drain it first with `tenfour admin node drain {node_number}`"
             ))
         } else {
             NodeActionError::Impossible(format!(
-                "{usage_text}: start it and drain it or, if its disks are lost, run `tenfour admin \
+                "{still_used_text}. Start the node and drain it. If its disks are lost, run `tenfour admin \
                  node remove {node_number} --force`"
             ))
         });
@@ -287,8 +291,8 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<DiskId>, Nod
     Ok(disks)
 }
 
-/// Fails if these disks hold misplaced shards, for example as substitutes for a node that is
-/// briefly down.
+/// Fails if these disks hold misplaced shards. A disk gets such shards when it substitutes for a
+/// node that is briefly down.
 pub async fn ensure_no_misplaced_shards(
     metadata: &Metadata,
     node: NodeId,
@@ -296,10 +300,10 @@ pub async fn ensure_no_misplaced_shards(
 ) -> Result<(), NodeActionError> {
     match count_misplaced_shards(metadata, disks).await? {
         0 => Ok(()),
-        count => {
+        shard_count => {
             let reason = format!(
-                "node {} still holds {count} misplaced shards, which are being moved to their \
-                 home disks",
+                "node {} still holds {shard_count} misplaced shards, which are being moved to their \
+                 assigned disks",
                 node.0
             );
             Err(NodeActionError::NotYet {
@@ -310,11 +314,11 @@ pub async fn ensure_no_misplaced_shards(
     }
 }
 
-/// Permanently removes a closed node that holds no needed data.
+/// Permanently removes a node that [`close`] has closed and that holds no needed data.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     commit_cluster_command(metadata, ClusterCommand::RemoveNode { node }).await?;
     Ok(format!(
-        "node {} is removed: it holds no data that is still needed",
+        "node {} has been removed; it held no data that is still needed",
         node.0
     ))
 }
@@ -326,8 +330,8 @@ pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeAct
     remove_closed(metadata, node).await
 }
 
-/// Whether a node's slots are moving elsewhere. False while it is only down, since it is expected
-/// back.
+/// Whether a node's slots are moving to other nodes. False for a node that is merely down, since it
+/// is expected to return.
 pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
     map.nodes
         .get(&node)
@@ -343,7 +347,7 @@ pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActio
     let state = map.nodes.get(&node).map(|node| node.state);
     state.ok_or_else(|| {
         NodeActionError::Impossible(format!(
-            "the cluster has no node {}; `tenfour status` lists them",
+            "the cluster has no node {}; `tenfour status` lists the nodes",
             node.0
         ))
     })
@@ -372,11 +376,12 @@ pub fn describe_nodes(nodes: &[NodeId]) -> String {
     )
 }
 
-fn total_slots(map: &ClusterMap) -> usize {
+fn total_slot_count(map: &ClusterMap) -> usize {
     map.groups.len() * TOTAL_SHARDS
 }
 
-/// Returns the usable capacity of the disks that accept shards, taking their weights as GiB.
+/// Returns the usable capacity, in bytes, of the disks that accept shards. A disk's weight is its
+/// size in GiB.
 fn usable_capacity(map: &ClusterMap) -> u64 {
     let mut bytes_per_node: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (_, disk) in map.disks.iter().filter(|(id, _)| map.accepts_shards(**id)) {
@@ -396,11 +401,11 @@ mod tests {
 
     #[test]
     fn down_node_is_not_leaving() {
-        let is_leaving_with = |state, disk_state| {
+        let is_leaving_in_states = |node_state, disk_state| {
             let node = Node {
                 endpoints: Vec::new(),
                 rack: "rack-1".to_owned(),
-                state,
+                state: node_state,
             };
             let disk = Disk {
                 node: NodeId(1),
@@ -415,18 +420,18 @@ mod tests {
             is_leaving(&map, NodeId(1))
         };
         assert!(
-            !is_leaving_with(NodeState::Up, DiskState::Up)
-                && !is_leaving_with(NodeState::Down, DiskState::Up)
+            !is_leaving_in_states(NodeState::Up, DiskState::Up)
+                && !is_leaving_in_states(NodeState::Down, DiskState::Up)
         );
         assert!(
-            is_leaving_with(NodeState::Out, DiskState::Up)
-                && is_leaving_with(NodeState::Down, DiskState::Draining)
+            is_leaving_in_states(NodeState::Out, DiskState::Up)
+                && is_leaving_in_states(NodeState::Down, DiskState::Draining)
         );
     }
 
     #[test]
     fn risky_action_names_its_override_flag() {
-        let needs_override = |flag| {
+        let error_text = |flag| {
             NodeActionError::NeedsOverride {
                 reason: "add a node first".to_owned(),
                 flag,
@@ -434,11 +439,11 @@ mod tests {
             .to_string()
         };
         assert_eq!(
-            needs_override(OverrideFlag::Force),
+            error_text(OverrideFlag::Force),
             "add a node first, or pass --force"
         );
         assert_eq!(
-            needs_override(OverrideFlag::AcceptLoss),
+            error_text(OverrideFlag::AcceptLoss),
             "add a node first; pass --accept-loss to proceed anyway"
         );
     }

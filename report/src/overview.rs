@@ -22,9 +22,9 @@ use tenfour_types::{DiskId, NodeId};
 /// How thoroughly the stripes are scanned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ScanDepth {
-    /// With [`TimeBudget::thorough`].
+    /// Scans with the limits of [`TimeBudget::thorough`].
     Thorough,
-    /// With [`TimeBudget::polling`].
+    /// Scans with the limits of [`TimeBudget::polling`].
     Quick,
 }
 
@@ -41,7 +41,8 @@ pub struct Overview {
     pub remaining_moves: RemainingMoves,
     /// The metadata group split in progress, if any.
     pub splits: Splits,
-    /// The replicas that host each metadata group. `None` means that every replica hosts all.
+    /// The replicas that host each metadata group. `None` means that every replica hosts every
+    /// group.
     pub locations: Option<Locations>,
 }
 
@@ -72,7 +73,7 @@ impl Overview {
                 if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
                     RemainingMoves::fetch(metadata, &status.map).await?
                 } else {
-                    // Includes garbage that is not collected yet, which is acceptable for an
+                    // The disks' usage includes uncollected garbage, which is acceptable for an
                     // estimate.
                     let stored_bytes = status
                         .disks
@@ -80,7 +81,7 @@ impl Overview {
                         .flatten()
                         .map(|disk| disk.used_bytes)
                         .sum();
-                    RemainingMoves::estimated(metadata, &status.map, stored_bytes).await?
+                    RemainingMoves::estimate(metadata, &status.map, stored_bytes).await?
                 };
             Ok(Self {
                 health,
@@ -122,8 +123,8 @@ impl Overview {
             "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
             "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
             "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),
-            "stripes_below_full_width": stripes.degraded,
-            "stripes_unreadable": stripes.unreadable,
+            "stripes_below_full_width": stripes.degraded_count,
+            "stripes_unreadable": stripes.unreadable_count,
             "worst_stripe_survives": stripes.worst_tolerance.map(|worst| worst.nodes),
             "stripes_counted_all": stripes.is_complete,
             "stripe_counts_exact": stripes.has_exact_counts,
@@ -159,7 +160,8 @@ impl Overview {
         })
     }
 
-    /// Fields reported by the node are null until its first heartbeat.
+    /// Returns a disk as JSON. The fields that its node reports are null until the node's first
+    /// heartbeat.
     fn disk_json(&self, id: DiskId, disk: &Disk) -> Value {
         let disk_status = self
             .health

@@ -12,7 +12,7 @@ use tenfour_placement::{ClusterMap, DiskState, next_moves};
 use tenfour_types::NodeId;
 use tenfour_types::limits::TOTAL_SHARDS;
 
-/// The slots still to move, and the estimated time.
+/// The placement group slots that still have to move, and the rate at which they move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RemainingMoves {
     /// Slots whose shards are being moved.
@@ -32,7 +32,7 @@ impl RemainingMoves {
     }
 
     /// Like `fetch`, but uses `total_bytes` instead of scanning the stripes.
-    pub async fn estimated(
+    pub async fn estimate(
         metadata: &Metadata,
         map: &ClusterMap,
         total_bytes: u64,
@@ -102,8 +102,8 @@ impl RemainingMoves {
     }
 }
 
-/// Returns the configured rate limit and the measured rate, or defaults if the cluster's level does
-/// not support them.
+/// Returns the configured rate limit and the measured rate, or defaults if the cluster's feature
+/// level does not support them.
 pub async fn fetch_rates(metadata: &Metadata) -> Result<Rebalancing, ReportError> {
     match metadata.cluster_query(ClusterQuery::Rebalancing).await {
         Ok(ClusterResponse::Rebalancing(rebalancing)) => Ok(rebalancing),
@@ -127,13 +127,13 @@ pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
 
 /// Returns a reminder about nodes that are waiting for admission, if any.
 pub fn describe_pending_nodes(map: &ClusterMap) -> Option<String> {
-    let nodes: Vec<String> = pending_nodes(map)
+    let node_numbers: Vec<String> = pending_nodes(map)
         .iter()
         .map(|node| node.0.to_string())
         .collect();
-    let nodes = Some(nodes.join(" ")).filter(|nodes| !nodes.is_empty())?;
+    let node_list = Some(node_numbers.join(" ")).filter(|nodes| !nodes.is_empty())?;
     Some(format!(
-        "new disks are waiting to be added: run `tenfour admin node add {nodes}`"
+        "new disks are waiting to be added: run `tenfour admin node add {node_list}`"
     ))
 }
 
@@ -148,27 +148,30 @@ mod tests {
             RemainingMoves::default().to_text(),
             "rebalancing: nothing to move"
         );
-        let mut remaining = RemainingMoves {
+        let mut remaining_moves = RemainingMoves {
             moving_slots: 3,
             waiting_slots: 4,
             bytes: 600 << 20,
             rates: Rebalancing::default(),
         };
         let text = "rebalancing: 3 slots moving, 4 queued, about 600MiB";
-        assert_eq!(remaining.to_text(), format!("{text}; time left unknown"));
-        remaining.rates.bytes_per_second = Some(2 << 20);
         assert_eq!(
-            remaining.to_text(),
+            remaining_moves.to_text(),
+            format!("{text}; time left unknown")
+        );
+        remaining_moves.rates.bytes_per_second = Some(2 << 20);
+        assert_eq!(
+            remaining_moves.to_text(),
             format!("{text} at 2MiB/s; about 5 min left")
         );
-        remaining.rates.limits = RebalanceRate {
+        remaining_moves.rates.limits = RebalanceRate {
             slots: Some(0),
             bytes_per_second: None,
         };
-        assert!(remaining.to_text().contains("PAUSED"));
-        remaining.waiting_slots = 0;
+        assert!(remaining_moves.to_text().contains("PAUSED"));
+        remaining_moves.waiting_slots = 0;
         assert!(
-            remaining.to_text().ends_with("about 5 min left"),
+            remaining_moves.to_text().ends_with("about 5 min left"),
             "moves in progress continue while paused"
         );
     }

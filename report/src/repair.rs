@@ -16,8 +16,9 @@ pub fn sum(status: &ClusterStatus) -> RepairProgress {
     total
 }
 
-/// Estimates the remaining repair time as that of the slowest node, at current rates. `None` if no
-/// node is rebuilding, or if no shard has been rebuilt yet from which to estimate the size.
+/// Estimates the remaining repair time as that of the slowest node, at current rates. Returns
+/// `None` if shards are left but no node is rebuilding. Also returns `None` until a shard has been
+/// rebuilt, because the average shard size is then unknown.
 pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     let total = sum(status);
     if total.shards_left == 0 {
@@ -32,7 +33,7 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
         .bytes_per_second
         .checked_div(active_nodes.count() as u64)?;
     let node_seconds_left = |progress: &RepairProgress| {
-        // Assume the average rate for a node that is between rounds.
+        // A node that is between repair passes reports no rate. Assume the average rate for it.
         let rate = if progress.bytes_per_second > 0 {
             progress.bytes_per_second
         } else {
@@ -89,7 +90,7 @@ mod tests {
 
     #[test]
     fn slowest_node_determines_remaining_time() {
-        let node = |shards_left, bytes_per_second| RepairProgress {
+        let progress = |shards_left, bytes_per_second| RepairProgress {
             shards_left,
             shards_rebuilt: 10,
             bytes_rebuilt: 10_000,
@@ -105,19 +106,19 @@ mod tests {
         };
         assert_eq!(estimate(&[]), Some(0));
         assert_eq!(
-            estimate(&[node(100, 1000), node(100, 500), node(0, 0)]),
+            estimate(&[progress(100, 1000), progress(100, 500), progress(0, 0)]),
             Some(200)
         );
         assert_eq!(
-            estimate(&[node(100, 1000), node(300, 0)]),
+            estimate(&[progress(100, 1000), progress(300, 0)]),
             Some(300),
             "an idle node is assumed to have the average rate"
         );
-        assert_eq!(estimate(&[node(100, 0)]), None, "no node is rebuilding");
+        assert_eq!(estimate(&[progress(100, 0)]), None, "no node is rebuilding");
         let fresh_progress = RepairProgress {
             shards_rebuilt: 0,
             bytes_rebuilt: 0,
-            ..node(100, 1000)
+            ..progress(100, 1000)
         };
         assert_eq!(estimate(&[fresh_progress]), None);
     }

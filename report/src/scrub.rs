@@ -5,9 +5,9 @@ use tenfour_metadata_client::api::cluster::{ClusterStatus, ScrubProgress};
 
 /// Combines the scrub progress of all nodes.
 pub fn sum(status: &ClusterStatus) -> ScrubProgress {
-    let (fulfilled, ended_seconds_ago) = (u64::MAX, Some(0));
+    let (completed_request, ended_seconds_ago) = (u64::MAX, Some(0));
     let mut total = ScrubProgress {
-        completed_request: fulfilled,
+        completed_request,
         ended_seconds_ago,
         ..ScrubProgress::default()
     };
@@ -29,7 +29,7 @@ pub fn sum(status: &ClusterStatus) -> ScrubProgress {
     total
 }
 
-/// Shards that were damaged, unreadable or missing since the nodes started.
+/// Returns the number of shards found damaged, unreadable or missing since the nodes started.
 pub fn bad_shards(total: &ScrubProgress) -> u64 {
     total.damaged + total.unreadable + total.missing
 }
@@ -37,7 +37,7 @@ pub fn bad_shards(total: &ScrubProgress) -> u64 {
 /// Returns the line for `tenfour status`.
 pub fn to_text(total: &ScrubProgress) -> String {
     let activity = match total.disks_in_progress {
-        0 => "resting".to_owned(),
+        0 => "idle".to_owned(),
         disk_count => {
             let percent = 100 * total.bytes_read / total.bytes_to_read.max(1);
             format!("scanning {disk_count} disks, {percent} % done")
@@ -87,7 +87,7 @@ mod tests {
         };
         assert_eq!(
             to_text(&idle_progress),
-            "scrub: resting; every disk was fully scanned within the last 3 days; bad shards \
+            "scrub: idle; every disk was fully scanned within the last 3 days; bad shards \
              since the nodes started: 0, awaiting repair: 0"
         );
         let (bytes_read, bytes_to_read) = (50, 200);

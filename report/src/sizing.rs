@@ -10,7 +10,7 @@ pub fn warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<Strin
         let disk_tolerance_text = match tolerance.disks {
             0 => "It does not survive the loss of a disk either".to_owned(),
             1 => "It survives the loss of any 1 disk".to_owned(),
-            disks => format!("It survives the loss of any {disks} disks"),
+            disk_count => format!("It survives the loss of any {disk_count} disks"),
         };
         warnings.push(format!(
             "warning: this cluster does not survive the loss of a host: that takes two or more \
@@ -19,7 +19,7 @@ pub fn warnings(tolerance: Tolerance, replica_count: Option<usize>) -> Vec<Strin
     }
     if let Some(replica_count @ 1..=2) = replica_count {
         warnings.push(format!(
-            "warning: the metadata does not survive the loss of a replica or its disk: that takes \
+            "warning: the metadata does not survive the loss of a replica or its disk. To do so, it needs \
              three replicas, and this cluster has {replica_count}."
         ));
     }

@@ -11,8 +11,8 @@ use tenfour_placement::{ClusterMap, DiskState, NodeState, free_capacity_by_disk}
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId};
 
-/// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty, because a record that does not fit
-/// at the end of a segment goes into the next.
+/// `1 / UNUSABLE_DIVISOR` of each disk is assumed to stay empty. The ends of segments go unused,
+/// because a record that does not fit there goes into the next segment.
 const UNUSABLE_DIVISOR: u64 = 64;
 
 /// Combined usage of a set of disks, excluding those that are out of service.
@@ -38,7 +38,7 @@ impl<'a> SpaceUsage<'a> {
         Self::sum(status, |reporting_node, _| reporting_node == node)
     }
 
-    /// Sums the nodes' latest reports.
+    /// Sums the disks that `is_included` selects, from the nodes' latest reports.
     fn sum(status: &'a ClusterStatus, is_included: impl Fn(NodeId, DiskId) -> bool) -> Self {
         let reports = status.disks.iter();
         let disks = reports.flat_map(|(node, disks)| disks.iter().map(|disk| (*node, disk)));
@@ -75,23 +75,24 @@ fn accepts_shards(map: &ClusterMap, node: NodeId, disk: DiskId) -> bool {
             .is_some_and(|disk| disk.state == DiskState::Up)
 }
 
-/// Bytes of objects that can still be stored.
+/// The remaining capacity for object data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ObjectSpace {
-    /// Bytes until PUTs are rejected.
+    /// Object bytes that can be stored before PUTs are rejected.
     pub total_bytes: u64,
-    /// The part of `total_bytes` that can be stored with the same node tolerance as when no disk is
-    /// full.
+    /// The part of `total_bytes` that can be stored at full fault tolerance. Beyond that, some
+    /// disks are full, and new objects survive fewer node losses.
     pub full_width_bytes: u64,
 }
 
 /// Estimates how many object bytes can still be stored, from each disk's free space.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
-    let node_free_bytes = |(node, targets): (&NodeId, &Vec<DiskStatus>)| {
-        let writable_disks = targets
+    let node_free_bytes = |(node, disks): (&NodeId, &Vec<DiskStatus>)| {
+        let writable_disks = disks
             .iter()
             .filter(|disk| disk.healthy && accepts_shards(&status.map, *node, disk.disk));
-        Some(writable_disks.map(free_bytes).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
+        Some(writable_disks.map(free_bytes).collect::<Vec<_>>())
+            .filter(|free_bytes_by_disk| !free_bytes_by_disk.is_empty())
     };
     let shape = status.map.shape();
     let space = free_capacity_by_disk(
@@ -131,8 +132,8 @@ fn used_fraction(used_bytes: u64, capacity_bytes: u64) -> f64 {
 
 /// Returns the line for `tenfour status`.
 pub fn to_text(status: &ClusterStatus) -> String {
-    let space = SpaceUsage::for_cluster(status);
-    let (Some(percent), Some((node, disk))) = (space.used_percent(), space.fullest_disk) else {
+    let usage = SpaceUsage::for_cluster(status);
+    let (Some(percent), Some((node, disk))) = (usage.used_percent(), usage.fullest_disk) else {
         return "space: no disk in service has reported yet".to_owned();
     };
     let object_space = object_bytes_left(status);
@@ -151,7 +152,7 @@ pub fn to_text(status: &ClusterStatus) -> String {
     };
     format!(
         "space: {percent:.1} % of {} used, {capacity_text}; the fullest disk, {} of {node}: {:.1} %",
-        ByteSize(space.capacity_bytes),
+        ByteSize(usage.capacity_bytes),
         disk.disk,
         fill_ratio(disk) * 100.0
     )
@@ -159,11 +160,11 @@ pub fn to_text(status: &ClusterStatus) -> String {
 
 /// Returns the machine-readable form.
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let (space, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
+    let (usage, object_space) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({
-        "used_bytes": space.used_bytes, "capacity_bytes": space.capacity_bytes,
+        "used_bytes": usage.used_bytes, "capacity_bytes": usage.capacity_bytes,
         "object_bytes_left": object_space.total_bytes, "object_bytes_left_at_full_width": object_space.full_width_bytes,
-        "fullest": space.fullest_disk.map(|(node, target)| json!({
+        "fullest": usage.fullest_disk.map(|(node, target)| json!({
             "node": node.0, "target": target.disk.0, "used_percent": fill_ratio(target) * 100.0,
         })),
     })
@@ -176,7 +177,7 @@ mod tests {
     use tenfour_placement::{Disk, Node};
 
     #[test]
-    fn ineligible_disks_add_no_capacity_and_fullest_is_named() {
+    fn unhealthy_draining_and_out_disks_add_no_capacity_and_fullest_disk_is_reported() {
         let gib = 1 << 30;
         let disk_status = |id, capacity_gib: u64, healthy| DiskStatus {
             disk: DiskId(id),
@@ -247,7 +248,7 @@ mod tests {
     #[test]
     fn free_space_on_too_few_disks_is_unusable() {
         let mut map = ClusterMap::default();
-        let status = |map: &ClusterMap, used: [u64; 14]| {
+        let status = |map: &ClusterMap, used_mib_by_node: [u64; 14]| {
             let disk = |(id, used_mib): (u32, u64)| DiskStatus {
                 disk: DiskId(id),
                 healthy: true,
@@ -257,7 +258,7 @@ mod tests {
                 flushes: 0,
             };
             let reports = (1..)
-                .zip(used)
+                .zip(used_mib_by_node)
                 .map(|node_usage| (NodeId(node_usage.0), vec![disk(node_usage)]));
             ClusterStatus {
                 map: Arc::new(map.clone()),

@@ -9,8 +9,8 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, In
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
-/// Returns the split in progress and the split threshold, or defaults if the cluster's level does
-/// not support splits.
+/// Returns the split in progress and the split threshold, or defaults if the cluster's feature
+/// level does not support splits.
 pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
         Ok(ClusterResponse::Splits(splits)) => Ok(splits),
@@ -25,14 +25,16 @@ pub fn to_text(splits: &Splits) -> Option<String> {
         parent,
         child,
         phase,
-        replicas_with_copy: copied,
+        replicas_with_copy,
     } = splits.current.as_ref()?;
     let progress = match phase {
-        SplitPhase::Copying => format!("{} replicas have a copy", copied.len()),
-        SplitPhase::Bootstrapping => format!("{child} now owns half of its keys and is starting"),
+        SplitPhase::Copying => format!("{} replicas have a copy", replicas_with_copy.len()),
+        SplitPhase::Bootstrapping => {
+            format!("the new group {child} owns half of the keys and is starting")
+        }
         SplitPhase::Trimming => {
             format!(
-                "{child} now owns half of its keys; both are deleting the rows they no longer own"
+                "the new group {child} owns half of the keys; both groups are deleting the rows they no longer own"
             )
         }
     };
@@ -87,15 +89,15 @@ mod tests {
     #[test]
     fn split_is_reported_while_in_progress() {
         assert_eq!(to_text(&Splits::default()), None);
-        let (parent, child, copied) = (MetaGroupId(2), MetaGroupId(3), [1, 3].into());
-        let current = Some(Split {
+        let (parent, child, replicas_with_copy) = (MetaGroupId(2), MetaGroupId(3), [1, 3].into());
+        let current_split = Some(Split {
             parent,
             child,
             phase: SplitPhase::Copying,
-            replicas_with_copy: copied,
+            replicas_with_copy,
         });
         let splits = Splits {
-            current,
+            current: current_split,
             objects_max: Some(5),
         };
         assert_eq!(

@@ -10,14 +10,14 @@ use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::{DiskId, MetaGroupId, Scaled, StripeId, StripeRow};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Rows per query: the maximum for one response. That many rows take at most about 1.5 MB of a 4
-/// MiB message.
+/// Rows per query: the maximum for one response. That many rows take at most about 1.5 MB, well
+/// within the message limit of 4 MiB.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
-/// After this time, a count stops and returns its partial result.
+/// Time after which `stored_bytes` stops scanning and returns a partial sum.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns all stripes in id order. Merges the two rows of a stripe that is shared after a metadata
-/// group split.
+/// Returns all stripes in id order. After a metadata group split, a stripe may have a row in both
+/// groups; these rows are merged.
 pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
     let mut rows = Vec::new();
     for group in metadata.index_groups() {
@@ -73,7 +73,8 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     Ok(bytes)
 }
 
-/// Counts the misplaced shards on these disks.
+/// Counts the misplaced shards on these disks, which are shards whose assigned disk is a different
+/// one.
 pub async fn count_misplaced_shards(
     metadata: &Metadata,
     disks: &[DiskId],
@@ -99,8 +100,8 @@ pub async fn count_misplaced_shards(
                     .count();
             }
         }
-        // Retry if a group was split during the scan, since rows may have been missed in both
-        // halves.
+        // Retry if a group was split during the scan, since the scan may have missed the rows that
+        // moved to the new group.
         if metadata.index_groups() == groups {
             return Ok(count);
         }
@@ -124,7 +125,7 @@ pub async fn fetch_page(
 pub(crate) async fn is_responsive(
     metadata: &Metadata,
     group: MetaGroupId,
-    time_limit: Duration,
+    response_timeout: Duration,
 ) -> bool {
     let probe = metadata.query(
         group,
@@ -134,7 +135,7 @@ pub(crate) async fn is_responsive(
         },
     );
     matches!(
-        timeout(time_limit, probe).await,
+        timeout(response_timeout, probe).await,
         Ok(Ok(_) | Err(MetadataError::GroupSplit))
     )
 }
@@ -142,18 +143,18 @@ pub(crate) async fn is_responsive(
 /// Redundancy statistics of a cluster's stripes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StripeRedundancy {
-    /// Number of stripes scanned; `None` if the whole table was not scanned.
-    pub scanned: Option<u64>,
+    /// Number of stripes scanned, or `None` unless the whole table was scanned.
+    pub scanned_count: Option<u64>,
     /// Stripes with a missing or misplaced shard.
-    pub degraded: u64,
-    /// The subset of `degraded` that cannot be read now.
-    pub unreadable: u64,
-    /// The lowest tolerance among the degraded stripes that are readable.
+    pub degraded_count: u64,
+    /// Number of degraded stripes that cannot be read now.
+    pub unreadable_count: u64,
+    /// The lowest fault tolerance among the degraded stripes that are readable.
     pub worst_tolerance: Option<Tolerance>,
-    /// Whether all stripes with misplaced shards were scanned. If not, the cluster's tolerance may
-    /// be lower than reported.
+    /// Whether all stripes with misplaced shards were scanned. If not, the cluster's fault
+    /// tolerance may be lower than reported.
     pub is_complete: bool,
-    /// If false, `degraded` and `unreadable` are lower bounds.
+    /// If false, `degraded_count` and `unreadable_count` are lower bounds.
     pub has_exact_counts: bool,
 }
 
@@ -172,11 +173,11 @@ impl StripeRedundancy {
             limit: ROWS_PER_QUERY,
         };
         let misplaced_scan = Self::run_pass(metadata, map, groups, query, misplaced_timeout).await;
-        let is_full_width = map.groups_at_full_width() == map.groups.len();
-        if is_full_width || full_scan_timeout.is_zero() {
+        let are_all_groups_healthy = map.groups_at_full_width() == map.groups.len();
+        if are_all_groups_healthy || full_scan_timeout.is_zero() {
             return Self {
-                scanned: None,
-                has_exact_counts: is_full_width && misplaced_scan.is_complete,
+                scanned_count: None,
+                has_exact_counts: are_all_groups_healthy && misplaced_scan.is_complete,
                 ..misplaced_scan
             };
         }
@@ -192,9 +193,11 @@ impl StripeRedundancy {
             };
         }
         Self {
-            scanned: None,
-            degraded: full_scan.degraded.max(misplaced_scan.degraded),
-            unreadable: full_scan.unreadable.max(misplaced_scan.unreadable),
+            scanned_count: None,
+            degraded_count: full_scan.degraded_count.max(misplaced_scan.degraded_count),
+            unreadable_count: full_scan
+                .unreadable_count
+                .max(misplaced_scan.unreadable_count),
             worst_tolerance: full_scan
                 .worst_tolerance
                 .into_iter()
@@ -204,12 +207,13 @@ impl StripeRedundancy {
         }
     }
 
-    /// Runs one pass. An error or the time limit leaves the result incomplete.
+    /// Runs one scan over the given metadata groups. An error or the time limit leaves the result
+    /// incomplete.
     async fn run_pass(
         metadata: &Metadata,
         map: &ClusterMap,
         groups: &[MetaGroupId],
-        query: fn(Option<StripeId>) -> IndexQuery,
+        build_query: fn(Option<StripeId>) -> IndexQuery,
         timeout: Duration,
     ) -> Self {
         let mut totals = Self::default();
@@ -218,7 +222,7 @@ impl StripeRedundancy {
             let mut cursor = None;
             loop {
                 let Ok(Ok(rows)) =
-                    timeout_at(deadline, fetch_page(metadata, *group, query(cursor))).await
+                    timeout_at(deadline, fetch_page(metadata, *group, build_query(cursor))).await
                 else {
                     return totals;
                 };
@@ -234,13 +238,13 @@ impl StripeRedundancy {
     }
 
     fn add(&mut self, map: &ClusterMap, row: &StripeRow) {
-        *self.scanned.get_or_insert(0) += 1;
+        *self.scanned_count.get_or_insert(0) += 1;
         if map.redundancy(row).is_full() {
             return;
         }
-        self.degraded += 1;
+        self.degraded_count += 1;
         match map.stripe_tolerance(row) {
-            None => self.unreadable += 1,
+            None => self.unreadable_count += 1,
             Some(tolerance) => {
                 self.worst_tolerance =
                     Some(tolerance.min_with(self.worst_tolerance.unwrap_or(tolerance)));
@@ -252,18 +256,20 @@ impl StripeRedundancy {
 /// Returns the line for `tenfour status`.
 pub fn to_text(redundancy: &StripeRedundancy) -> String {
     let total_text = redundancy
-        .scanned
-        .map_or(String::new(), |stripes| format!(" of {stripes}"));
+        .scanned_count
+        .map_or(String::new(), |stripe_count| format!(" of {stripe_count}"));
     let worst_text = match (
-        redundancy.degraded,
-        redundancy.unreadable,
+        redundancy.degraded_count,
+        redundancy.unreadable_count,
         redundancy.worst_tolerance,
     ) {
         (0, ..) => String::new(),
         (_, 0, Some(Tolerance { nodes, disks })) => {
-            format!("; the worst survives the loss of {nodes} more nodes or {disks} more disks")
+            format!(
+                "; the least redundant stripe can survive the loss of {nodes} more nodes or {disks} more disks"
+            )
         }
-        (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
+        (_, unreadable_count, _) => format!("; {unreadable_count} of them cannot be read now"),
     };
     let caveat = if redundancy.has_exact_counts {
         ""
@@ -272,7 +278,7 @@ pub fn to_text(redundancy: &StripeRedundancy) -> String {
     };
     format!(
         "stripes below full width: {}{total_text}{worst_text}{caveat}",
-        redundancy.degraded
+        redundancy.degraded_count
     )
 }
 
@@ -282,15 +288,16 @@ mod tests {
 
     #[test]
     fn degraded_stripes_are_reported_with_tolerance() {
-        let redundancy =
-            |degraded, unreadable, worst_node_tolerance: Option<usize>| StripeRedundancy {
-                scanned: Some(9),
-                degraded,
-                unreadable,
+        let redundancy = |degraded_count, unreadable_count, worst_node_tolerance: Option<usize>| {
+            StripeRedundancy {
+                scanned_count: Some(9),
+                degraded_count,
+                unreadable_count,
                 worst_tolerance: worst_node_tolerance.map(|nodes| Tolerance { nodes, disks: 2 }),
                 is_complete: true,
                 has_exact_counts: true,
-            };
+            }
+        };
         assert_eq!(
             to_text(&redundancy(0, 0, None)),
             "stripes below full width: 0 of 9"
@@ -298,7 +305,7 @@ mod tests {
         let text = to_text(&redundancy(4, 0, Some(1)));
         assert_eq!(
             text,
-            "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes or 2 \
+            "stripes below full width: 4 of 9; the least redundant stripe can survive the loss of 1 more nodes or 2 \
              more disks"
         );
         let text = to_text(&redundancy(4, 3, Some(0)));
@@ -307,7 +314,7 @@ mod tests {
             "stripes below full width: 4 of 9; 3 of them cannot be read now"
         );
         let partial_result = StripeRedundancy {
-            scanned: None,
+            scanned_count: None,
             has_exact_counts: false,
             ..redundancy(0, 0, None)
         };

@@ -122,7 +122,7 @@ impl<'de> Deserialize<'de> for ByteSize {
     }
 }
 
-/// A duration. The default is the interval between metadata backups.
+/// A duration. It defaults to ten minutes, the default interval between metadata backups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Period(pub Duration);
 
@@ -157,11 +157,12 @@ impl FromStr for Period {
             "w" | "week" | "weeks" => 7 * 86_400_000,
             _ => return Err(parse_error()),
         };
-        let ms = number
+        let duration_ms = number
             .parse::<u64>()
             .ok()
             .and_then(|number| number.checked_mul(factor));
-        ms.map(|ms| Self(Duration::from_millis(ms)))
+        duration_ms
+            .map(|duration_ms| Self(Duration::from_millis(duration_ms)))
             .ok_or_else(parse_error)
     }
 }
@@ -205,7 +206,7 @@ pub fn format_age_since(timestamp_ms: u64) -> String {
 pub fn now_ms() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |now| now.as_millis() as u64)
+        .map_or(0, |time_since_epoch| time_since_epoch.as_millis() as u64)
 }
 
 /// Formats an elapsed time, rounding down.
@@ -233,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_parse() {
+    fn valid_durations_round_trip_and_invalid_ones_are_rejected() {
         for (text, ms) in [
             ("0", 0),
             ("10min", 600_000),
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_parse() {
+    fn valid_sizes_are_parsed_and_invalid_ones_are_rejected() {
         for (text, bytes) in [
             ("0", 0),
             ("512", 512),

@@ -28,25 +28,25 @@ pub async fn fetch(
         .buckets
         .values()
         .filter(|bucket| name_filter.is_none_or(|name| bucket.name == *name));
-    fetch_for(metadata, config, buckets.collect()).await
+    fetch_for_buckets(metadata, config, buckets.collect()).await
 }
 
-/// Like `fetch`, for up to `limit` buckets whose names sort after `after`.
+/// Like `fetch`, for up to `limit` buckets whose names sort after `start_after`.
 pub async fn fetch_page(
     metadata: &Metadata,
     config: &Config,
-    after: Option<&BucketName>,
+    start_after: Option<&BucketName>,
     limit: usize,
 ) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
-    let start_bound = after.map_or(Bound::Unbounded, Bound::Excluded);
+    let start_bound = start_after.map_or(Bound::Unbounded, Bound::Excluded);
     let buckets = config
         .buckets
         .range::<BucketName, _>((start_bound, Bound::Unbounded))
         .map(|(_, bucket)| bucket);
-    fetch_for(metadata, config, buckets.take(limit).collect()).await
+    fetch_for_buckets(metadata, config, buckets.take(limit).collect()).await
 }
 
-async fn fetch_for(
+async fn fetch_for_buckets(
     metadata: &Metadata,
     config: &Config,
     buckets: Vec<&Bucket>,

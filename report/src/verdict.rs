@@ -1,4 +1,5 @@
-//! Rates a [`Health`] as a state, a one-sentence summary, and a list of other findings.
+//! Rates a [`Health`]. The result is a severity, a one-sentence summary, and a list of other
+//! findings.
 
 use crate::disks::describe_offline_disks;
 use crate::gateways::{GatewayLease, describe_silent, leases};
@@ -12,9 +13,9 @@ use serde_json::{Value, json};
 use tenfour_placement::{ClusterMap, NodeState, Tolerance};
 use tenfour_types::NodeId;
 
-/// Percentage of free object capacity below which the state is a warning.
+/// Percentage of free object capacity below which the severity is a warning.
 const LOW_SPACE_PERCENT: u64 = 20;
-/// Percentage of free object capacity below which the state is critical.
+/// Percentage of free object capacity below which the severity is critical.
 const CRITICAL_SPACE_PERCENT: u64 = 10;
 
 /// Severity of a finding. The numbers are the values of the metric `tenfour_health_state`.
@@ -22,7 +23,7 @@ const CRITICAL_SPACE_PERCENT: u64 = 10;
 pub enum State {
     /// No action is needed.
     Ok = 0,
-    /// Needs attention this week.
+    /// Needs attention within days.
     Warning = 1,
     /// Needs attention now: data or service is lost, or could be after one more failure.
     Critical = 2,
@@ -44,7 +45,7 @@ type Finding = (State, String);
 /// The rating of a cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// The state of the worst finding.
+    /// The severity of the worst finding.
     pub state: State,
     /// The worst finding.
     pub summary: String,
@@ -69,13 +70,13 @@ impl Verdict {
         let mut findings: Vec<Finding> = vec![check_nodes(health)];
         findings.extend(checks.iter().filter_map(|check| check(health)));
         // The sort is stable, so the finding about nodes comes first among equally severe ones.
-        findings.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
-        let (state, summary) = findings.remove(0);
+        findings.sort_by_key(|(severity, _)| std::cmp::Reverse(*severity));
+        let (severity, summary) = findings.remove(0);
         let (status, map) = (&health.status, &health.status.map);
-        let disks = describe_offline_disks(status)
+        let disk_lines = describe_offline_disks(status)
             .into_iter()
             .map(|disk| format!("disk out of service: {disk}"));
-        let details = disks
+        let details = disk_lines
             .chain(describe_out_nodes(map))
             .chain(describe_pending_nodes(map));
         let details = details
@@ -83,7 +84,7 @@ impl Verdict {
             .chain(events::to_text(&health.event_backlogs))
             .collect();
         Self {
-            state,
+            state: severity,
             summary,
             findings: findings.into_iter().map(|(_, text)| text).collect(),
             details,
@@ -104,8 +105,8 @@ impl Verdict {
 
 fn capitalize(line: &str) -> String {
     let mut chars = line.chars();
-    chars.next().map_or_else(String::new, |first| {
-        first.to_uppercase().chain(chars).collect()
+    chars.next().map_or_else(String::new, |first_char| {
+        first_char.to_uppercase().chain(chars).collect()
     })
 }
 
@@ -117,7 +118,8 @@ fn join_with_commas<T: ToString>(items: &[T]) -> String {
         .join(", ")
 }
 
-/// Returns the nodes that were taken out. Only an operator can return or remove them.
+/// Returns the nodes that are marked out. Only an operator can return them to service or remove
+/// them.
 fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes
         .iter()
@@ -127,11 +129,11 @@ fn out_nodes(map: &ClusterMap) -> Vec<NodeId> {
 }
 
 fn describe_out_nodes(map: &ClusterMap) -> Vec<String> {
-    let describe_node = |NodeId(number): NodeId| {
+    let describe_node = |NodeId(node_number): NodeId| {
         format!(
-            "node {number} was taken out, and its shards are being rebuilt on the others: run \
-             `tenfour admin node return {number}` if its disks are intact, otherwise `tenfour \
-             admin node remove {number}`"
+            "node {node_number} was taken out, and its shards are being rebuilt on the others: run \
+             `tenfour admin node return {node_number}` if its disks are intact, otherwise `tenfour \
+             admin node remove {node_number}`"
         )
     };
     out_nodes(map).into_iter().map(describe_node).collect()
@@ -163,22 +165,23 @@ fn check_nodes(health: &Health) -> Finding {
     let planned_tolerance = map
         .planned_tolerance(health.shapes.widest)
         .unwrap_or_default();
-    let is_all_up = down_nodes.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
-    let state = match tolerance {
+    let are_all_in_service =
+        down_nodes.is_empty() && offline_disk_count == 0 && out_node_ids.is_empty();
+    let severity = match tolerance {
         None => State::Critical,
         Some(Tolerance { nodes: 0, .. }) if planned_tolerance.nodes > 0 => State::Critical,
-        Some(Tolerance { disks: 0, .. }) if planned_tolerance.disks > 0 || !is_all_up => {
+        Some(Tolerance { disks: 0, .. }) if planned_tolerance.disks > 0 || !are_all_in_service => {
             State::Critical
         }
         Some(current_tolerance)
-            if !is_all_up || !current_tolerance.is_at_least(planned_tolerance) =>
+            if !are_all_in_service || !current_tolerance.is_at_least(planned_tolerance) =>
         {
             State::Warning
         }
         Some(_) => State::Ok,
     };
     let member_count = members.len();
-    let subject = match (&down_nodes[..], offline_disk_count, &out_node_ids[..]) {
+    let availability_text = match (&down_nodes[..], offline_disk_count, &out_node_ids[..]) {
         ([], 0, []) if member_count == 1 => "The only node is up".to_owned(),
         ([], 0, []) => format!("All {member_count} nodes are up"),
         ([], 0, [node]) => format!("{member_count} nodes are up, and {node} is out"),
@@ -201,16 +204,16 @@ fn check_nodes(health: &Health) -> Finding {
         }
     };
     let tolerance_text = match tolerance {
-        None if is_all_up => {
+        None if are_all_in_service => {
             "some objects cannot be read: too few of their shards are available".to_owned()
         }
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
         Some(current_tolerance) => {
-            describe_tolerance(*current_tolerance, planned_tolerance, is_all_up)
+            describe_tolerance(*current_tolerance, planned_tolerance, are_all_in_service)
         }
     };
     let repair_text = match (
-        state,
+        severity,
         repair::sum(status).shards_left,
         repair::seconds_left(status),
     ) {
@@ -218,15 +221,18 @@ fn check_nodes(health: &Health) -> Finding {
         (_, _, Some(seconds)) => format!("; repair needs about {} more", format_remaining(seconds)),
         (_, shards_left, None) => format!("; repair has {shards_left} shards left"),
     };
-    (state, format!("{subject}; {tolerance_text}{repair_text}."))
+    (
+        severity,
+        format!("{availability_text}; {tolerance_text}{repair_text}."),
+    )
 }
 
 fn describe_tolerance(
     current_tolerance: Tolerance,
     planned_tolerance: Tolerance,
-    is_all_up: bool,
+    are_all_in_service: bool,
 ) -> String {
-    let qualifier = if is_all_up { "" } else { " more" };
+    let qualifier = if are_all_in_service { "" } else { " more" };
     let format_count = |count, unit| {
         format!(
             "any {count}{qualifier} {unit}{}",
@@ -234,16 +240,21 @@ fn describe_tolerance(
         )
     };
     match (current_tolerance.nodes, current_tolerance.disks) {
-        (0, 0) if is_all_up && planned_tolerance.disks == 0 => {
+        (0, 0) if are_all_in_service && planned_tolerance.disks == 0 => {
             "no node or disk may be lost".to_owned()
         }
         (0, 0) => "no further node or disk may be lost".to_owned(),
-        (0, disks) => format!("{} may be lost, but no node", format_count(disks, "disk")),
-        (nodes, disks) if nodes == disks => format!("any {nodes}{qualifier} may be lost"),
-        (nodes, disks) => format!(
+        (0, disk_count) => format!(
+            "{} may be lost, but no node",
+            format_count(disk_count, "disk")
+        ),
+        (node_count, disk_count) if node_count == disk_count => {
+            format!("any {node_count}{qualifier} may be lost")
+        }
+        (node_count, disk_count) => format!(
             "{} or {} may be lost",
-            format_count(nodes, "node"),
-            format_count(disks, "disk")
+            format_count(node_count, "node"),
+            format_count(disk_count, "disk")
         ),
     }
 }
@@ -278,11 +289,12 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             ),
             (Some(0), true) if health.has_all_replicas() => (
                 State::Warning,
-                "No metadata replica may be lost: there are fewer than three.".to_owned(),
+                "No metadata replica may be lost: the cluster has fewer than three replicas."
+                    .to_owned(),
             ),
             (Some(0), true) => (
                 State::Warning,
-                "No metadata replica may be lost: one is catching up.".to_owned(),
+                "No metadata replica may be lost: a replica is still catching up.".to_owned(),
             ),
             (Some(_), false) => (
                 State::Warning,
@@ -302,24 +314,24 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     usage.fullest_disk?;
     let object_space = object_bytes_left(status);
     let stored_bytes = status.map.shape().data_share(usage.used_bytes);
-    let percent = (u128::from(object_space.total_bytes) * 100
+    let free_percent = (u128::from(object_space.total_bytes) * 100
         / u128::from(object_space.total_bytes + stored_bytes).max(1)) as u64;
-    let low_space = || format!("{percent} % of the capacity for objects is free");
-    let (state, text) = match percent {
+    let low_space_text = || format!("{free_percent} % of the capacity for objects is free");
+    let (severity, text) = match free_percent {
         _ if object_space.total_bytes == 0 => (
             State::Critical,
             "There is no space for objects, so PUTs are rejected".to_owned(),
         ),
-        ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space()),
-        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space()),
+        ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space_text()),
+        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space_text()),
         _ if object_space.full_width_bytes == 0 => (
             State::Warning,
-            "Some disks are full, so new objects survive fewer losses".to_owned(),
+            "Some disks are full, so new objects survive fewer node or disk failures".to_owned(),
         ),
         _ => return None,
     };
     Some((
-        state,
+        severity,
         format!("{text}: add disks or nodes, or delete objects."),
     ))
 }
@@ -327,7 +339,7 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
 fn check_gateways(health: &Health) -> Option<Finding> {
     let (silent_leases, live_leases): (Vec<_>, Vec<_>) =
         leases(&health.status).partition(GatewayLease::is_silent);
-    let (state, text) = match (silent_leases.len(), live_leases.len()) {
+    let (severity, text) = match (silent_leases.len(), live_leases.len()) {
         (0, 0) => (
             State::Warning,
             "No gateway is running, so no requests are served.".to_owned(),
@@ -340,31 +352,31 @@ fn check_gateways(health: &Health) -> Option<Finding> {
         (silent_count, live_count) => (
             State::Warning,
             format!(
-                "Gateways are not responding: {silent_count} of {}.",
+                "{silent_count} of {} gateways are not responding.",
                 silent_count + live_count
             ),
         ),
     };
-    Some((state, text))
+    Some((severity, text))
 }
 
-/// Reports conditions under which the reported tolerance may be too high.
+/// Reports conditions under which the reported fault tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
     if !health.stripes.is_complete {
         let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses \
              than reported.";
         return Some((State::Warning, text.to_owned()));
     }
-    // Repair's count includes shards that it only moves, so the count is reported only when no
-    // shard is moving.
-    let is_settled = health.stripes.degraded == 0
+    // Repair's `shards_left` also counts intact shards that are only being moved. Report it only
+    // when no shard is moving, because it then counts only missing or damaged shards.
+    let is_no_shard_moving = health.stripes.degraded_count == 0
         && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let shards_left = repair::sum(&health.status).shards_left;
     let text = format!(
-        "{shards_left} missing or damaged shards are being rebuilt; until then their objects survive \
+        "{shards_left} missing or damaged shards are being rebuilt; until that finishes, their objects survive \
          fewer losses."
     );
-    (is_settled && shards_left > 0).then_some((State::Warning, text))
+    (is_no_shard_moving && shards_left > 0).then_some((State::Warning, text))
 }
 
 /// Reports stripes that are too wide for the node losses that the cluster is meant to survive.
@@ -400,7 +412,7 @@ fn check_events(health: &Health) -> Option<Finding> {
     is_failing.then(|| {
         (
             State::Warning,
-            "An event target is not accepting events.".to_owned(),
+            "A bucket notification target is not accepting events.".to_owned(),
         )
     })
 }
@@ -424,15 +436,16 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Disks of 100 GiB are assigned to the nodes round-robin, so disk 1 is the first of node 1.
-    fn cluster(nodes: u32, disks: u32, used_bytes: u64) -> ClusterStatus {
+    /// Returns the status of a test cluster. Its disks of 100 GiB are assigned to the nodes
+    /// round-robin, so disk 1 is the first disk of node 1.
+    fn cluster(node_count: u32, disk_count: u32, used_bytes: u64) -> ClusterStatus {
         let mut status = ClusterStatus {
             leases: vec![(LeaseId(1), "gateway".to_owned())],
             ..ClusterStatus::default()
         };
         let map = Arc::make_mut(&mut status.map);
-        for id in 1..=disks {
-            let (node, disk_id) = (NodeId((id - 1) % nodes + 1), DiskId(id));
+        for id in 1..=disk_count {
+            let (node, disk_id) = (NodeId((id - 1) % node_count + 1), DiskId(id));
             map.nodes.insert(
                 node,
                 Node {
@@ -465,12 +478,12 @@ mod tests {
 
     fn with_nodes_in_state(
         mut status: ClusterStatus,
-        count: u32,
+        node_count: u32,
         state: NodeState,
     ) -> ClusterStatus {
         let nodes = Arc::make_mut(&mut status.map).nodes.values_mut();
         nodes
-            .take(count as usize)
+            .take(node_count as usize)
             .for_each(|node| node.state = state);
         status
     }
@@ -558,10 +571,10 @@ mod tests {
 
     #[test]
     fn summary_names_missing_nodes_and_the_tolerance() {
-        let rate_with_nodes_down = |count| {
+        let rate_with_nodes_down = |down_count| {
             rate(with_nodes_in_state(
                 cluster(14, 14, GIB),
-                count,
+                down_count,
                 NodeState::Down,
             ))
         };
@@ -680,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_changes_the_state() {
+    fn every_fault_raises_the_severity() {
         type Fault = fn(&mut Health);
         let faults: [(State, Fault); 8] = [
             (State::Critical, |health| {
@@ -722,17 +735,21 @@ mod tests {
                 );
             }),
         ];
-        for (number, (expected, fault)) in faults.into_iter().enumerate() {
+        for (fault_index, (expected_severity, fault)) in faults.into_iter().enumerate() {
             let mut health = health(cluster(14, 14, GIB));
             fault(&mut health);
-            assert_eq!(Verdict::new(&health).state, expected, "fault {number}");
+            assert_eq!(
+                Verdict::new(&health).state,
+                expected_severity,
+                "fault {fault_index}"
+            );
         }
         let silent_node_health = Health::new(cluster(14, 14, GIB), [NodeId(2)].into(), replicas(3));
         assert_eq!(Verdict::new(&silent_node_health).state, State::Warning);
     }
 
     #[test]
-    fn node_that_was_taken_out_is_reported_until_an_operator_decides() {
+    fn node_marked_out_is_reported_with_operator_instructions() {
         let verdict = Verdict::new(&health(with_nodes_in_state(
             cluster(14, 14, GIB),
             1,

@@ -1,7 +1,7 @@
 //! Network addresses as configured: an IP address or a host name, and a port.
 //!
-//! Names are stored and sent unresolved. They are resolved for each connection, since the address
-//! may change.
+//! Host names are stored and sent unresolved. A name is resolved for each new connection, since its
+//! IP address may change.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -10,7 +10,7 @@ use std::str::FromStr;
 use thiserror::Error;
 
 /// Maximum length of a host name, in bytes.
-const NAME_BYTES_MAX: usize = 253;
+const HOST_NAME_BYTES_MAX: usize = 253;
 
 /// A host name and a port, such as `meta-1.lan:9101`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -29,7 +29,7 @@ pub enum HostPort {
     Name(HostName),
 }
 
-/// The text is not a host and port.
+/// Error for text that cannot be parsed as `host:port`.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error(
     "invalid address {text:?}: expected a host and port, such as 10.0.0.1:9101, \
@@ -67,7 +67,7 @@ pub fn is_host_name(text: &str) -> bool {
         .rsplit('.')
         .next()
         .unwrap_or_default();
-    text.len() <= NAME_BYTES_MAX
+    text.len() <= HOST_NAME_BYTES_MAX
         && text.bytes().all(is_allowed_byte)
         && !text.starts_with(['.', '-'])
         && last_label.bytes().any(|byte| !byte.is_ascii_digit())

@@ -1,30 +1,30 @@
 //! Exponential backoff with jitter.
 //!
 //! When a cluster starts or the network recovers, thousands of processes retry at once. Jitter
-//! spreads their attempts, so that they do not overload the server.
+//! spreads the retries over time, so that the server is not overloaded.
 
 use std::time::Duration;
 
 /// Generates the delays for one retry loop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backoff {
-    initial: Duration,
+    initial_delay: Duration,
     max: Duration,
     current_limit: Duration,
 }
 
 impl Backoff {
-    /// Creates a backoff that doubles from `initial` up to `max`.
-    pub const fn new(initial: Duration, max: Duration) -> Self {
+    /// Creates a backoff whose delay limit doubles from `initial_delay` up to `max_delay`.
+    pub const fn new(initial_delay: Duration, max_delay: Duration) -> Self {
         Self {
-            initial,
-            max,
-            current_limit: initial,
+            initial_delay,
+            max: max_delay,
+            current_limit: initial_delay,
         }
     }
 
-    /// Returns the next delay: between half and all of the current limit, chosen by `random`, a
-    /// uniformly random number.
+    /// Returns the next delay, which is between 50 % and 100 % of the current limit, and then
+    /// doubles the limit. `random` must be uniformly distributed.
     pub fn next_delay(&mut self, random: u32) -> Duration {
         let limit: Duration = self.current_limit;
         self.current_limit = (limit * 2).min(self.max);
@@ -33,11 +33,11 @@ impl Backoff {
 
     /// Restarts from the initial delay. Call after a success.
     pub fn reset(&mut self) {
-        self.current_limit = self.initial;
+        self.current_limit = self.initial_delay;
     }
 }
 
-/// Returns a fraction of `duration`, chosen by `random`, a uniformly random number.
+/// Returns a random duration between zero and `duration`. `random` must be uniformly distributed.
 pub fn jitter(duration: Duration, random: u32) -> Duration {
     duration.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }

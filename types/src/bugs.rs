@@ -1,15 +1,15 @@
 //! Deliberately planted bugs, used to verify that the tests catch them.
 //!
-//! They exist only in builds with the `planted-bugs` feature, where one is selected by name in
-//! `TENFOUR_PLANTED_BUG` or by a test. In all other builds [`is_planted`] is the constant `false`,
-//! and the dependent code is compiled out.
+//! The bugs exist only in builds with the `planted-bugs` feature. One bug is enabled at a time,
+//! either by name in `TENFOUR_PLANTED_BUG` or by a test. In all other builds [`is_planted`] is the
+//! constant `false`, and the buggy code is compiled out.
 
 /// Whether this build includes the planted bugs.
 pub const COMPILED_IN: bool = cfg!(feature = "planted-bugs");
 /// Environment variable that selects a bug.
 pub const ENV_VAR: &str = "TENFOUR_PLANTED_BUG";
-/// In a build with planted bugs, a metadata replica that finds this file in its directory removes
-/// it and makes its Raft cores panic.
+/// Name of a trigger file. In a build with planted bugs, a metadata replica that finds this file in
+/// its directory removes the file and makes its Raft core tasks panic.
 pub const RAFT_PANIC_FILE: &str = "inject-raft-panic";
 
 /// A bug that can be planted.
@@ -25,40 +25,42 @@ pub enum Bug {
     /// A metadata replica serves reads without confirming its leadership.
     FollowerRead,
     /// A retried command is applied again.
-    NoReplyCache,
-    /// A commit based on a stale cluster map is treated as based on the newest.
+    NoCommandDeduplication,
+    /// A commit made with a stale cluster map epoch is accepted instead of rejected.
     NoEpochCheck,
     /// A buffer granted to a node is reused while the node can still write to it.
     BufferReuse,
-    /// Garbage collection assumes that a stripe not committed within half a second never will be.
-    CollectByClock,
-    /// The copy of a shard on its home disk can be garbage-collected after repair has verified it,
-    /// but before the override is cleared.
-    NoPin,
-    /// An object's bytes are subtracted from a stripe twice, so the stripe is freed while other
-    /// objects still use it.
-    SubtractTwice,
-    /// A version is deleted although it is locked.
+    /// Garbage collection treats a stripe as abandoned if it is not committed within half a second.
+    GcByTimeout,
+    /// Repair verifies a shard's copy on its assigned disk, then clears the placement override.
+    /// Garbage collection may delete the copy between the two steps.
+    VerifiedCopyNotPinned,
+    /// An object's size is subtracted twice from its stripe's live bytes, so the stripe is freed
+    /// while other objects still use it.
+    LiveBytesSubtractedTwice,
+    /// An object version is deleted although Object Lock protects it.
     NoObjectLock,
     /// A delete marker is not stored, so the version it should hide reappears.
-    MarkerLost,
-    /// Lifecycle deletes by key, even if the expired version has been replaced.
-    ExpireByName,
-    /// A gateway keeps authorizing with its cached buckets and users after learning that they are
-    /// stale.
+    DeleteMarkerLost,
+    /// Lifecycle expiration deletes by key instead of by version, so it may delete a newer version
+    /// that has replaced the expired one.
+    ExpireByKey,
+    /// A gateway keeps authorizing requests against its cached buckets and users after learning
+    /// that the cache is stale.
     StalePermissions,
     /// A gateway keeps using the first policy that it read for a bucket.
     StalePolicy,
     /// Decryption ignores the authentication tag.
     AuthTagIgnored,
-    /// The stripe id of an encrypted package is not authenticated.
+    /// The stripe id is left out of the authenticated data of each package (the chunk of object
+    /// data that is encrypted as a unit).
     StripeNotAuthenticated,
     /// A package's number within its stripe is not authenticated.
-    NumberNotAuthenticated,
+    PackageNumberNotAuthenticated,
     /// The flag that marks the last package is not authenticated.
-    EndNotAuthenticated,
-    /// A metadata replica stays in service after a task of one of its Raft groups has died.
-    DeadCoreIgnored,
+    LastPackageFlagNotAuthenticated,
+    /// A metadata replica stays in service after the core task of one of its Raft groups has died.
+    DeadRaftCoreIgnored,
     /// A reader takes a lost data shard of a shortened stripe for an omitted one, and returns zeros.
     LostShardIsZero,
 }
@@ -74,22 +76,22 @@ impl Bug {
         Self::DirectoryNotFsynced,
         Self::DigestIgnored,
         Self::FollowerRead,
-        Self::NoReplyCache,
+        Self::NoCommandDeduplication,
         Self::NoEpochCheck,
         Self::BufferReuse,
-        Self::CollectByClock,
-        Self::NoPin,
-        Self::SubtractTwice,
+        Self::GcByTimeout,
+        Self::VerifiedCopyNotPinned,
+        Self::LiveBytesSubtractedTwice,
         Self::NoObjectLock,
-        Self::MarkerLost,
-        Self::ExpireByName,
+        Self::DeleteMarkerLost,
+        Self::ExpireByKey,
         Self::StalePermissions,
         Self::StalePolicy,
         Self::AuthTagIgnored,
         Self::StripeNotAuthenticated,
-        Self::NumberNotAuthenticated,
-        Self::EndNotAuthenticated,
-        Self::DeadCoreIgnored,
+        Self::PackageNumberNotAuthenticated,
+        Self::LastPackageFlagNotAuthenticated,
+        Self::DeadRaftCoreIgnored,
         Self::LostShardIsZero,
     ];
 
@@ -108,22 +110,22 @@ impl Bug {
             Self::DirectoryNotFsynced => "folder-not-fsynced",
             Self::DigestIgnored => "digest-ignored",
             Self::FollowerRead => "follower-read",
-            Self::NoReplyCache => "no-reply-cache",
+            Self::NoCommandDeduplication => "no-reply-cache",
             Self::NoEpochCheck => "no-epoch-check",
             Self::BufferReuse => "buffer-reuse",
-            Self::CollectByClock => "collect-by-clock",
-            Self::NoPin => "no-pin",
-            Self::SubtractTwice => "credit-twice",
+            Self::GcByTimeout => "collect-by-clock",
+            Self::VerifiedCopyNotPinned => "no-pin",
+            Self::LiveBytesSubtractedTwice => "credit-twice",
             Self::NoObjectLock => "no-object-lock",
-            Self::MarkerLost => "marker-lost",
-            Self::ExpireByName => "expire-by-name",
+            Self::DeleteMarkerLost => "marker-lost",
+            Self::ExpireByKey => "expire-by-name",
             Self::StalePermissions => "old-rights",
             Self::StalePolicy => "policy-kept",
             Self::AuthTagIgnored => "seal-ignored",
             Self::StripeNotAuthenticated => "stripe-not-sealed",
-            Self::NumberNotAuthenticated => "number-not-sealed",
-            Self::EndNotAuthenticated => "end-not-sealed",
-            Self::DeadCoreIgnored => "dead-core-ignored",
+            Self::PackageNumberNotAuthenticated => "number-not-sealed",
+            Self::LastPackageFlagNotAuthenticated => "end-not-sealed",
+            Self::DeadRaftCoreIgnored => "dead-core-ignored",
             Self::LostShardIsZero => "lost-shard-is-zero",
         }
     }
@@ -146,23 +148,23 @@ mod planted {
 
     const NONE: u8 = 0;
     const UNINITIALIZED: u8 = u8::MAX;
-    static PLANTED: AtomicU8 = AtomicU8::new(UNINITIALIZED);
+    static PLANTED_BUG_CODE: AtomicU8 = AtomicU8::new(UNINITIALIZED);
 
     /// Whether `bug` is the one planted in this process.
     pub fn is_planted(bug: Bug) -> bool {
-        let mut planted_code = PLANTED.load(Ordering::Relaxed);
+        let mut planted_code = PLANTED_BUG_CODE.load(Ordering::Relaxed);
         if planted_code == UNINITIALIZED {
-            let selected = std::env::var(ENV_VAR)
+            let selected_bug = std::env::var(ENV_VAR)
                 .ok()
                 .and_then(|name| Bug::from_name(&name).ok());
-            plant(selected);
-            planted_code = selected.map_or(NONE, |bug| bug as u8);
+            plant(selected_bug);
+            planted_code = selected_bug.map_or(NONE, |bug| bug as u8);
         }
         planted_code == bug as u8
     }
 
     /// Selects the planted bug for this process.
     pub fn plant(bug: Option<Bug>) {
-        PLANTED.store(bug.map_or(NONE, |bug| bug as u8), Ordering::Relaxed);
+        PLANTED_BUG_CODE.store(bug.map_or(NONE, |bug| bug as u8), Ordering::Relaxed);
     }
 }

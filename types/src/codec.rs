@@ -7,7 +7,7 @@ use thiserror::Error;
 /// Why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DecodeError {
-    /// Written by a newer version, or not in this format.
+    /// The data was written by a newer release, or is not in this format.
     #[error("{name}: unsupported format version {found} (this build reads 1 to {newest})")]
     Version {
         /// Name of the expected type.
@@ -17,8 +17,8 @@ pub enum DecodeError {
         /// The newest version that can be read.
         newest: u8,
     },
-    /// Truncated, too long, or with fields out of range.
-    #[error("{name}: malformed")]
+    /// The data is truncated, has trailing bytes, or has a field that is out of range.
+    #[error("failed to decode {name}: malformed data")]
     Malformed {
         /// Name of the expected type.
         name: &'static str,
@@ -39,8 +39,8 @@ pub trait Wire: Serialize + DeserializeOwned {
 
     /// Decodes a value. Trailing bytes are an error.
     fn from_bytes(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let malformed = DecodeError::Malformed { name: Self::NAME };
-        let (&version, body) = bytes.split_first().ok_or_else(|| malformed.clone())?;
+        let malformed_error = DecodeError::Malformed { name: Self::NAME };
+        let (&version, body) = bytes.split_first().ok_or_else(|| malformed_error.clone())?;
         if version == 0 || version > Self::VERSION {
             return Err(DecodeError::Version {
                 name: Self::NAME,
@@ -48,7 +48,7 @@ pub trait Wire: Serialize + DeserializeOwned {
                 newest: Self::VERSION,
             });
         }
-        Self::from_body(version, body).ok_or(malformed)
+        Self::from_body(version, body).ok_or(malformed_error)
     }
 
     /// Decodes a body of the given version. Types whose format has changed override this to migrate

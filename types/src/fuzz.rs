@@ -1,4 +1,5 @@
-//! Fuzz targets for this crate's decoders. Ordinary tests replay them over `fuzz/corpus`.
+//! Fuzz targets for this crate's decoders. `cargo test` also runs each target on the inputs in
+//! `fuzz/corpus`.
 //!
 //! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether the
 //! input could be decoded. The fuzz target for shard records is in `node`, which has the checksum
@@ -13,13 +14,13 @@ use crate::shard_service::{FromNode, Hello, ToNode};
 use crate::{BucketName, Manifest, ObjectKey, StripeId, StripeRow, UploadId, Wire};
 use std::fmt::Debug;
 
-/// Messages between a gateway and a node.
+/// Fuzzes the messages between a gateway and a node.
 pub fn messages(bytes: &[u8]) -> bool {
     round_trips::<Hello>(bytes) | round_trips::<ToNode>(bytes) | round_trips::<FromNode>(bytes)
 }
 
-/// S3 over RDMA: greetings, logins, frames (as given, and with a valid MAC around arbitrary bytes),
-/// requests and responses.
+/// Fuzzes the native (S3 over RDMA) protocol: greetings, logins, frames, requests and responses.
+/// The input is tried both as a whole frame and as the payload of a frame with a valid MAC.
 pub fn native(bytes: &[u8]) -> bool {
     let is_greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let is_login = Login::from_bytes(bytes).is_ok_and(|login| {
@@ -64,7 +65,8 @@ fn seal_frame(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
         .unwrap_or_default()
 }
 
-/// Clients' memory descriptors, and the headers of control requests as lines of `name: value`.
+/// Fuzzes the parsers of RDMA tokens (descriptors of client memory) and of the headers of RDMA
+/// control requests. For the headers, the input is read as lines of `name: value`.
 pub fn rdma_token(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return false;
@@ -103,12 +105,13 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     is_token | is_connect | is_connected | is_prepare | is_ready
 }
 
-/// Manifests and stripe rows.
+/// Fuzzes the decoders of manifests and stripe rows.
 pub fn rows(bytes: &[u8]) -> bool {
     round_trips::<Manifest>(bytes) | round_trips::<StripeRow>(bytes)
 }
 
-/// Names and ids in text form, and stripe ids in binary form.
+/// Fuzzes the parsers of bucket names, object keys and upload ids, and the binary encoding of
+/// stripe ids.
 pub fn names(bytes: &[u8]) -> bool {
     if let Some(id) = bytes.first_chunk() {
         assert_eq!(StripeId::from_bytes(*id).to_bytes(), *id);
@@ -125,8 +128,9 @@ pub fn names(bytes: &[u8]) -> bool {
     is_upload_id | is_bucket_name | is_object_key
 }
 
-/// Checks that a decoded value re-encodes to no more bytes, and decodes to the same value again.
-/// The bytes may differ, because postcard accepts overlong integers.
+/// Returns whether `bytes` decode as `T`. If so, checks that the value survives a round trip and
+/// that its encoding is no longer than `bytes`. The encoding may differ from `bytes`, because
+/// postcard accepts overlong varints.
 fn round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = T::from_bytes(bytes) else {
         return false;
@@ -176,7 +180,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip() {
-        let remote = Remote {
+        let remote_buffer = Remote {
             address: 0x7f00_0000_1000,
             bytes: 1 << 20,
             key: u64::MAX,
@@ -208,7 +212,7 @@ mod tests {
             shard: shard(2),
             offset: 16 << 10,
             bytes: 5000,
-            destination: remote,
+            destination: remote_buffer,
         };
         let fetch_at_epoch = ToNode::FetchAtEpoch {
             epoch: Epoch(9),
@@ -216,7 +220,7 @@ mod tests {
             shard: shard(2),
             offset: 0,
             bytes: 64,
-            destination: remote,
+            destination: remote_buffer,
         };
         let (epoch, offset, bytes) = (Epoch(9), 0, 64);
         let fetch_unverified = ToNode::FetchUnverified {
@@ -225,7 +229,7 @@ mod tests {
             shard: shard(2),
             offset,
             bytes,
-            destination: remote,
+            destination: remote_buffer,
         };
         let row = StripeRow {
             id: stripe(),
@@ -244,7 +248,7 @@ mod tests {
             request,
             row,
             index,
-            destination: remote,
+            destination: remote_buffer,
         };
         let stale_epoch = Err(ShardError::StaleEpoch);
         let ShardRef {
@@ -292,7 +296,7 @@ mod tests {
             (
                 "slots",
                 FromNode::Slots {
-                    slots: vec![remote; 3],
+                    slots: vec![remote_buffer; 3],
                     epoch: Epoch(8),
                 }
                 .to_bytes(),
@@ -302,7 +306,7 @@ mod tests {
                 FromNode::Stored {
                     slot: 2,
                     result: Ok(()),
-                    next_grant: remote,
+                    next_grant: remote_buffer,
                 }
                 .to_bytes(),
             ),
@@ -311,7 +315,7 @@ mod tests {
                 FromNode::Stored {
                     slot: 300,
                     result: stale_epoch,
-                    next_grant: remote,
+                    next_grant: remote_buffer,
                 }
                 .to_bytes(),
             ),
@@ -385,7 +389,7 @@ mod tests {
             mode: TransferMode::Pull(vec![remote; 2]),
         };
         let headers = Headers(vec![("content-type".into(), "text/plain".into())]);
-        let put = Operation::Put {
+        let put_operation = Operation::Put {
             headers,
             precondition: Precondition::Absent,
             content,
@@ -430,7 +434,7 @@ mod tests {
                     destination: Some(remote),
                 }),
             ),
-            ("put", encode_request(put)),
+            ("put", encode_request(put_operation)),
             (
                 "written",
                 ToGateway::Written { id: 7, chunk: 300 }.to_bytes(),
@@ -468,14 +472,14 @@ mod tests {
         let mut gid = [0; 16];
         gid[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 7]);
         let queue_pair_token = QueuePairToken::new(0x3344, gid, 1, 0);
-        let staging_token = QueuePairToken {
+        let staging_buffer_token = QueuePairToken {
             key: 77,
             address: 1 << 40,
             bytes: 4096,
             ..queue_pair_token
         };
         let (address, bytes, key) = (0x7f12_a400_0000, 1 << 20, 77);
-        let dc = DcDescriptor {
+        let dc_descriptor = DcDescriptor {
             address,
             bytes,
             key,
@@ -486,9 +490,9 @@ mod tests {
         };
         let dc_with_buffer = DcDescriptor {
             appended_buffer: Some((address, 1 << 20)),
-            ..dc
+            ..dc_descriptor
         };
-        let rc = RcToken {
+        let rc_token = RcToken {
             session,
             address,
             bytes: 1 << 20,
@@ -511,9 +515,9 @@ mod tests {
             offset: 0,
         };
         let seeds = [
-            ("dc", dc.to_string().into_bytes()),
+            ("dc", dc_descriptor.to_string().into_bytes()),
             ("dc-with-buffer", format!("{dc_with_buffer};").into_bytes()),
-            ("rc", rc.to_string().into_bytes()),
+            ("rc", rc_token.to_string().into_bytes()),
             ("queue-pair", queue_pair_token.to_string().into_bytes()),
             (
                 "queue-pair-with-buffer",
@@ -546,7 +550,7 @@ mod tests {
                 format_headers(
                     Connected {
                         session,
-                        queue_pair: staging_token,
+                        queue_pair: staging_buffer_token,
                         psn,
                     }
                     .to_prepare_headers(),
@@ -640,12 +644,12 @@ mod tests {
 
     #[test]
     fn names_are_canonical() {
-        let upload = UploadId(CommandId {
+        let upload_id = UploadId(CommandId {
             lease: LeaseId(70_000),
             sequence: 0xfeed,
         });
         let seeds = [
-            ("upload", upload.to_string().into_bytes()),
+            ("upload", upload_id.to_string().into_bytes()),
             ("bucket", b"my-bucket.v2".to_vec()),
             ("key", "photos/2026/ä ö.jpg".into()),
             ("address", b"192.168.0.1".to_vec()),

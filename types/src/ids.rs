@@ -54,13 +54,14 @@ number_id!(
     BucketId(u64), "b"
 );
 number_id!(
-    /// The version of the buckets and users that requests are authorized against. Fences carry it
-    /// to every metadata group.
+    /// The version of the configuration (buckets and users) that requests are authorized against.
+    /// Each new version is committed in group 0, and then as a fence entry in every other metadata
+    /// group.
     ConfigVersion(u64), "c"
 );
 
-/// Identifies a cluster: 16 random bytes, checked in every superblock and handshake to reject disks
-/// and peers of other clusters.
+/// Identifies a cluster with 16 random bytes. Every superblock and handshake includes the id, so
+/// that disks and peers of other clusters are rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 
@@ -127,16 +128,17 @@ impl fmt::Debug for ShardIndex {
 /// lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StripeId {
-    /// The metadata group of the stripe's row.
+    /// The metadata group that stores the stripe's row.
     pub meta_group: MetaGroupId,
-    /// The lease of the gateway that wrote it (48 bits are stored).
+    /// The lease of the gateway that wrote the stripe. Only the low 48 bits are stored.
     pub lease: LeaseId,
     /// Increases within the lease.
     pub counter: u64,
 }
 
 impl MetaGroupId {
-    /// Pseudo-group in the ids of metadata backup stripes, which are in no stripe table.
+    /// Reserved group id that marks the stripes of metadata backups. These stripes have no stripe
+    /// rows.
     pub const BACKUPS: Self = Self(u16::MAX);
 }
 
@@ -144,9 +146,9 @@ impl StripeId {
     /// Length of [`StripeId::to_bytes`].
     pub const BYTES: usize = 16;
 
-    /// Whether the stripe belongs to a metadata backup. Such a stripe has no row, is found by
-    /// scanning the disks, and is deleted only by backup retention. Garbage collection, repair and
-    /// stripe table checks ignore it.
+    /// Whether the stripe belongs to a metadata backup. A backup stripe has no stripe row, so it
+    /// can be found only by scanning the disks. Only backup retention deletes such a stripe;
+    /// garbage collection, repair and stripe table checks ignore it.
     pub fn is_backup(self) -> bool {
         self.meta_group == MetaGroupId::BACKUPS
     }
@@ -224,18 +226,18 @@ impl fmt::Debug for UploadId {
 impl std::str::FromStr for UploadId {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const MALFORMED: &str = "invalid upload id";
-        // Accept only the canonical form: no upper case, and no sign, which `from_str_radix` would
-        // allow.
+        const INVALID_ID_MESSAGE: &str = "invalid upload id";
+        // Accept only the canonical form. `from_str_radix` alone would also allow upper-case digits
+        // and a sign.
         if text.len() != 28
             || !text
                 .bytes()
                 .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         {
-            return Err(MALFORMED);
+            return Err(INVALID_ID_MESSAGE);
         }
         let (lease, sequence) = text.split_at(12);
-        let parse_hex = |digits| u64::from_str_radix(digits, 16).map_err(|_| MALFORMED);
+        let parse_hex = |digits| u64::from_str_radix(digits, 16).map_err(|_| INVALID_ID_MESSAGE);
         Ok(Self(CommandId {
             lease: LeaseId(parse_hex(lease)?),
             sequence: parse_hex(sequence)?,
@@ -248,7 +250,7 @@ impl std::str::FromStr for UploadId {
 pub struct Digest(pub [u8; DIGEST_BYTES]);
 
 impl Digest {
-    /// Returns the digest of the input so far.
+    /// Returns the digest of the bytes fed to `hasher` so far.
     pub fn finalize(hasher: &blake3::Hasher) -> Self {
         let mut out = [0; DIGEST_BYTES];
         hasher.finalize_xof().fill(&mut out);
@@ -266,14 +268,14 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// Returns a key's slot (0..1024). Bucket and key hash to a fixed slot, and slots map to metadata
-/// groups.
-pub fn key_slot(bucket: BucketId, key: &str) -> u16 {
+/// Hashes a bucket id and an object key to a key slot (0..1024). Each key slot is assigned to one
+/// metadata group.
+pub fn key_slot(bucket_id: BucketId, key: &str) -> u16 {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&bucket.0.to_le_bytes());
+    hasher.update(&bucket_id.0.to_le_bytes());
     hasher.update(key.as_bytes());
-    let Digest([a, b, ..]) = Digest::finalize(&hasher);
-    u16::from_le_bytes([a, b]) % KEY_SLOTS
+    let Digest([low_byte, high_byte, ..]) = Digest::finalize(&hasher);
+    u16::from_le_bytes([low_byte, high_byte]) % KEY_SLOTS
 }
 
 fn write_hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {

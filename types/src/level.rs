@@ -2,22 +2,24 @@
 //! upgrade.
 //!
 //! Every process reports the newest level that it supports. The cluster's level is raised once all
-//! processes support a newer one. It is never lowered, because the stores may then contain data
-//! that older processes cannot read. A feature is sent or stored only once the cluster has reached
-//! its level.
+//! processes support a newer level. The level is never lowered, because older processes may be
+//! unable to read the data stored since. A feature is used only after the cluster has reached that
+//! feature's level.
 //!
 //! Level 2 is release d270f17 and level 3 is release be64bb09. Both are frozen; new features go
 //! into level 4.
 //!
-//! **To add a command or query**, append the new variant to its enum. Any variant beyond those
-//! counted in [`VariantCounts`] belongs to the newest level, and the metadata clients do not send
-//! it until the cluster has reached that level. When releasing a version, add its level's counts
-//! here and start the next level. A new *field* needs its own format version (`crate::Wire`),
-//! written according to the cluster's level.
+//! **To add a command or query**, append the new variant to its enum. A variant that
+//! [`VariantCounts`] does not count yet belongs to the newest level. Metadata clients do not send
+//! it until the cluster has reached that level. For each release, record the variant counts here
+//! and start the next level.
 //!
-//! Messages to nodes are not gated automatically: the sender of a newer one must check the
-//! cluster's level first, as for
-//! [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch).
+//! A new *field* needs a new format version (`crate::Wire`). The writer must choose the format
+//! version from the cluster's level.
+//!
+//! Messages to nodes are not gated by level automatically. Before sending a newer message, such as
+//! [`ToNode::FetchAtEpoch`](crate::shard_service::ToNode::FetchAtEpoch), the sender must check the
+//! cluster's level.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -30,7 +32,7 @@ static PROCESS_MAX_LEVEL: AtomicU16 = AtomicU16::new(Level::NEWEST.0);
 pub struct Level(pub u16);
 
 impl Level {
-    /// The level of processes that predate levels.
+    /// The level assumed for releases that predate feature levels.
     pub const FIRST: Self = Self(1);
     /// The newest level that this build supports.
     pub const NEWEST: Self = Self(4);
@@ -40,7 +42,8 @@ impl Level {
         Self(PROCESS_MAX_LEVEL.load(Ordering::Relaxed))
     }
 
-    /// Limits this process to this level, as if it were an older version.
+    /// Makes `self` the newest level that this process supports, so that the process behaves like
+    /// an older release.
     pub fn set_process_max(self) {
         PROCESS_MAX_LEVEL.store(
             self.0.clamp(Self::FIRST.0, Self::NEWEST.0),
@@ -68,49 +71,49 @@ impl fmt::Debug for Level {
 /// From this level on, the addresses of nodes and metadata replicas may be host names.
 pub const HOST_NAMES_LEVEL: Level = Level(3);
 
-/// From this level on, a reader may ask nodes to skip block verification and do it itself
+/// From this level on, a reader may verify block CRCs itself and ask nodes to skip that check
 /// ([`ToNode::FetchUnverified`](crate::shard_service::ToNode::FetchUnverified)).
-pub const VERIFY_AT_READER: Level = Level(3);
+pub const VERIFY_AT_READER_LEVEL: Level = Level(3);
 
-/// From this level on, nodes reconstruct lost shards on behalf of the node that will store them
+/// From this level on, the node that will store a lost shard may ask another node to reconstruct it
 /// ([`ToNode::Reconstruct`](crate::shard_service::ToNode::Reconstruct)).
-pub const REMOTE_RECONSTRUCTION: Level = Level(3);
+pub const REMOTE_RECONSTRUCTION_LEVEL: Level = Level(3);
 
 /// From this level on, objects have attributes and buckets may be versioned.
-pub const OBJECT_VERSIONING: Level = Level(3);
+pub const OBJECT_VERSIONING_LEVEL: Level = Level(3);
 
-/// From this level on, index checkpoints include the segment headers. An earlier version has to
-/// rebuild such an index.
-pub const CHECKPOINTED_HEADERS: Level = Level(3);
+/// From this level on, checkpoints of a disk's shard index include the segment headers. An older
+/// release cannot use such a checkpoint and has to rebuild the index.
+pub const CHECKPOINTED_HEADERS_LEVEL: Level = Level(3);
 
 /// From this level on, small objects may be repacked into other stripes.
 pub const REPACKING: Level = Level(3);
 
 /// From this level on, metadata backups may be incremental.
-pub const INCREMENTAL_BACKUPS: Level = Level(3);
+pub const INCREMENTAL_BACKUPS_LEVEL: Level = Level(3);
 
-/// From this level on, clients of group 0 accept responses of up to
-/// [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX), beyond the size of one message.
-pub const LARGE_RESPONSES: Level = Level(3);
+/// From this level on, clients of group 0 accept responses that exceed the normal message size
+/// limit, up to [`RESPONSE_BYTES_MAX`](crate::limits::RESPONSE_BYTES_MAX).
+pub const LARGE_RESPONSES_LEVEL: Level = Level(3);
 
 /// From this level on, a cluster may have more than 16,384 placement groups, since its map no
 /// longer has to fit into one message.
-pub const MANY_PLACEMENT_GROUPS: Level = LARGE_RESPONSES;
+pub const MANY_PLACEMENT_GROUPS_LEVEL: Level = LARGE_RESPONSES_LEVEL;
 
-/// From this level on, metadata groups may be hosted on a subset of the replicas, and move between
-/// them.
-pub const MOVABLE_GROUPS: Level = Level(3);
+/// From this level on, a metadata group may run on a subset of the replicas, and may move to other
+/// replicas.
+pub const MOVABLE_GROUPS_LEVEL: Level = Level(3);
 
 /// From this level on, nodes store the cluster's [`Topology`](crate::shard_service::Topology) on
 /// their disks.
-pub const STORED_TOPOLOGY: Level = Level(4);
+pub const STORED_TOPOLOGY_LEVEL: Level = Level(4);
 
-/// From this level on, a plaintext object version can be switched to an encrypted copy of its data.
-pub const ENCRYPT_IN_PLACE: Level = Level(4);
+/// From this level on, the data of a plaintext object version can be replaced by an encrypted copy.
+pub const ENCRYPT_IN_PLACE_LEVEL: Level = Level(4);
 
-/// From this level on, buckets, users and their settings are distributed entry by entry and limited
-/// per owner, and need not fit into one message.
-pub const CONFIG_ENTRIES: Level = Level(4);
+/// From this level on, the configuration (buckets, users and their settings) need not fit into one
+/// message. It is distributed entry by entry, and its size is limited per owner.
+pub const CONFIG_ENTRIES_LEVEL: Level = Level(4);
 
 /// From this level on, stripes may be shortened ([`Shape`](crate::Shape)). Writers need not check
 /// it: the cluster map allows no other shape than 10+4 before.
@@ -122,29 +125,30 @@ pub const SHORTENED_STRIPES: Level = Level(4);
 pub struct VariantCounts(&'static [u32]);
 
 /// Commands of group 0.
-pub const CLUSTER_COMMANDS: VariantCounts = VariantCounts(&[15, 27, 44]);
+pub const CLUSTER_COMMAND_COUNTS: VariantCounts = VariantCounts(&[15, 27, 44]);
 /// Queries of group 0.
-pub const CLUSTER_QUERIES: VariantCounts = VariantCounts(&[4, 11, 18]);
+pub const CLUSTER_QUERY_COUNTS: VariantCounts = VariantCounts(&[4, 11, 18]);
 /// Commands of the metadata groups other than group 0.
-pub const INDEX_COMMANDS: VariantCounts = VariantCounts(&[9, 10, 21]);
+pub const INDEX_COMMAND_COUNTS: VariantCounts = VariantCounts(&[9, 10, 21]);
 /// Queries of the metadata groups other than group 0.
-pub const INDEX_QUERIES: VariantCounts = VariantCounts(&[9, 13, 22]);
+pub const INDEX_QUERY_COUNTS: VariantCounts = VariantCounts(&[9, 13, 22]);
 
 impl VariantCounts {
     /// Returns the level that introduced a value's variant.
     pub fn level_of(self, value: &impl Serialize) -> Level {
         let variant = variant_index(value);
-        let earlier_levels = self.0.iter().filter(|count| variant >= **count).count();
-        Level(Level::FIRST.0 + earlier_levels as u16)
+        let earlier_level_count = self.0.iter().filter(|count| variant >= **count).count();
+        Level(Level::FIRST.0 + earlier_level_count as u16)
     }
 }
 
-/// Returns the index of an enum value's variant, which is the start of its encoding.
+/// Returns the index of an enum value's variant, read from the start of the value's postcard
+/// encoding.
 fn variant_index(value: &impl Serialize) -> u32 {
-    let mut head = [0; 5];
-    // Only the first bytes are needed, so ignore the error about the rest not fitting.
-    let _ = postcard::to_slice(value, &mut head);
-    postcard::take_from_bytes(&head).map_or(u32::MAX, |(variant, _)| variant)
+    let mut encoded_prefix = [0; 5];
+    // Only the first bytes are needed, so ignore the error that the buffer is too small.
+    let _ = postcard::to_slice(value, &mut encoded_prefix);
+    postcard::take_from_bytes(&encoded_prefix).map_or(u32::MAX, |(variant, _)| variant)
 }
 
 #[cfg(test)]

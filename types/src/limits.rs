@@ -13,11 +13,12 @@ pub const TOTAL_SHARDS: usize = DATA_SHARDS + PARITY_SHARDS;
 
 /// Largest payload of one shard, bytes (*stored*).
 pub const SHARD_BYTES_MAX: usize = 1 << 20;
-/// Smallest payload of one shard, bytes (*stored*). With its header it fills exactly one disk
-/// block, so a small object is read from one or two shards, and takes no more space than if it were
-/// split into ten.
+/// Smallest payload of one shard, bytes (*stored*). A shard of this size and its header fill
+/// exactly one disk block, so smaller shards would save no disk space. With this minimum, a small
+/// object spans one or two data shards instead of all ten.
 pub const SHARD_BYTES_MIN: usize = 3904;
-/// Shard payloads are a multiple of this, bytes (*stored*): one cache line, one AVX-512 vector.
+/// Shard payload lengths are a multiple of this many bytes (*stored*), the size of a cache line and
+/// of an AVX-512 vector.
 pub const SHARD_ALIGN_BYTES: usize = 64;
 /// Largest number of object bytes in one stripe.
 pub const STRIPE_DATA_BYTES_MAX: usize = DATA_SHARDS * SHARD_BYTES_MAX;
@@ -50,12 +51,12 @@ pub const PARTS_MAX: u32 = 10_000;
 pub const PART_BYTES_MIN: u64 = 5 << 20;
 /// Maximum number of keys per LIST page or multi-delete (the S3 limit).
 pub const LIST_KEYS_MAX: usize = 1000;
-/// Longest access key, bytes. Limited by the RDMA login message.
+/// Longest access key id, bytes. The limit comes from the native protocol's login message.
 pub const ACCESS_KEY_BYTES_MAX: usize = 128;
 /// Maximum buckets per user. From feature level 4 on, a bucket quota replaces this limit.
 pub const BUCKETS_PER_USER_MAX: usize = 1000;
-/// Below feature level 4, the maximum total size of all buckets and users, bytes, since they are
-/// sent in one message.
+/// Maximum total size of all buckets and users, bytes. Applies only below feature level 4, where
+/// the whole configuration is sent in one message.
 pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 
 // Replicas enforce the next six limits when they apply a command, so changing one needs a new
@@ -63,15 +64,16 @@ pub const CONFIG_BYTES_MAX: usize = 3 << 20;
 /// Maximum total number of buckets, bucket settings, access keys and identity documents in a
 /// cluster.
 pub const CONFIG_ENTRIES_MAX: u64 = 1_000_000;
-/// Number of versions kept in the change log of buckets and users. A process that is further behind
-/// reloads everything.
+/// Number of configuration versions kept in the change log of buckets and users. A process that
+/// falls further behind reloads the whole configuration.
 pub const CONFIG_LOG_VERSIONS: u64 = 16_384;
-/// Maximum size of one bucket's lifecycle, notification, CORS and tag settings, bytes. A document
-/// has to fit into a Raft entry.
+/// Maximum size of one bucket's lifecycle, notification, CORS and tag settings, bytes. Each
+/// settings document has to fit into one Raft entry.
 pub const BUCKET_SETTINGS_BYTES_MAX: usize = 1000 << 10;
 /// Bytes of settings per bucket that do not count against the owner's limit.
 pub const BUCKET_ALLOWANCE_BYTES: usize = 16 << 10;
-/// Maximum total size of one owner's bucket settings beyond their allowances, bytes.
+/// Maximum total size of one owner's bucket settings, bytes, not counting the first
+/// [`BUCKET_ALLOWANCE_BYTES`] of each bucket.
 pub const OWNER_SETTINGS_BYTES_MAX: u64 = 32 << 20;
 /// Like [`OWNER_SETTINGS_BYTES_MAX`], but for root, which owns the buckets of all IAM users and
 /// roles.
@@ -82,27 +84,29 @@ pub const RAFT_ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Largest value in sled, bytes. sled stores values above a quarter of its segment size in separate
 /// files, which it never syncs.
 pub const SLED_VALUE_BYTES_MAX: usize = 16 << 10;
-/// Fixed key slots that map to metadata groups (*stored*).
+/// Number of key slots (*stored*). Object keys hash to slots, and each slot is assigned to a
+/// metadata group.
 pub const KEY_SLOTS: u16 = 1024;
 /// Largest message of the metadata service, bytes. Shard service messages are fabric SENDs, limited
 /// to 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Largest response to a group 0 query, bytes, for clients that support
-/// [`LARGE_RESPONSES`](crate::level::LARGE_RESPONSES). The map and status grow with the cluster.
+/// [`LARGE_RESPONSES_LEVEL`](crate::level::LARGE_RESPONSES_LEVEL). The limit is high because the cluster map
+/// and the status report grow with the cluster.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Default number of staging slots that a node grants each peer, memory permitting.
-pub const SLOTS_PER_PEER: u16 = 16;
+pub const STAGING_SLOTS_PER_PEER: u16 = 16;
 
-/// Time without a heartbeat after which a node is suspected, milliseconds.
+/// Time without a heartbeat after which a node is marked suspect, milliseconds.
 pub const NODE_SUSPECT_AFTER_MS: u64 = 1500;
 /// Time without a heartbeat after which a node is marked down, milliseconds.
 pub const NODE_DOWN_AFTER_MS: u64 = 3000;
 /// Time without a heartbeat after which a node is marked out and its shards are rebuilt elsewhere,
 /// milliseconds.
 pub const NODE_OUT_AFTER_MS: u64 = 600_000;
-/// Time after which a silent gateway's lease is ended, milliseconds. Data retained for its readers
-/// is then released.
+/// Time without contact after which a gateway's lease is revoked, milliseconds. Deleted data that
+/// the gateway might still have been reading can then be freed.
 pub const GATEWAY_OUT_AFTER_MS: u64 = 86_400_000;
 /// Interval between a node's heartbeats, milliseconds.
 pub const NODE_HEARTBEAT_MS: u64 = 500;

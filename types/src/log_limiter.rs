@@ -1,15 +1,15 @@
-//! Rate limiting for repeated log lines. A line is logged immediately, then at most once a minute
-//! with the number of suppressed repeats.
+//! Rate limiting for repeated log lines, so that a persistent error cannot flood the log.
 //!
-//! Otherwise a persistent error that occurs several times a second would flood the log.
+//! The first occurrence of a line is logged immediately. Repeats are logged at most once a minute,
+//! with the number of repeats that were suppressed.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// Minimum interval between repeats of a line.
 pub const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Maximum number of distinct lines tracked. Further lines share one entry, so that varying the
-/// text cannot flood the log.
+/// Maximum number of distinct lines tracked. Further lines share one entry, so that lines with
+/// varying text cannot flood the log.
 const TRACKED_LINES_MAX: usize = 256;
 
 /// Tracks when each line was last logged.
@@ -19,17 +19,17 @@ pub struct LogLimiter(HashMap<String, LastLogged>);
 #[derive(Debug)]
 struct LastLogged {
     time: Instant,
-    suppressed: u64,
+    suppressed_count: u64,
 }
 
 impl LogLimiter {
-    /// Returns `Some` if the line should be logged now, with the number of repeats suppressed since
-    /// it was last logged.
+    /// Decides whether `line` should be logged now. If so, returns the number of repeats suppressed
+    /// since the line was last logged.
     pub fn admit(&mut self, line: &str, now: Instant) -> Option<u64> {
         let is_expired =
-            |last: &LastLogged| now.saturating_duration_since(last.time) >= REPEAT_INTERVAL;
+            |entry: &LastLogged| now.saturating_duration_since(entry.time) >= REPEAT_INTERVAL;
         if !self.0.contains_key(line) && self.0.len() >= TRACKED_LINES_MAX {
-            self.0.retain(|_, last| !is_expired(last));
+            self.0.retain(|_, entry| !is_expired(entry));
         }
         let line = if self.0.contains_key(line) || self.0.len() < TRACKED_LINES_MAX {
             line
@@ -37,20 +37,20 @@ impl LogLimiter {
             ""
         };
         match self.0.get_mut(line) {
-            Some(last) if !is_expired(last) => {
-                last.suppressed += 1;
+            Some(entry) if !is_expired(entry) => {
+                entry.suppressed_count += 1;
                 None
             }
-            last => {
-                let suppressed = last.map_or(0, |last| last.suppressed);
+            expired_entry => {
+                let suppressed_count = expired_entry.map_or(0, |entry| entry.suppressed_count);
                 self.0.insert(
                     line.to_owned(),
                     LastLogged {
                         time: now,
-                        suppressed: 0,
+                        suppressed_count: 0,
                     },
                 );
-                Some(suppressed)
+                Some(suppressed_count)
             }
         }
     }
@@ -65,10 +65,10 @@ mod tests {
         let (mut limiter, start) = (LogLimiter::default(), Instant::now());
         // Twenty times a second for three minutes.
         let times = (0..3_600u64).map(|i| start + Duration::from_millis(50 * i));
-        let suppressed: Vec<u64> = times
+        let suppressed_counts: Vec<u64> = times
             .filter_map(|now| limiter.admit("wrong key", now))
             .collect();
-        assert_eq!(suppressed, [0, 1_199, 1_199]);
+        assert_eq!(suppressed_counts, [0, 1_199, 1_199]);
         assert_eq!(
             limiter.admit("another", start),
             Some(0),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// One immutable object version. A PUT takes effect when its manifest is committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The command that committed the manifest, which also identifies the version.
+    /// The id of the command that committed the manifest. It also identifies the object version.
     pub version: CommandId,
     /// Object size in bytes.
     pub size: u64,
@@ -29,7 +29,8 @@ impl Wire for Manifest {
 pub enum Body {
     /// Ranges of stripes; none for an empty object.
     Extents(Vec<Extent>),
-    /// The parts of a multipart upload, whose extents stay in the parts table.
+    /// The parts of a multipart upload. Each part's extents are stored in the parts table, not in
+    /// the manifest.
     Parts {
         upload: UploadId,
         /// The parts listed in `CompleteMultipartUpload`, in ascending order.

@@ -1,7 +1,7 @@
 //! Latency histograms and the metrics that processes report for operators.
 //!
-//! Recording a sample takes a few atomic additions. The bucket bounds are not sent with the counts,
-//! so they must never change.
+//! Recording a sample takes a few atomic additions. Processes send bucket counts without the bucket
+//! bounds, so the bounds must never change.
 
 use crate::{DiskId, MetaGroupId};
 use serde::{Deserialize, Serialize};
@@ -14,12 +14,12 @@ pub const BOUNDS_MICROS: [u64; 17] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
-const BUCKETS: usize = BOUNDS_MICROS.len() + 1;
+const BUCKET_COUNT: usize = BOUNDS_MICROS.len() + 1;
 
 /// A lock-free latency histogram.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    counts: [AtomicU64; BUCKETS],
+    counts: [AtomicU64; BUCKET_COUNT],
     total_nanos: AtomicU64,
 }
 
@@ -48,7 +48,7 @@ impl Histogram {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HistogramSnapshot {
     /// Number of samples per bucket of [`BOUNDS_MICROS`].
-    pub counts: [u64; BUCKETS],
+    pub counts: [u64; BUCKET_COUNT],
     /// Sum of all samples, in nanoseconds.
     pub nanos: u64,
 }
@@ -70,37 +70,37 @@ impl HistogramSnapshot {
         (count > 0).then(|| self.seconds() / count as f64)
     }
 
-    /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within its bucket. Capped
-    /// at the last bound.
+    /// Estimates a quantile (0.99 for p99) in seconds, by interpolating within the bucket that
+    /// contains it. The result is at most the highest bucket bound.
     pub fn quantile(&self, fraction: f64) -> Option<f64> {
         let rank = self.count() as f64 * fraction;
-        let (mut cumulative, mut lower_bound) = (0.0, 0);
+        let (mut cumulative_count, mut lower_bound) = (0.0, 0);
         for (count, bound) in self.counts.iter().zip(BOUNDS_MICROS) {
             let bucket_count = *count as f64;
-            if bucket_count > 0.0 && cumulative + bucket_count >= rank {
-                let bucket_fraction = (rank - cumulative) / bucket_count;
+            if bucket_count > 0.0 && cumulative_count + bucket_count >= rank {
+                let bucket_fraction = (rank - cumulative_count) / bucket_count;
                 return Some(
                     (lower_bound as f64 + (bound - lower_bound) as f64 * bucket_fraction) / 1e6,
                 );
             }
-            (cumulative, lower_bound) = (cumulative + bucket_count, bound);
+            (cumulative_count, lower_bound) = (cumulative_count + bucket_count, bound);
         }
         (self.count() > 0).then_some(lower_bound as f64 / 1e6)
     }
 
-    /// Returns the samples recorded since `before`. If the count went down, the process has
-    /// restarted, and all samples are returned.
-    pub fn since(&self, before: &Self) -> Self {
-        if self.count() < before.count() {
+    /// Returns the samples recorded since the `baseline` snapshot. If the sample count has
+    /// decreased, the process has restarted, so all samples are returned.
+    pub fn since(&self, baseline: &Self) -> Self {
+        if self.count() < baseline.count() {
             return self.clone();
         }
         let mut counts = self.counts;
-        for (count, previous_count) in counts.iter_mut().zip(before.counts) {
+        for (count, previous_count) in counts.iter_mut().zip(baseline.counts) {
             *count = count.saturating_sub(previous_count);
         }
         Self {
             counts,
-            nanos: self.nanos.saturating_sub(before.nanos),
+            nanos: self.nanos.saturating_sub(baseline.nanos),
         }
     }
 
@@ -113,7 +113,7 @@ impl HistogramSnapshot {
     }
 }
 
-/// A disk's metrics since its node opened it.
+/// Metrics of one disk, accumulated since the node opened the disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiskMetrics {
     pub disk: DiskId,
@@ -123,10 +123,10 @@ pub struct DiskMetrics {
     pub flushes: HistogramSnapshot,
     /// Latency of batched shard reads.
     pub reads: HistogramSnapshot,
-    /// Number of queued records and reads.
+    /// Number of queued record writes and reads.
     pub waiting: u64,
-    /// Age of the write, flush or read in progress, in milliseconds. A hung operation never appears
-    /// in the histograms.
+    /// Age of the write, flush or read in progress, in milliseconds. It exposes a hung operation,
+    /// which the histograms miss because they count only completed operations.
     pub busy_ms: u64,
     /// Number of failed writes, flushes and reads.
     pub errors: u64,
@@ -134,7 +134,7 @@ pub struct DiskMetrics {
     pub unread_segments: u64,
 }
 
-/// A metadata replica's metrics since it started.
+/// Metrics of one metadata replica, accumulated since the replica started.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ReplicaMetrics {
     /// Latency of batched log writes, including the flush.
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn since_handles_process_restart() {
+    fn snapshot_delta_handles_process_restart() {
         let (old, new) = (Histogram::default(), Histogram::default());
         (0..5).for_each(|_| old.record(Duration::from_secs(1)));
         new.record(Duration::from_secs(2));

@@ -6,16 +6,16 @@ use std::fmt;
 use std::sync::Arc;
 use thiserror::Error;
 
-/// A name that S3 does not allow.
+/// A bucket name or object key that S3 does not allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NameError {
-    /// See the S3 rules for bucket names.
+    /// The name violates the S3 bucket naming rules.
     #[error(
         "a bucket name must have 3 to 63 characters from a-z, 0-9, '.' and '-', begin and end \
          with a letter or digit, contain no consecutive dots, and not be an IP address"
     )]
     Bucket,
-    /// Empty or over 1,024 bytes.
+    /// The key is empty or longer than 1,024 bytes.
     #[error("a key must be 1 to 1024 bytes of UTF-8")]
     Key,
 }
@@ -31,14 +31,14 @@ impl BucketName {
         let is_allowed_byte = |byte: u8| {
             byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'.' | b'-')
         };
-        let is_valid_end = |byte: Option<&u8>| {
+        let is_valid_first_or_last = |byte: Option<&u8>| {
             byte.is_some_and(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
         };
         let bytes = name.as_bytes();
         let is_valid = (3..=BUCKET_NAME_BYTES_MAX).contains(&bytes.len())
             && bytes.iter().all(|&byte| is_allowed_byte(byte))
-            && is_valid_end(bytes.first())
-            && is_valid_end(bytes.last())
+            && is_valid_first_or_last(bytes.first())
+            && is_valid_first_or_last(bytes.last())
             && !name.contains("..")
             && name.parse::<std::net::Ipv4Addr>().is_err();
         if is_valid {
@@ -71,7 +71,7 @@ impl ObjectKey {
     }
 }
 
-macro_rules! checked_name {
+macro_rules! impl_name_traits {
     ($name:ident) => {
         impl TryFrom<String> for $name {
             type Error = NameError;
@@ -96,11 +96,11 @@ macro_rules! checked_name {
         }
     };
 }
-checked_name!(BucketName);
-checked_name!(ObjectKey);
+impl_name_traits!(BucketName);
+impl_name_traits!(ObjectKey);
 
-/// An S3 entity tag: the MD5 of the bytes or, for a multipart object, the MD5 of its parts' MD5s
-/// plus the part count.
+/// An S3 entity tag: the MD5 of the object's data. For a multipart object, it is the MD5 of the
+/// parts' MD5s, followed by the part count.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ETag {
     pub md5: [u8; 16],
@@ -174,7 +174,8 @@ impl Headers {
             .find(|(header_name, _)| header_name == name)
             .map(|(_, value)| value.as_str())
     }
-    /// Returns the total bytes of names and values, which `HEADERS_BYTES_MAX` limits.
+    /// Returns the total length of all names and values, in bytes. The limit is
+    /// `HEADERS_BYTES_MAX`.
     pub fn bytes(&self) -> usize {
         self.0
             .iter()
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn etags_print_as_clients_expect() {
+    fn etags_display_as_hex_with_optional_part_count() {
         let md5 = [0xab; 16];
         assert_eq!(ETag { md5, parts: None }.to_string(), "ab".repeat(16));
         assert_eq!(

@@ -13,12 +13,15 @@
 //!         zeros up to a multiple of RECORD_ALIGN_BYTES
 //! ```
 //!
-//! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it. The
-//! gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The node
-//! revokes write access to the slot, verifies the record, stamps it, and appends it otherwise
-//! unchanged. The digest covers the stripe id, index, length and block table, so it stays the same
-//! when a shard is copied to another disk. The header and stamp say where *this* copy belongs,
-//! which exposes misdirected and stale copies.
+//! All numbers are little-endian; each crc64 (CRC-64/NVME) covers the 56 bytes before it.
+//!
+//! The gateway leaves the stamp zeroed, and sends header, table and payload in one RDMA WRITE. The
+//! node revokes write access to the slot, verifies the record, fills in the stamp, and appends the
+//! record to a segment.
+//!
+//! The digest covers the stripe id, index, length and block table, so it stays the same when a
+//! shard is copied to another disk. The header and stamp record where *this* copy belongs, so that
+//! misdirected writes and stale copies can be detected.
 
 use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
@@ -35,10 +38,11 @@ pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
 
 const STAMP_MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-const CRC_OFFSET: usize = 56;
+const HEADER_CRC_OFFSET: usize = 56;
 const DIGEST_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
-/// Returns the offset of the payload in a record with this payload size.
+/// Returns the size of everything that precedes the payload in a record: stamp, header, block table
+/// and padding. This is also the payload's offset.
 pub const fn header_bytes(payload_bytes: usize) -> usize {
     (TABLE_OFFSET + 8 * payload_bytes.div_ceil(CRC_BLOCK_BYTES)).next_multiple_of(SHARD_ALIGN_BYTES)
 }
@@ -48,27 +52,28 @@ pub const fn record_bytes(payload_bytes: usize) -> usize {
     (header_bytes(payload_bytes) + payload_bytes).next_multiple_of(RECORD_ALIGN_BYTES)
 }
 
-/// The part of a record's metadata that the encoder writes.
+/// The part of a record's metadata that the sender writes when it erasure-codes the stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ShardHeader {
     pub stripe: StripeId,
     pub index: ShardIndex,
     /// Payload length.
     pub payload_bytes: u32,
-    /// The epoch of the map that chose the disk.
+    /// The epoch of the cluster map from which `disk` was chosen.
     pub epoch: Epoch,
-    /// The disk that this copy is for.
+    /// The disk on which this copy is meant to be stored.
     pub disk: DiskId,
     /// [`shard_digest`] of stripe, index, length and table.
     pub digest: Digest,
 }
 
-/// The prefix that a node writes to a record when it stores it.
+/// The prefix that a node fills in when it appends a record to a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stamp {
-    /// The generation of the segment that holds the record. A recycled segment has a new one.
+    /// The generation of the segment that holds the record. A segment gets a new generation each
+    /// time it is reused.
     pub segment: u64,
-    /// Increases over all records of the disk.
+    /// Increases with each record written to the disk, across all segments.
     pub sequence: u64,
     /// Length of the whole record.
     pub record_bytes: u32,
@@ -82,14 +87,14 @@ pub fn shard_digest(
     stripe: StripeId,
     index: ShardIndex,
     payload_bytes: u32,
-    block_sums: &[u64],
+    block_crcs: &[u64],
 ) -> Digest {
     let mut hasher = blake3::Hasher::new_derive_key(DIGEST_CONTEXT);
     hasher.update(&stripe.to_bytes());
     hasher.update(&[u8::from(index)]);
     hasher.update(&payload_bytes.to_le_bytes());
-    for sum in block_sums {
-        hasher.update(&sum.to_le_bytes());
+    for crc in block_crcs {
+        hasher.update(&crc.to_le_bytes());
     }
     Digest::finalize(&hasher)
 }
@@ -101,10 +106,10 @@ impl ShardHeader {
     /// `crc64` must be CRC-64/NVME; the caller supplies it because this crate has no bulk checksum
     /// code. Returns `false`, leaving `out` unspecified, if the lengths are inconsistent.
     #[must_use]
-    pub fn write(&self, block_sums: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
+    pub fn write(&self, block_crcs: &[u64], crc64: impl Fn(&[u8]) -> u64, out: &mut [u8]) -> bool {
         let payload_len = self.payload_bytes as usize;
         if out.len() != header_bytes(payload_len)
-            || block_sums.len() != payload_len.div_ceil(CRC_BLOCK_BYTES)
+            || block_crcs.len() != payload_len.div_ceil(CRC_BLOCK_BYTES)
         {
             return false;
         }
@@ -119,18 +124,18 @@ impl ShardHeader {
         write_crc(&mut header, crc64);
         copy_at(out, STAMP_BYTES, &header);
         let (_, table) = out.split_at_mut(TABLE_OFFSET);
-        for (entry, sum) in table.as_chunks_mut::<8>().0.iter_mut().zip(block_sums) {
-            *entry = sum.to_le_bytes();
+        for (entry, crc) in table.as_chunks_mut::<8>().0.iter_mut().zip(block_crcs) {
+            *entry = crc.to_le_bytes();
         }
         true
     }
 
-    /// Parses and validates the header, given the start of a record.
+    /// Parses and validates the header. `record` must begin at the start of a record.
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard header";
-        let malformed = DecodeError::Malformed { name: NAME };
-        let header =
-            verify_crc(record.get(STAMP_BYTES..TABLE_OFFSET), crc64).ok_or(malformed.clone())?;
+        let malformed_error = DecodeError::Malformed { name: NAME };
+        let header = verify_crc(record.get(STAMP_BYTES..TABLE_OFFSET), crc64)
+            .ok_or(malformed_error.clone())?;
         let mut fields = FieldReader(header);
         let mut parse = || {
             let stripe = StripeId::from_bytes(fields.take()?);
@@ -154,7 +159,7 @@ impl ShardHeader {
                 },
             ))
         };
-        let (version, header) = parse().ok_or(malformed.clone())?;
+        let (version, header) = parse().ok_or(malformed_error.clone())?;
         if version != VERSION {
             return Err(DecodeError::Version {
                 name: NAME,
@@ -165,32 +170,36 @@ impl ShardHeader {
         let payload_len = header.payload_bytes as usize;
         let is_valid = (1..=SHARD_BYTES_MAX).contains(&payload_len)
             && payload_len.is_multiple_of(SHARD_ALIGN_BYTES);
-        if is_valid { Ok(header) } else { Err(malformed) }
+        if is_valid {
+            Ok(header)
+        } else {
+            Err(malformed_error)
+        }
     }
 
-    /// Parses the block table, given the start of a record, and verifies it against this header's
-    /// digest.
+    /// Parses the block table and verifies it against this header's digest. `record` must begin at
+    /// the start of a record.
     pub fn read_table(&self, record: &[u8]) -> Result<Vec<u64>, DecodeError> {
-        let malformed = DecodeError::Malformed {
+        let malformed_error = DecodeError::Malformed {
             name: "shard block table",
         };
         let block_count = (self.payload_bytes as usize).div_ceil(CRC_BLOCK_BYTES);
         let table = record
             .get(TABLE_OFFSET..TABLE_OFFSET + 8 * block_count)
-            .ok_or(malformed.clone())?;
-        let block_sums: Vec<u64> = table
+            .ok_or(malformed_error.clone())?;
+        let block_crcs: Vec<u64> = table
             .as_chunks::<8>()
             .0
             .iter()
             .map(|entry| u64::from_le_bytes(*entry))
             .collect();
         let is_valid = block_count <= CRC_BLOCKS_MAX
-            && shard_digest(self.stripe, self.index, self.payload_bytes, &block_sums)
+            && shard_digest(self.stripe, self.index, self.payload_bytes, &block_crcs)
                 == self.digest;
         if is_valid {
-            Ok(block_sums)
+            Ok(block_crcs)
         } else {
-            Err(malformed)
+            Err(malformed_error)
         }
     }
 
@@ -220,11 +229,11 @@ impl Stamp {
         true
     }
 
-    /// Parses the stamp, given the start of a record. Fails on space that holds no record.
+    /// Parses the stamp at the start of `record`. Fails if no record was written there.
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard stamp";
-        let malformed = DecodeError::Malformed { name: NAME };
-        let stamp = verify_crc(record.get(..STAMP_BYTES), crc64).ok_or(malformed.clone())?;
+        let malformed_error = DecodeError::Malformed { name: NAME };
+        let stamp = verify_crc(record.get(..STAMP_BYTES), crc64).ok_or(malformed_error.clone())?;
         let mut fields = FieldReader(stamp);
         let mut parse = || {
             let magic: [u8; 4] = fields.take()?;
@@ -246,20 +255,22 @@ impl Stamp {
                 found: version.min(255) as u8,
                 newest: VERSION,
             }),
-            _ => Err(malformed),
+            _ => Err(malformed_error),
         }
     }
 
-    /// Whether the record was written for this segment offset; detects misdirected writes. Earlier
-    /// versions stored offset 0, where no record starts, so a stored offset of 0 is always
-    /// accepted.
+    /// Whether the record was written for this segment offset. A mismatch reveals a misdirected
+    /// write.
+    ///
+    /// A stored offset of 0 is always accepted, because older releases always stored 0. No record
+    /// can start at offset 0, so the value is unambiguous.
     pub fn belongs_at(&self, offset: u32) -> bool {
         self.offset == offset || self.offset == 0
     }
 }
 
-/// Copies `bytes` into `out` at the given offset, truncating if they do not fit. The callers' fixed
-/// offsets ensure that they fit.
+/// Copies `bytes` into `out` at `offset`. Bytes that do not fit are dropped, which never happens
+/// with the fixed offsets that the callers use.
 fn copy_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
     for (dest, byte) in out.iter_mut().skip(offset).zip(bytes) {
         *dest = *byte;
@@ -267,11 +278,11 @@ fn copy_at(out: &mut [u8], offset: usize, bytes: &[u8]) {
 }
 
 fn write_crc(block: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
-    let (body, crc) = block.split_at_mut(CRC_OFFSET);
+    let (body, crc) = block.split_at_mut(HEADER_CRC_OFFSET);
     crc.copy_from_slice(&crc64(body).to_le_bytes());
 }
 
 fn verify_crc(block: Option<&[u8]>, crc64: impl Fn(&[u8]) -> u64) -> Option<&[u8]> {
-    let (body, crc) = block?.split_at_checked(CRC_OFFSET)?;
+    let (body, crc) = block?.split_at_checked(HEADER_CRC_OFFSET)?;
     (crc64(body).to_le_bytes() == crc).then_some(body)
 }

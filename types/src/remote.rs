@@ -2,10 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-/// An exact range of a peer's registered memory, and its access key.
+/// An exact range of a peer's registered memory, with the remote key that grants access to it.
 ///
-/// Valid only on the connection on which it was granted, for the granted direction, until the grant
-/// ends.
+/// The access grant is valid only on the connection on which it was issued, only in the granted
+/// direction, and only until it is revoked or expires.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Remote {
     /// Start of the range, in the granting side's address space.

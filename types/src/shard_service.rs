@@ -1,23 +1,26 @@
 //! The shard service protocol between a gateway (or a repairing node) and a node, over the fabric.
 //!
-//! **Storing a shard** takes one round trip and no request message. The node grants staging slots.
-//! The client RDMA-WRITEs a record ([`crate::record`], without its trailing padding) to the start
-//! of one, with the slot number as immediate data. The node revokes the grant, verifies and
-//! persists the record, and only then responds with [`FromNode::Stored`] and the slot's next grant.
+//! **Storing a shard** takes one round trip and no request message. The node grants staging slots
+//! in advance. The client RDMA-WRITEs a record ([`crate::record`], without its trailing padding) to
+//! the start of a slot, with the slot number as immediate data. The node revokes the grant, then
+//! verifies and persists the record. Only then does it respond with [`FromNode::Stored`] and the
+//! slot's next grant.
 //!
-//! **Fetching** takes one request. The node RDMA-WRITEs the requested blocks into the range that
-//! the request grants, then responds with [`FromNode::Fetched`] and the shard's block table, which
-//! the client verifies against the digest it knows. With [`ToNode::FetchUnverified`], only the
-//! client verifies the blocks. A lost shard is requested with [`ToNode::Reconstruct`], and
-//! delivered in the same way.
+//! **Fetching** takes one request, which grants a range of client memory. The node RDMA-WRITEs the
+//! requested blocks into that range, then responds with [`FromNode::Fetched`] and the shard's block
+//! table. The client verifies the table against the shard's expected digest. With
+//! [`ToNode::FetchUnverified`], only the client verifies the blocks. A lost shard is requested with
+//! [`ToNode::Reconstruct`], and delivered in the same way.
 //!
-//! **Listing** ([`ToNode::ListCopies`]) and fetching are enough to restore lost metadata from the
-//! backups on the nodes' disks. The restore does not know which node is at which address or what it
-//! holds, so it queries each node for both ([`Hello::to_any_node`]). One node is enough to find the
-//! others ([`ToNode::Topology`]).
+//! **Restoring lost metadata** from the backups on the nodes' disks needs only listing
+//! ([`ToNode::ListCopies`]) and fetching. Without metadata, the restore tool does not know which
+//! node is at an address, or what that node stores. It therefore connects with
+//! [`Hello::to_any_node`] and asks the node. One node's address is enough to find the others
+//! ([`ToNode::Topology`]).
 //!
-//! The connection's private data is [`Hello`]. Traffic in both directions is bounded by the
-//! fabric's largest SEND (16 KiB) and by the slots granted.
+//! The client sends [`Hello`] as the private data of its connection request. Messages in both
+//! directions are limited to the fabric's largest SEND (16 KiB), and writes to the node are limited
+//! to the granted slots.
 
 use crate::{
     ClusterId, Digest, DiskId, Epoch, HostPort, NodeId, Remote, ShardIndex, StripeId, StripeRow,
@@ -28,17 +31,19 @@ use std::collections::BTreeMap;
 
 /// Placeholder for an unknown node; real nodes are numbered from 1.
 const NO_NODE: NodeId = NodeId(0);
-/// Maximum number of copies per response, so that it fits into one message.
-pub const COPIES_MAX: u16 = 320;
+/// Maximum number of entries in one `ListCopies` response, so that the response fits into one
+/// message.
+pub const COPIES_PER_PAGE_MAX: u16 = 320;
 /// Maximum bytes of an encoded [`Topology`] in one response, so that it fits into a message.
 pub const TOPOLOGY_CHUNK_BYTES: usize = 12 << 10;
 
 /// A client's greeting, sent as the connection's private data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hello {
-    /// The client's cluster. The node rejects any other than its own.
+    /// The client's cluster id. The node rejects clients of other clusters.
     pub cluster: ClusterId,
-    /// The node that the client expects. A mismatch is rejected, which detects reused addresses.
+    /// The id of the node that the client expects to reach. A node with another id rejects the
+    /// connection, which guards against reassigned addresses.
     pub node: NodeId,
     /// Whether the client will store shards. A fetch-only client, such as a repairing node, gets no
     /// slots and uses no staging memory.
@@ -46,8 +51,8 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Creates a hello for a metadata restore, which does not know the node's id. The node's
-    /// response contains the id.
+    /// Creates a hello that any node of the cluster accepts. It is used by a metadata restore,
+    /// which does not know the node ids. The node's response contains its id.
     pub fn to_any_node(cluster: ClusterId) -> Self {
         Self {
             cluster,
@@ -110,7 +115,7 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         destination: Remote,
     },
-    /// Reads these shards from disk and verifies them.
+    /// Asks the node to read these shards from disk and verify them.
     Verify {
         /// Echoed in the response.
         request: u32,
@@ -122,8 +127,8 @@ pub enum ToNode {
         /// Echoed in the response.
         request: u32,
     },
-    /// Like `Fetch`, with the sender's map epoch, so that the node can distinguish a moved shard
-    /// from a missing one.
+    /// Like `Fetch`, but includes the sender's map epoch, so that the node can distinguish a moved
+    /// shard from a missing one.
     FetchAtEpoch {
         /// Epoch of the sender's map.
         epoch: Epoch,
@@ -137,9 +142,9 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         destination: Remote,
     },
-    /// Like `FetchAtEpoch`, but the sender verifies the blocks. The node checks the header and
-    /// block table, and checks blocks only if the copy is marked damaged. If the sender's check
-    /// fails, it sends `Verify` for the copy.
+    /// Like `FetchAtEpoch`, but the sender verifies the block CRCs. The node checks the header and
+    /// block table, and checks the blocks only if the shard is marked as damaged. If the sender
+    /// finds a mismatch, it sends `Verify` for the shard.
     FetchUnverified {
         /// Epoch of the sender's map.
         epoch: Epoch,
@@ -153,20 +158,20 @@ pub enum ToNode {
         /// Destination of the WRITE; exactly `bytes` long.
         destination: Remote,
     },
-    /// Lists the copies on a disk. Used when the metadata is lost. Nodes of earlier feature levels
-    /// do not support this request.
+    /// Lists the shard copies stored on a disk. Used to restore lost metadata. Nodes older than
+    /// feature level 3 do not support this request.
     ListCopies {
         /// Echoed in the response.
         request: u32,
         disk: DiskId,
         /// Start after this key, or at the first copy if `None`.
         after: Option<CopyKey>,
-        /// Maximum number of copies; capped at [`COPIES_MAX`].
+        /// Maximum number of copies; capped at [`COPIES_PER_PAGE_MAX`].
         limit: u16,
     },
-    /// Reconstructs a lost shard from ten others, for the sender to store. The response is the same
-    /// as for a fetch of the whole shard. A node that lacks the memory responds `Overloaded`, and
-    /// the request can be retried later.
+    /// Asks the node to reconstruct a lost shard from ten other shards, so that the sender can
+    /// store it. The response is the same as for a fetch of the whole shard. A node without enough
+    /// free memory responds with `Overloaded`, and the request can be retried later.
     Reconstruct {
         /// Echoed in the response.
         request: u32,
@@ -197,15 +202,16 @@ pub enum FromNode {
     Slots {
         /// Slot *i* is `slots[i]`.
         slots: Vec<Remote>,
-        /// The node's epoch.
+        /// The epoch of the node's cluster map.
         epoch: Epoch,
     },
     /// The outcome of storing the record that was written to a slot.
     Stored {
         slot: u16,
-        /// `Ok` means durable. A rejected record leaves nothing behind.
+        /// `Ok` means that the shard is durable. On an error, nothing was stored.
         result: Result<(), ShardError>,
-        /// The slot's next grant, which acts as a flow control credit. The old grant is revoked.
+        /// The slot's next grant. The old grant has been revoked, so the client cannot reuse the
+        /// slot before it has this one. This provides flow control.
         next_grant: Remote,
     },
     /// Response to a fetch. On success, the blocks are already in the client's memory.
@@ -238,8 +244,8 @@ pub enum FromNode {
     Topology {
         /// Id of the request.
         request: u32,
-        /// Shorter than [`TOPOLOGY_CHUNK_BYTES`] only at the end. Empty at offset 0 if the node has
-        /// no topology.
+        /// Only the last chunk is shorter than [`TOPOLOGY_CHUNK_BYTES`]. An empty chunk at offset 0
+        /// means that the node has no topology.
         chunk: Vec<u8>,
     },
 }
@@ -252,22 +258,37 @@ impl FromNode {
     /// Returns the id of the request, if this message is a response to one.
     pub fn request_id(&self) -> Option<u32> {
         match self {
-            Self::Fetched { request, .. }
-            | Self::Verified { request, .. }
-            | Self::Status { request, .. }
-            | Self::Copies { request, .. }
-            | Self::Topology { request, .. } => Some(*request),
+            Self::Fetched {
+                request: request_id,
+                ..
+            }
+            | Self::Verified {
+                request: request_id,
+                ..
+            }
+            | Self::Status {
+                request: request_id,
+                ..
+            }
+            | Self::Copies {
+                request: request_id,
+                ..
+            }
+            | Self::Topology {
+                request: request_id,
+                ..
+            } => Some(*request_id),
             Self::Slots { .. } | Self::Stored { .. } => None,
         }
     }
 }
 
 /// The addresses of all nodes and metadata replicas, as one node last saw them. Used only to
-/// restore lost metadata, when configuration files may be older than the cluster.
+/// restore lost metadata, because the configuration files may be out of date by then.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Topology {
-    /// When the node first saw this state, in milliseconds since the Unix epoch. Map epochs cannot
-    /// order topologies, because a restore rewinds them.
+    /// When the node first saw this topology, in milliseconds since the Unix epoch. Used to find
+    /// the newest topology. Map epochs cannot serve that purpose, because a restore rewinds them.
     pub changed_ms: u64,
     /// The advertised endpoints of each node.
     pub nodes: BTreeMap<NodeId, Vec<String>>,
@@ -287,16 +308,16 @@ pub struct CopyKey {
     pub digest: Digest,
 }
 
-/// One page of a disk's copies.
+/// One page of the list of shard copies on a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Copies {
-    /// Keys in order, with their payload lengths. May be empty even if more follow.
+    /// Keys in order, each with its shard's payload length. May be empty even if more pages follow.
     pub entries: Vec<(CopyKey, u32)>,
     /// Cursor for the next page; `None` on the last.
     pub next: Option<CopyKey>,
 }
 
-/// The checksums that a fetched range is verified against.
+/// The checksums against which a fetched range of a shard is verified.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ShardTable {
     /// Length of the shard's whole payload.
@@ -309,13 +330,13 @@ pub struct ShardTable {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {
     /// The record or request violates the protocol.
-    #[error("malformed request")]
+    #[error("malformed shard request")]
     Malformed,
     /// The received data does not match its header.
-    #[error("checksum mismatch on arrival")]
+    #[error("the received shard does not match its checksums")]
     ChecksumMismatch,
     /// The disk is not on this node.
-    #[error("no such disk on this node")]
+    #[error("the requested disk is not on this node")]
     UnknownDisk,
     /// The disk was taken out of service after an error (failed flush, lost directory), or is being
     /// closed.
@@ -325,19 +346,19 @@ pub enum ShardError {
     #[error("the disk is full")]
     DiskFull,
     /// The disk has no shard with this stripe, index and digest.
-    #[error("not found")]
+    #[error("shard not found")]
     NotFound,
     /// The shard exists, but failed verification when read from disk.
-    #[error("damaged on disk")]
+    #[error("the shard is damaged on disk")]
     Damaged,
     /// The disk returned an error.
-    #[error("disk error")]
+    #[error("disk I/O error")]
     Disk,
     /// The node is overloaded; retry later or elsewhere.
-    #[error("overloaded")]
+    #[error("the node is overloaded")]
     Overloaded,
-    /// The placement group's slot has moved since the sender's map epoch, so the sender must fetch
-    /// a newer map. This is not a node failure, and nothing was stored.
+    /// The shard's placement group slot has moved to another disk since the sender's map epoch, so
+    /// the sender must fetch a newer map. This is not a node failure, and nothing was stored.
     #[error("the sender's cluster map is stale")]
     StaleEpoch,
 }
@@ -352,7 +373,8 @@ pub struct DiskStatus {
     pub shards: u64,
     /// Bytes used by records.
     pub used_bytes: u64,
-    /// Total bytes available for shards, limited by the disk's current free space.
+    /// Total capacity for shards, in bytes. The value is lowered if the file system currently has
+    /// too little free space.
     pub capacity_bytes: u64,
     /// Number of flushes (`fdatasync`) since startup; a group commit counts once.
     pub flushes: u64,
@@ -377,7 +399,7 @@ mod tests {
             index,
             digest: Digest([255; DIGEST_BYTES]),
         };
-        let entries = vec![(copy_key, u32::MAX); usize::from(COPIES_MAX)];
+        let entries = vec![(copy_key, u32::MAX); usize::from(COPIES_PER_PAGE_MAX)];
         let response = FromNode::Copies {
             request: u32::MAX,
             result: Ok(Copies {
@@ -390,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn hello_to_any_node_is_distinguishable() {
+    fn hello_accepts_any_node_only_if_read_only_and_without_node_id() {
         let cluster = ClusterId([1; 16]);
         let hello = Hello::to_any_node(cluster);
         assert_eq!(Hello::from_bytes(&hello.to_bytes()), Ok(hello.clone()));

@@ -1,7 +1,8 @@
-//! A persistent ordered map: a B-tree whose clones share every node that neither has changed.
+//! An ordered map with structural sharing: a copy-on-write B-tree whose clones share all unmodified
+//! nodes.
 //!
 //! Cloning is O(1), a change is O(log n), and [`SharedMap::diff`] visits only the nodes that two
-//! maps do not share. The encoding is that of a `BTreeMap`.
+//! maps do not share. The map serializes like a `BTreeMap`.
 
 use serde::ser::SerializeMap as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -23,7 +24,8 @@ pub struct SharedMap<K, V> {
     len: usize,
 }
 
-/// Sorted by key. Holds either values or nodes, and only the root may be empty.
+/// A tree node: a list of slots sorted by key. In a leaf, every slot holds a value; in an inner
+/// node, every slot holds a child node. Only the root may be empty.
 type Node<K, V> = Arc<Vec<Slot<K, V>>>;
 
 struct Slot<K, V> {
@@ -51,9 +53,10 @@ impl<K, V> Clone for Slot<K, V> {
 }
 
 impl<K, V> Slot<K, V> {
-    /// Returns the parent slots for a node with these slots: none if it is empty, and two if it
-    /// must be split.
-    fn parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
+    /// Packs `slots` into child nodes, and returns the parent's slots that point to those nodes.
+    /// Returns no slot if `slots` is empty, two if `slots` is too long for one node, and otherwise
+    /// one.
+    fn into_parent_slots(mut slots: Vec<Self>) -> impl Iterator<Item = Self> {
         let upper_half = if slots.len() > SLOTS_MAX {
             slots.split_off(slots.len() / 2)
         } else {
@@ -87,7 +90,8 @@ fn position<K: Borrow<Q>, V, Q: Ord + ?Sized>(slots: &[Slot<K, V>], key: &Q) -> 
         .saturating_sub(1)
 }
 
-/// Restores the invariants after the child at the given position was changed.
+/// Restores the B-tree invariants after the child at `index` has changed, by updating its key, or
+/// by splitting or merging it.
 fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
     let Slot {
         key,
@@ -104,35 +108,35 @@ fn rebalance<K, V>(slots: &mut Vec<Slot<K, V>>, index: usize) {
         0..SLOTS_MIN => index.saturating_sub(1)..(index.saturating_sub(1) + 2).min(slots.len()),
         _ => index..index + 1,
     };
-    let (start, mut merged) = (rebuild_range.start, Vec::new());
+    let (start, mut merged_slots) = (rebuild_range.start, Vec::new());
     for slot in slots.drain(rebuild_range) {
         if let Content::Node(node) = slot.content {
-            merged.extend(Arc::unwrap_or_clone(node));
+            merged_slots.extend(Arc::unwrap_or_clone(node));
         }
     }
-    slots.splice(start..start, Slot::parent_slots(merged));
+    slots.splice(start..start, Slot::into_parent_slots(merged_slots));
 }
 
 fn insert<K: Ord, V>(node: &mut Node<K, V>, key: K, value: V) -> Option<Arc<V>> {
     let slots = Arc::make_mut(node);
-    let end = slots.partition_point(|slot| *slot.key <= key);
-    let index = end.saturating_sub(1);
+    let insert_index = slots.partition_point(|slot| *slot.key <= key);
+    let index = insert_index.saturating_sub(1);
     match slots.get_mut(index) {
         Some(Slot {
             content: Content::Node(child),
             ..
         }) => {
-            let old = insert(child, key, value);
+            let old_value = insert(child, key, value);
             rebalance(slots, index);
-            old
+            old_value
         }
         Some(Slot {
             key: existing_key,
-            content: Content::Value(old),
-        }) if **existing_key == key => Some(std::mem::replace(old, Arc::new(value))),
+            content: Content::Value(stored_value),
+        }) if **existing_key == key => Some(std::mem::replace(stored_value, Arc::new(value))),
         _ => {
             slots.insert(
-                end,
+                insert_index,
                 Slot {
                     key: Arc::new(key),
                     content: Content::Value(Arc::new(value)),
@@ -149,14 +153,14 @@ fn remove<K: Borrow<Q>, V, Q: Ord + ?Sized>(node: &mut Node<K, V>, key: &Q) -> A
     let index = position(slots, key);
     match &mut slots[index].content {
         Content::Node(child) => {
-            let old = remove(child, key);
+            let old_value = remove(child, key);
             rebalance(slots, index);
-            old
+            old_value
         }
-        Content::Value(old) => {
-            let old = Arc::clone(old);
+        Content::Value(stored_value) => {
+            let old_value = Arc::clone(stored_value);
             slots.remove(index);
-            old
+            old_value
         }
     }
 }
@@ -206,7 +210,8 @@ impl<K: Ord, V> SharedMap<K, V> {
         }
     }
 
-    /// The value of `key`, which is copied first if another map shares it.
+    /// Returns the value of `key` for modification. A value that is shared with another map is
+    /// copied first.
     pub fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
@@ -232,24 +237,24 @@ impl<K: Ord, V> SharedMap<K, V> {
         self.get(key).is_some()
     }
 
-    /// Returns the previous value.
+    /// Inserts `value`, and returns the previous value of `key`.
     pub fn insert(&mut self, key: K, value: V) -> Option<Arc<V>> {
-        let old = insert(&mut self.root, key, value);
-        self.len += usize::from(old.is_none());
+        let old_value = insert(&mut self.root, key, value);
+        self.len += usize::from(old_value.is_none());
         if self.root.len() > SLOTS_MAX {
             let slots = Arc::unwrap_or_clone(std::mem::take(&mut self.root));
-            self.root = Arc::new(Slot::parent_slots(slots).collect());
+            self.root = Arc::new(Slot::into_parent_slots(slots).collect());
         }
-        old
+        old_value
     }
 
-    /// Returns the previous value.
+    /// Removes `key`, and returns its value.
     pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<Arc<V>>
     where
         K: Borrow<Q>,
     {
         self.get(key)?;
-        let old = remove(&mut self.root, key);
+        let old_value = remove(&mut self.root, key);
         self.len -= 1;
         while let [
             Slot {
@@ -260,10 +265,10 @@ impl<K: Ord, V> SharedMap<K, V> {
         {
             self.root = Arc::clone(only_child);
         }
-        Some(old)
+        Some(old_value)
     }
 
-    /// Inserts `value`, or removes `key` if it is `None`.
+    /// Inserts `value`, or removes `key` if `value` is `None`.
     pub fn set(&mut self, key: K, value: Option<V>) {
         match value {
             Some(value) => self.insert(key, value),
@@ -355,14 +360,17 @@ impl<K: Ord, V> SharedMap<K, V> {
                 if is_node(left_slot) || is_node(right_slot) {
                     continue;
                 }
-                let (old, new) = (
+                let (old_entry, new_entry) = (
                     left_slot.and_then(|_| left.next()),
                     right_slot.and_then(|_| right.next()),
                 );
-                let (key, _) = old.or(new)?;
-                let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
-                if old != new {
-                    return Some((key, old, new));
+                let (key, _) = old_entry.or(new_entry)?;
+                let (old_value, new_value) = (
+                    old_entry.map(|(_, value)| value),
+                    new_entry.map(|(_, value)| value),
+                );
+                if old_value != new_value {
+                    return Some((key, old_value, new_value));
                 }
             }
         })
@@ -371,7 +379,7 @@ impl<K: Ord, V> SharedMap<K, V> {
 
 /// The entries of a [`SharedMap`], ordered by key.
 pub struct Iter<'a, K, V> {
-    /// The slots that remain at each depth, the deepest last.
+    /// The unvisited slots at each depth of the tree, with the deepest level last.
     path: Vec<&'a [Slot<K, V>]>,
 }
 
@@ -392,7 +400,7 @@ impl<'a, K, V> Iter<'a, K, V> {
         }
     }
 
-    /// Replaces the next slot, if it is a node, with its children.
+    /// If the next slot holds a child node, moves the iterator into that node.
     fn descend(&mut self) {
         if let Some(Slot {
             content: Content::Node(child),
@@ -536,7 +544,7 @@ mod tests {
         let keys: BTreeSet<&u16> = old.keys().chain(new.keys()).collect();
         keys.into_iter()
             .map(|key| (key, old.get(key), new.get(key)))
-            .filter(|(_, a, b)| a != b)
+            .filter(|(_, old_value, new_value)| old_value != new_value)
             .collect()
     }
 
@@ -603,13 +611,16 @@ mod tests {
 
     #[test]
     fn diff_skips_shared_nodes() {
-        let old: SharedMap<_, _> = (0..20_000).map(|key| (CountedKey(2 * key), ())).collect();
-        let mut new = old.clone();
-        new.insert(CountedKey(7_001), ());
-        new.remove(&CountedKey(0));
+        let old_map: SharedMap<_, _> = (0..20_000).map(|key| (CountedKey(2 * key), ())).collect();
+        let mut new_map = old_map.clone();
+        new_map.insert(CountedKey(7_001), ());
+        new_map.remove(&CountedKey(0));
         COMPARISONS.set(0);
         assert_eq!(
-            old.diff(&new).map(|(key, ..)| key.0).collect::<Vec<_>>(),
+            old_map
+                .diff(&new_map)
+                .map(|(key, ..)| key.0)
+                .collect::<Vec<_>>(),
             [0, 7_001]
         );
         assert!(COMPARISONS.get() < 100, "{} comparisons", COMPARISONS.get());

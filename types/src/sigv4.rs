@@ -13,7 +13,8 @@ use zeroize::Zeroizing;
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 const EMPTY_SHA256: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
-/// The key for one day, region and service. Zeroed when dropped and hidden from `Debug`.
+/// A SigV4 signing key for one day, region and service. Zeroed when dropped and hidden from
+/// `Debug`.
 #[derive(Clone)]
 pub struct SigningKey(pub(crate) Zeroizing<[u8; 32]>);
 
@@ -46,7 +47,7 @@ impl SigningKey {
     }
 
     #[cfg(test)]
-    pub(crate) fn expose(&self) -> [u8; 32] {
+    pub(crate) fn expose_secret(&self) -> [u8; 32] {
         *self.0
     }
 }
@@ -91,16 +92,16 @@ impl CanonicalRequest<'_> {
             .iter()
             .flat_map(|(name, value)| [*name, ":", *value, "\n"])
             .collect();
-        let signed_headers = self.signed_headers();
-        let canonical =
+        let signed_headers = self.signed_header_names();
+        let canonical_request =
             format!("{method}\n{path}\n{query}\n{header_lines}\n{signed_headers}\n{payload_hash}");
         format!(
             "{ALGORITHM}\n{timestamp}\n{scope}\n{}",
-            sha256_hex(canonical.as_bytes())
+            sha256_hex(canonical_request.as_bytes())
         )
     }
 
-    fn signed_headers(&self) -> String {
+    fn signed_header_names(&self) -> String {
         self.headers
             .iter()
             .map(|(name, _)| *name)
@@ -109,7 +110,7 @@ impl CanonicalRequest<'_> {
     }
 }
 
-/// Credentials, and the region and service that they sign for.
+/// Signs requests with one set of credentials, for one region and service.
 pub struct Signer<'a> {
     /// The access key ID.
     pub access_key: &'a str,
@@ -131,15 +132,15 @@ impl Signer<'_> {
             service,
         } = *self;
         let date = timestamp.get(..8).unwrap_or_default();
-        let parts = [date, region, service, "aws4_request"];
+        let scope_parts = [date, region, service, "aws4_request"];
         let (key, scope) = (
-            SigningKey::from_parts(secret_key, parts.into_iter()),
-            parts.join("/"),
+            SigningKey::from_parts(secret_key, scope_parts.into_iter()),
+            scope_parts.join("/"),
         );
         let signature = key.sign(request.string_to_sign(timestamp, &scope).as_bytes());
         format!(
             "{ALGORITHM} Credential={access_key}/{scope}, SignedHeaders={}, Signature={}",
-            request.signed_headers(),
+            request.signed_header_names(),
             Hexadecimal(&signature),
         )
     }
@@ -151,9 +152,9 @@ pub fn chunk_string_to_sign(
     timestamp: &str,
     scope: &str,
     previous_signature: &str,
-    sha256: &[u8],
+    chunk_sha256: &[u8],
 ) -> String {
-    let data_hash = Hexadecimal(sha256);
+    let data_hash = Hexadecimal(chunk_sha256);
     format!(
         "{ALGORITHM}-PAYLOAD\n{timestamp}\n{scope}\n{previous_signature}\n{EMPTY_SHA256}\n{data_hash}"
     )
@@ -178,10 +179,10 @@ pub fn trailer_string_to_sign(
 
 /// Percent-encodes and sorts query parameters.
 pub fn canonical_query<'a>(parameters: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
-    let encoded = parameters
+    let encoded_pairs = parameters
         .into_iter()
         .map(|(name, value)| (encode(name, b""), encode(value, b"")));
-    let mut pairs: Vec<_> = encoded.collect();
+    let mut pairs: Vec<_> = encoded_pairs.collect();
     pairs.sort_unstable();
     pairs
         .iter()
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     const S3_SECRET: &str = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY";
-    const S3_TIME: &str = "20130524T000000Z";
+    const S3_TIMESTAMP: &str = "20130524T000000Z";
 
     #[test]
     fn s3_request_matches_the_published_signature() {
@@ -234,7 +235,7 @@ mod tests {
                 ("host", "examplebucket.s3.amazonaws.com"),
                 ("range", "bytes=0-9"),
                 ("x-amz-content-sha256", EMPTY_SHA256),
-                ("x-amz-date", S3_TIME),
+                ("x-amz-date", S3_TIMESTAMP),
             ],
             payload_hash: EMPTY_SHA256,
         };
@@ -246,7 +247,7 @@ mod tests {
             service: "s3",
         };
         assert_eq!(
-            signer.authorization(&request, S3_TIME),
+            signer.authorization(&request, S3_TIMESTAMP),
             "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request, \
              SignedHeaders=host;range;x-amz-content-sha256;x-amz-date, \
              Signature=f0e8bdb87c964420e857bd35b5d6ed310bd44f0170aba48dd91039c6036bdb41"
@@ -288,7 +289,8 @@ mod tests {
         let scope = "20130524/us-east-1/s3/aws4_request";
         let seed_signature = "4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9";
         let sha256 = digest::digest(&digest::SHA256, &vec![b'a'; 65_536]);
-        let string_to_sign = chunk_string_to_sign(S3_TIME, scope, seed_signature, sha256.as_ref());
+        let string_to_sign =
+            chunk_string_to_sign(S3_TIMESTAMP, scope, seed_signature, sha256.as_ref());
         let key = SigningKey::for_scope(S3_SECRET, scope);
         let signature = key.sign(string_to_sign.as_bytes());
         assert_eq!(

@@ -4,8 +4,8 @@ use crate::limits::TOTAL_SHARDS;
 use crate::{Digest, DiskId, Epoch, PlacementGroupId, Shape, ShardIndex, StripeId, Wire};
 use serde::{Deserialize, Serialize};
 
-/// The location of a shard that is not on its home disk (the disk that its placement group
-/// assigns).
+/// Records the location of a shard that is not on its home disk. The home disk is the one that the
+/// stripe's placement group assigns to the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Override {
     pub index: ShardIndex,
@@ -24,7 +24,7 @@ pub struct StripeRow {
     /// Bytes of object data, from 1 to [`Shape::data_bytes_max`]. The rest of the data shards is
     /// zero padding.
     pub data_bytes: u32,
-    /// Bytes that manifests refer to.
+    /// Bytes of the stripe's data that are still referenced by manifests.
     pub live_bytes: u32,
     /// The digest of each shard, or [`StripeRow::OMITTED`].
     pub digests: [Digest; TOTAL_SHARDS],
@@ -66,7 +66,8 @@ impl StripeRow {
     pub fn disk_bytes(&self) -> usize {
         self.shape().disk_bytes(self.data_bytes as usize)
     }
-    /// Returns the disk of the shard's override, if it has one.
+    /// Returns the disk that holds shard `index`, if an override places that shard away from its
+    /// home disk.
     pub fn override_for(&self, index: ShardIndex) -> Option<DiskId> {
         self.overrides
             .iter()

@@ -1,14 +1,16 @@
 //! A process-wide scale factor for all durations that depend on the machine's speed.
 //!
-//! Deadlines, timeouts, hedge delays and heartbeat intervals are specified for a typical machine,
-//! and pass through [`Scaled::scaled`] where they are used. On an emulated or overloaded machine, a
-//! factor above 1 lengthens them all in proportion, so that slowness is not mistaken for failure.
-//! Limits that exist for other reasons (the lifetime of a signature or a grant) and delays that
-//! only save work are not scaled.
+//! Timeouts, hedge delays and heartbeat intervals are specified for a typical machine, and pass
+//! through [`Scaled::scaled`] where they are used. On an emulated or overloaded machine, a factor
+//! above 1 lengthens all these durations in proportion, so that slowness is not mistaken for
+//! failure.
 //!
-//! The factor is set once from the configuration, before any timer starts. All members of a cluster
-//! should use the same factor, since the sender's heartbeat interval must fit the receiver's
-//! timeout.
+//! Two kinds of durations are not scaled. One is limits that are unrelated to speed, such as the
+//! lifetime of a signature or a grant. The other is delays that only avoid redundant work.
+//!
+//! The factor is set once from the configuration, before any timer starts. All processes of a
+//! cluster should use the same factor, since a sender's heartbeat interval must be shorter than the
+//! receiver's timeout.
 
 use std::fmt;
 use std::str::FromStr;
@@ -18,7 +20,7 @@ use thiserror::Error;
 
 static FACTOR_BITS: AtomicU64 = AtomicU64::new(1f64.to_bits());
 
-/// A factor between 0.1 and 1000.
+/// A multiplier for timeouts and intervals, between 0.1 and 1000.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "f64", into = "f64")]
 pub struct TimeScale(f64);
@@ -116,8 +118,8 @@ mod tests {
 
     #[test]
     fn factor_must_be_in_range() {
-        for invalid in ["", "0", "0.05", "-1", "1001", "NaN", "inf", "three"] {
-            assert!(invalid.parse::<TimeScale>().is_err(), "{invalid}");
+        for invalid_text in ["", "0", "0.05", "-1", "1001", "NaN", "inf", "three"] {
+            assert!(invalid_text.parse::<TimeScale>().is_err(), "{invalid_text}");
         }
         let scale: TimeScale = "8".parse().unwrap();
         assert_eq!(

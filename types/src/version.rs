@@ -36,7 +36,8 @@ impl VersionId {
         self.nonce == 0
     }
 
-    /// Formats the id as a listing marker: all 32 digits, even for the null version.
+    /// Formats the id as a pagination marker for version listings. Unlike `Display`, gives all 32
+    /// digits for the null version too.
     pub fn to_marker(self) -> String {
         format!("{:016x}{:016x}", self.order, self.nonce)
     }
@@ -45,14 +46,14 @@ impl VersionId {
 impl fmt::Display for VersionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_null() {
-            f.write_str(NULL)
+            f.write_str(NULL_VERSION_ID)
         } else {
             f.write_str(&self.to_marker())
         }
     }
 }
 
-const NULL: &str = "null";
+const NULL_VERSION_ID: &str = "null";
 
 /// A version id as given by a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -70,7 +71,7 @@ impl std::str::FromStr for VersionRef {
     type Err = VersionIdError;
 
     fn from_str(text: &str) -> Result<Self, VersionIdError> {
-        if text == NULL {
+        if text == NULL_VERSION_ID {
             return Ok(Self::Null);
         }
         let is_id = text.len() == 32
@@ -89,11 +90,12 @@ impl std::str::FromStr for VersionRef {
     }
 }
 
-/// The attributes of a version, stored alongside its manifest. New fields may be appended; they are
-/// empty in older records.
+/// The attributes of a version, stored alongside its manifest. New fields may be appended to this
+/// struct; they have their default values in older records.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Attributes {
-    /// An object stored before versioning was supported is the null version, with the lowest order.
+    /// The version id. An object that was stored before tenfour supported versioning counts as the
+    /// null version, with the lowest `order`.
     pub id: VersionId,
     /// Whether this is a delete marker, which has no data.
     pub is_marker: bool,
@@ -108,7 +110,7 @@ pub struct Attributes {
     pub legal_hold: bool,
     /// The storage class that the client requested.
     pub storage_class: Option<String>,
-    /// Whether a legal hold status, on or off, was ever set.
+    /// Whether a legal hold status (on or off) has ever been set on this version.
     pub hold_was_set: bool,
     /// Owner and ACL. `None` means that the bucket's owner owns the version, with no other grants.
     pub access: Option<Box<VersionAccess>>,
@@ -133,7 +135,7 @@ pub struct Encryption {
 /// The source of the key that wraps a data key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum EncryptionKind {
-    /// The cluster (SSE-S3).
+    /// A key that the cluster manages (SSE-S3).
     S3,
     /// A key that the client named, held by a key service or in the cluster's keyring (SSE-KMS).
     Kms,
@@ -161,9 +163,10 @@ pub struct Retention {
 /// Determines who may shorten a retention period.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RetentionMode {
-    /// Users with the bypass permission may shorten it, if they request the bypass.
+    /// Users with the bypass permission may shorten the period, if their request asks to bypass
+    /// governance mode.
     Governance,
-    /// No user may shorten it.
+    /// No user may shorten the period.
     Compliance,
 }
 
@@ -184,25 +187,33 @@ impl Attributes {
         self.access.as_ref()?.grants.as_deref()
     }
 
-    /// Returns whether the version may be deleted at `now_ms`. `bypass` overrides governance-mode
-    /// retention.
-    pub fn is_deletable(&self, now_ms: u64, bypass: bool) -> bool {
+    /// Returns whether Object Lock allows deleting the version at `now_ms`. `bypass_governance`
+    /// overrides governance-mode retention.
+    pub fn is_deletable(&self, now_ms: u64, bypass_governance: bool) -> bool {
         let allows_delete = |retention: Retention| {
-            retention.until_ms <= now_ms || (bypass && retention.mode == RetentionMode::Governance)
+            retention.until_ms <= now_ms
+                || (bypass_governance && retention.mode == RetentionMode::Governance)
         };
         !self.legal_hold && self.retention.is_none_or(allows_delete)
     }
 
-    /// Returns whether `new` may replace the current retention.
-    pub fn can_change_retention(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
-        let Some(old) = self.retention.filter(|old| old.until_ms > now_ms) else {
+    /// Returns whether `new_retention` may replace the current retention.
+    pub fn can_change_retention(
+        &self,
+        new_retention: Option<Retention>,
+        now_ms: u64,
+        bypass_governance: bool,
+    ) -> bool {
+        let Some(current_retention) = self.retention.filter(|old| old.until_ms > now_ms) else {
             return true;
         };
-        let is_no_weaker = new.is_some_and(|new| {
-            new.until_ms >= old.until_ms
-                && (new.mode == old.mode || new.mode == RetentionMode::Compliance)
+        let is_at_least_as_strict = new_retention.is_some_and(|requested| {
+            requested.until_ms >= current_retention.until_ms
+                && (requested.mode == current_retention.mode
+                    || requested.mode == RetentionMode::Compliance)
         });
-        is_no_weaker || (bypass && old.mode == RetentionMode::Governance)
+        is_at_least_as_strict
+            || (bypass_governance && current_retention.mode == RetentionMode::Governance)
     }
 }
 
@@ -244,13 +255,13 @@ mod tests {
 
     #[test]
     fn retention_restricts_deletion_and_shortening() {
-        let locked_attributes = |mode| Attributes {
+        let attributes_with_retention = |mode| Attributes {
             retention: Some(Retention { mode, until_ms: 10 }),
             ..Attributes::default()
         };
         let (governance_locked, compliance_locked) = (
-            locked_attributes(RetentionMode::Governance),
-            locked_attributes(RetentionMode::Compliance),
+            attributes_with_retention(RetentionMode::Governance),
+            attributes_with_retention(RetentionMode::Compliance),
         );
         assert_eq!(
             [9, 10].map(|now| governance_locked.is_deletable(now, false)),
@@ -273,7 +284,7 @@ mod tests {
         );
 
         let retention = |mode, until_ms| Some(Retention { mode, until_ms });
-        for (current, new, bypass, allowed) in [
+        for (attributes, new_retention, bypass_governance, is_allowed) in [
             (
                 &compliance_locked,
                 retention(RetentionMode::Compliance, 11),
@@ -315,12 +326,12 @@ mod tests {
             (&governance_locked, None, true, true),
         ] {
             assert_eq!(
-                current.can_change_retention(new, 5, bypass),
-                allowed,
-                "{current:?} {new:?} {bypass}"
+                attributes.can_change_retention(new_retention, 5, bypass_governance),
+                is_allowed,
+                "{attributes:?} {new_retention:?} {bypass_governance}"
             );
             assert!(
-                current.can_change_retention(new, 10, false),
+                attributes.can_change_retention(new_retention, 10, false),
                 "an expired retention may always be changed"
             );
         }

@@ -1,7 +1,7 @@
-//! The setting for encrypting this process's TCP connections to other processes.
+//! The setting that decides whether this process encrypts its TCP connections to other processes.
 //!
-//! Like [`crate::TimeScale`], it is process-wide, and set once from the configuration before any
-//! connection is made.
+//! Like [`crate::TimeScale`], the setting is process-wide. It is set once from the configuration,
+//! before any connection is made.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -15,10 +15,11 @@ static PROCESS_MODE: AtomicU8 = AtomicU8::new(0);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WireEncryption {
-    /// Encrypts between hosts if the peer supports it, and within a host if the peer asks for it.
+    /// Encrypts connections between hosts if the peer supports encryption, and connections within a
+    /// host if the peer asks for it.
     #[default]
     Auto,
-    /// Encrypts even within a host, and rejects peers that support only plain text.
+    /// Encrypts even within a host, and rejects peers that support only plaintext.
     Always,
     /// Never encrypts. Peers set to `always` reject this process.
     Never,

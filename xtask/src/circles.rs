@@ -1,8 +1,8 @@
 //! Checks that there are no import cycles between sibling modules.
 //!
 //! A module includes all its descendants. Imports between a module and its own children are
-//! ignored, as are unit tests. The check is textual: it follows paths that start with `crate`,
-//! `self`, `super` or a child's name, including through `pub use`.
+//! ignored, as are imports in unit tests. The check is textual: it follows paths that start with
+//! `crate`, `self`, `super` or a child's name, and it follows re-exports (`pub use`).
 
 use crate::source::{files, split_code_and_comments};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,25 +11,25 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXCLUDED_CRATES: &[&str] = &["chaos/sim/kernel"];
 
 /// A module's path within its crate; empty for the crate root.
-type Module = Vec<String>;
+type ModulePath = Vec<String>;
 
-/// The modules of one crate, and what each uses and re-exports.
+/// The modules of one crate, with the paths that each module imports and re-exports.
 #[derive(Default)]
-struct Modules {
-    uses: BTreeMap<Module, BTreeSet<Vec<String>>>,
-    exports: BTreeMap<Module, BTreeMap<String, Vec<String>>>,
+struct CrateModules {
+    uses: BTreeMap<ModulePath, BTreeSet<Vec<String>>>,
+    reexports_by_module: BTreeMap<ModulePath, BTreeMap<String, Vec<String>>>,
 }
 
-impl Modules {
+impl CrateModules {
     fn add(&mut self, file: &str, text: &str) {
-        let mut module: Module = file
+        let mut module: ModulePath = file
             .trim_end_matches(".rs")
             .split('/')
             .map(str::to_owned)
             .collect();
         if module
             .last()
-            .is_some_and(|last| ["mod", "lib", "main"].contains(&last.as_str()))
+            .is_some_and(|file_stem| ["mod", "lib", "main"].contains(&file_stem.as_str()))
         {
             module.pop();
         }
@@ -37,7 +37,7 @@ impl Modules {
         let code = without_unit_tests(&code);
         let (uses, exports) = (
             self.uses.entry(module.clone()).or_default(),
-            self.exports.entry(module).or_default(),
+            self.reexports_by_module.entry(module).or_default(),
         );
         let mut code_without_uses = String::new();
         for statement in code.split_inclusive(';') {
@@ -67,10 +67,16 @@ impl Modules {
         self.uses.contains_key(path)
     }
 
-    /// Resolves `path`, as used in `module`, to a module. Returns `None` if it leaves the crate.
-    fn resolve(&self, module: &[String], path: &[String], depth: usize) -> Option<Module> {
+    /// Resolves `path`, as written in `module`, to the module that defines the item. Returns `None`
+    /// if the path leads outside the crate.
+    fn resolve(
+        &self,
+        module: &[String],
+        path: &[String],
+        reexport_depth: usize,
+    ) -> Option<ModulePath> {
         let super_count = path.iter().take_while(|part| *part == "super").count();
-        let (mut current_module, mut rest) = match path.first()?.as_str() {
+        let (mut current_module, mut remaining_path) = match path.first()?.as_str() {
             "crate" => (Vec::new(), &path[1..]),
             "self" => (module.to_vec(), &path[1..]),
             "super" => (
@@ -83,27 +89,28 @@ impl Modules {
                     .then(|| (module.to_vec(), path))?
             }
         };
-        while let Some((next, tail)) = rest.split_first() {
-            current_module.push(next.clone());
+        while let Some((segment, tail)) = remaining_path.split_first() {
+            current_module.push(segment.clone());
             if !self.is_module(&current_module) {
                 current_module.pop();
                 break;
             }
-            rest = tail;
+            remaining_path = tail;
         }
-        let reexported_path = rest
+        let reexported_path = remaining_path
             .first()
-            .and_then(|name| self.exports.get(&current_module)?.get(name));
+            .and_then(|name| self.reexports_by_module.get(&current_module)?.get(name));
         reexported_path
-            .filter(|_| depth < 8)
-            .and_then(|path| self.resolve(&current_module, path, depth + 1))
+            .filter(|_| reexport_depth < 8)
+            .and_then(|path| self.resolve(&current_module, path, reexport_depth + 1))
             .or(Some(current_module))
     }
 
     /// Returns the imports that form cycles between sibling modules.
-    fn cycles(&self) -> Vec<String> {
-        // For each parent module: which child uses which sibling, and through which import.
-        let mut graphs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> =
+    fn find_cycle_imports(&self) -> Vec<String> {
+        // One graph per parent module. Each graph maps a child to the siblings that it uses, with
+        // an example import for each.
+        let mut graphs: BTreeMap<ModulePath, BTreeMap<String, BTreeMap<String, String>>> =
             BTreeMap::new();
         for (importing_module, uses) in &self.uses {
             for resolved_module in uses
@@ -115,7 +122,7 @@ impl Modules {
                     .zip(&resolved_module)
                     .take_while(|(a, b)| a == b)
                     .count();
-                if let (Some(importer), Some(imported_module)) = (
+                if let (Some(importing_sibling), Some(imported_sibling)) = (
                     importing_module.get(common_prefix_len),
                     resolved_module.get(common_prefix_len),
                 ) {
@@ -128,9 +135,9 @@ impl Modules {
                         resolved_module.join("::")
                     );
                     graph
-                        .entry(importer.clone())
+                        .entry(importing_sibling.clone())
                         .or_default()
-                        .entry(imported_module.clone())
+                        .entry(imported_sibling.clone())
                         .or_insert(description);
                 }
             }
@@ -148,17 +155,21 @@ impl Modules {
     }
 }
 
-/// Whether `from` uses `to`, directly or transitively.
-fn is_reachable(graph: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
-    let (mut seen, mut pending) = (BTreeSet::new(), vec![from]);
-    while let Some(next) = pending.pop() {
-        if next == to {
+/// Whether `start_module` uses `end_module`, directly or transitively.
+fn is_reachable(
+    graph: &BTreeMap<String, BTreeMap<String, String>>,
+    start_module: &str,
+    end_module: &str,
+) -> bool {
+    let (mut visited_modules, mut pending) = (BTreeSet::new(), vec![start_module]);
+    while let Some(module) = pending.pop() {
+        if module == end_module {
             return true;
         }
-        if seen.insert(next) {
+        if visited_modules.insert(module) {
             pending.extend(
                 graph
-                    .get(next)
+                    .get(module)
                     .into_iter()
                     .flat_map(|imports| imports.keys().map(String::as_str)),
             );
@@ -176,7 +187,7 @@ fn without_unit_tests(code: &str) -> &str {
                 && following_code
                     .split(['{', ';'])
                     .next()
-                    .is_some_and(|head| following_code[head.len()..].starts_with('{'))
+                    .is_some_and(|declaration| following_code[declaration.len()..].starts_with('{'))
         });
     test_module_start.map_or(code, |(offset, _)| &code[..offset])
 }
@@ -195,7 +206,7 @@ fn find_use(statement: &str) -> Option<usize> {
 /// Flattens a `use` tree into paths, each with the name that it binds.
 fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
     let tree = tree.trim();
-    let Some((head, inner)) = tree.split_once('{') else {
+    let Some((prefix, inner)) = tree.split_once('{') else {
         let (path, name) = tree
             .split_once(" as ")
             .unwrap_or((tree, tree.rsplit("::").next().unwrap_or(tree)));
@@ -217,13 +228,13 @@ fn flatten_use_tree(tree: &str) -> Vec<(Vec<String>, String)> {
             }
             _ => {}
         }
-        if let Some(chunk) = subtrees.last_mut() {
-            chunk.push(ch);
+        if let Some(subtree) = subtrees.last_mut() {
+            subtree.push(ch);
         }
     }
-    let items = subtrees.iter().filter(|chunk| !chunk.trim().is_empty());
-    items
-        .flat_map(|chunk| flatten_use_tree(&format!("{}{}", head.trim(), chunk.trim())))
+    let non_empty_subtrees = subtrees.iter().filter(|subtree| !subtree.trim().is_empty());
+    non_empty_subtrees
+        .flat_map(|subtree| flatten_use_tree(&format!("{}{}", prefix.trim(), subtree.trim())))
         .collect()
 }
 
@@ -233,7 +244,7 @@ fn inline_paths(code: &str) -> Vec<Vec<String>> {
     let paths = words.filter(|word| {
         ["crate::", "self::", "super::"]
             .iter()
-            .any(|head| word.starts_with(head))
+            .any(|prefix| word.starts_with(prefix))
     });
     paths
         .map(|path| path.split("::").map(str::to_owned).collect())
@@ -241,8 +252,8 @@ fn inline_paths(code: &str) -> Vec<Vec<String>> {
 }
 
 /// Returns the workspace's crates, keyed by directory.
-fn crates() -> BTreeMap<String, Modules> {
-    let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
+fn load_crates() -> BTreeMap<String, CrateModules> {
+    let mut crates: BTreeMap<String, CrateModules> = BTreeMap::new();
     for (path, text) in files("rs") {
         let Some((dir, file)) = path.split_once("/src/") else {
             continue;
@@ -259,11 +270,14 @@ fn crates() -> BTreeMap<String, Modules> {
 
 #[test]
 fn no_import_cycles() {
-    let crates = crates();
-    assert!(crates.contains_key("gateway"), "no sources were found");
+    let crates = load_crates();
+    assert!(
+        crates.contains_key("gateway"),
+        "the gateway crate's sources were not found"
+    );
     let cycles = crates.iter().flat_map(|(dir, modules)| {
         modules
-            .cycles()
+            .find_cycle_imports()
             .into_iter()
             .map(move |description| format!("{dir}/src: {description}"))
     });
@@ -274,11 +288,11 @@ fn no_import_cycles() {
 #[test]
 fn cycles_are_detected_in_every_import_form() {
     let count_cycle_edges = |files: &[(&str, &str)]| {
-        let mut modules = Modules::default();
+        let mut modules = CrateModules::default();
         files
             .iter()
             .for_each(|(file, text)| modules.add(file, text));
-        modules.cycles().len()
+        modules.find_cycle_imports().len()
     };
     assert_eq!(
         count_cycle_edges(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]),
@@ -306,7 +320,7 @@ fn cycles_are_detected_in_every_import_form() {
     assert_eq!(
         count_cycle_edges(&reexport_cycle),
         2,
-        "a cycle through a re-export of the parent"
+        "a cycle through the parent's re-export should be detected"
     );
     let descendant_cycle = [
         ("a/mod.rs", "mod c;"),
@@ -316,12 +330,12 @@ fn cycles_are_detected_in_every_import_form() {
     assert_eq!(
         count_cycle_edges(&descendant_cycle),
         2,
-        "a module includes its descendants"
+        "a cycle through a descendant module should be detected"
     );
     assert_eq!(
         count_cycle_edges(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
         0,
-        "a parent and its child"
+        "imports between a parent and its child should be ignored"
     );
     let test_module = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
     assert_eq!(

@@ -1,14 +1,15 @@
 //! Enforces the allowed dependencies between workspace crates, and restricts some external crates
-//! to certain users.
+//! to certain workspace crates.
 //!
-//! `docs/ARCHITECTURE.md` gives the reasons. Dev-dependencies are ignored, since a test may compare
-//! a crate with anything. A dependency or crate that is missing from the table is an error.
+//! `docs/ARCHITECTURE.md` gives the reasons. Dev-dependencies are ignored, since a test may need to
+//! use any other crate. It is an error if a workspace crate, or a dependency between two of them,
+//! is missing from `ALLOWED_DEPENDENCIES`.
 
 use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Each crate and the crates of the workspace that it may depend on, separated by spaces.
+/// Each workspace crate, with a space-separated list of the workspace crates that it may depend on.
 #[rustfmt::skip]
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("types", ""),
@@ -66,7 +67,7 @@ const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// Crates that must stay free of an async runtime.
-const WITHOUT_TOKIO: &[&str] = &[
+const CRATES_WITHOUT_TOKIO: &[&str] = &[
     "types",
     "access",
     "encryption",
@@ -104,7 +105,7 @@ struct Edge {
 }
 
 /// Returns a message for every dependency that the tables do not allow.
-fn violations(edges: &[Edge]) -> Vec<String> {
+fn find_violations(edges: &[Edge]) -> Vec<String> {
     let is_workspace_crate = |name: &str| {
         ALLOWED_DEPENDENCIES
             .iter()
@@ -116,14 +117,14 @@ fn violations(edges: &[Edge]) -> Vec<String> {
             .iter()
             .find(|(name, _)| name == from)
             .map(|(_, allowed)| *allowed);
-        let allowed_users = RESTRICTED_DEPENDENCIES
+        let allowed_dependents = RESTRICTED_DEPENDENCIES
             .iter()
             .find(|(name, _)| name == to)
             .map(|(_, allowed)| *allowed);
-        match (allowed_dependencies, allowed_users) {
+        match (allowed_dependencies, allowed_dependents) {
             (None, _) => messages.push(format!("{from} is not in the table of crates")),
-            (Some(allowed), _)
-                if is_workspace_crate(to) && !allowed.split(' ').any(|name| name == to) =>
+            (Some(allowed_names), _)
+                if is_workspace_crate(to) && !allowed_names.split(' ').any(|name| name == to) =>
             {
                 messages.push(format!("{from} must not depend on {to}"));
             }
@@ -133,7 +134,7 @@ fn violations(edges: &[Edge]) -> Vec<String> {
                     allowed_crates.join(", ")
                 ));
             }
-            _ if to == "tokio" && WITHOUT_TOKIO.contains(&from.as_str()) => {
+            _ if to == "tokio" && CRATES_WITHOUT_TOKIO.contains(&from.as_str()) => {
                 messages.push(format!("{from} must not use tokio"));
             }
             _ => {}
@@ -145,19 +146,19 @@ fn violations(edges: &[Edge]) -> Vec<String> {
 /// Returns the normal and build dependencies that the workspace's manifests declare, including
 /// optional ones.
 fn declared_edges() -> Vec<Edge> {
-    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
+    let manifest_path = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
     let arguments = [
         "metadata",
         "--format-version=1",
         "--no-deps",
         "--offline",
         "--manifest-path",
-        manifest,
+        manifest_path,
     ];
     let output = Command::new(env!("CARGO"))
         .args(arguments)
         .output()
-        .expect("cargo");
+        .expect("failed to run cargo metadata");
     assert!(
         output.status.success(),
         "{}",
@@ -187,9 +188,9 @@ fn workspace_has_only_allowed_dependencies() {
         edges
             .iter()
             .any(|edge| edge.from == "node" && edge.to == "types"),
-        "no dependencies were read"
+        "failed to read the workspace's dependencies: node should depend on types"
     );
-    let messages = violations(&edges);
+    let messages = find_violations(&edges);
     assert!(
         messages.is_empty(),
         "dependencies forbidden by docs/ARCHITECTURE.md:\n  {}",
@@ -223,12 +224,12 @@ fn forbidden_dependency_is_detected() {
         ("attic", "types", "attic is not in the table of crates"),
     ] {
         assert_eq!(
-            violations(&[edge("node", "erasure"), edge(from, to)]),
+            find_violations(&[edge("node", "erasure"), edge(from, to)]),
             [message]
         );
     }
     assert!(
-        violations(&[
+        find_violations(&[
             edge("cli", "gpu"),
             edge("gpu", "erasure"),
             edge("gateway", "serde")
@@ -239,15 +240,15 @@ fn forbidden_dependency_is_detected() {
 
 #[test]
 fn allowed_dependencies_are_acyclic() {
-    for (position, (name, allowed)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
-        for dependency in allowed.split_whitespace() {
+    for (position, (name, allowed_names)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
+        for dependency in allowed_names.split_whitespace() {
             let is_listed_earlier = ALLOWED_DEPENDENCIES
                 .iter()
                 .take(position)
                 .any(|(earlier_name, _)| *earlier_name == dependency);
             assert!(
                 is_listed_earlier,
-                "{name} may depend on {dependency}, which is not listed before it"
+                "{dependency} must be listed before {name} in ALLOWED_DEPENDENCIES, because {name} may depend on it"
             );
         }
     }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the workspace directory")
+        .expect("the xtask directory should have a parent")
         .to_path_buf()
 }
 
@@ -16,11 +16,11 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
     let mut matching_files = Vec::new();
     let mut dirs = vec![root()];
     while let Some(dir) = dirs.pop() {
-        for entry in fs::read_dir(&dir)
-            .expect("a readable directory")
-            .map(|entry| entry.expect("an entry").path())
+        for entry_path in fs::read_dir(&dir)
+            .expect("failed to list a workspace directory")
+            .map(|entry| entry.expect("failed to read a directory entry").path())
         {
-            let name = entry
+            let name = entry_path
                 .file_name()
                 .unwrap_or_default()
                 .to_string_lossy()
@@ -28,22 +28,25 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
             // Skip build output: `node_modules`, and `target` unless it is a module inside `src`.
             let is_build_output =
                 name == "node_modules" || (name == "target" && !dir.ends_with("src"));
-            if entry.is_dir()
+            if entry_path.is_dir()
                 && !is_build_output
                 && !name.starts_with('.')
                 && !name.starts_with("tenfour-data")
             {
-                dirs.push(entry);
-            } else if entry
+                dirs.push(entry_path);
+            } else if entry_path
                 .extension()
                 .is_some_and(|extension| extension == extension_name)
             {
-                let path = entry
+                let path = entry_path
                     .strip_prefix(root())
-                    .expect("below the root")
+                    .expect("the path should be inside the workspace")
                     .to_string_lossy()
                     .into_owned();
-                matching_files.push((path, fs::read_to_string(&entry).expect("a readable file")));
+                matching_files.push((
+                    path,
+                    fs::read_to_string(&entry_path).expect("failed to read a workspace file"),
+                ));
             }
         }
     }
@@ -51,7 +54,8 @@ pub fn files(extension_name: &str) -> Vec<(String, String)> {
     matching_files
 }
 
-/// Splits a file into its code, without comments and literals, and its comments.
+/// Splits a file's text into two strings. The first is the code, without comments and without the
+/// contents of literals. The second is the comments.
 pub fn split_code_and_comments(text: &str) -> (String, String) {
     let (mut code, mut comments) = (String::new(), String::new());
     let mut rest = text;
@@ -82,17 +86,19 @@ pub fn split_code_and_comments(text: &str) -> (String, String) {
 
 /// Returns the length of the string or character literal at the start of `text`, if there is one.
 fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
-    let in_word = preceding_code
+    let is_inside_identifier = preceding_code
         .chars()
         .next_back()
-        .is_some_and(|last| last.is_alphanumeric() || last == '_');
+        .is_some_and(|last_char| last_char.is_alphanumeric() || last_char == '_');
     if text.starts_with('"') {
         return Some(quoted_len(text, '"'));
     }
     let hash_count = text
         .strip_prefix('r')
         .map(|tail| tail.len() - tail.trim_start_matches('#').len());
-    if let Some(hash_count) = hash_count.filter(|_| !in_word || preceding_code.ends_with('b')) {
+    if let Some(hash_count) =
+        hash_count.filter(|_| !is_inside_identifier || preceding_code.ends_with('b'))
+    {
         let quote_offset = 1 + hash_count;
         if text[quote_offset..].starts_with('"') {
             let terminator = format!("\"{}", "#".repeat(hash_count));
@@ -104,19 +110,19 @@ fn literal_len(text: &str, preceding_code: &str) -> Option<usize> {
             );
         }
     }
-    // 'x' and '\n' are characters, 'name is a lifetime.
+    // `'x'` and `'\t'` are character literals, but `'name` is a lifetime.
     let mut chars = text.strip_prefix('\'')?.chars();
-    let (first, second) = (chars.next()?, chars.next()?);
-    (first == '\\' || second == '\'').then(|| quoted_len(text, '\''))
+    let (first_char, second_char) = (chars.next()?, chars.next()?);
+    (first_char == '\\' || second_char == '\'').then(|| quoted_len(text, '\''))
 }
 
 /// Returns the length of a quoted literal that may contain backslash escapes.
 fn quoted_len(text: &str, quote: char) -> usize {
-    let mut escaped = false;
+    let mut is_escaped = false;
     for (offset, ch) in text.char_indices().skip(1) {
         match ch {
-            _ if escaped => escaped = false,
-            '\\' => escaped = true,
+            _ if is_escaped => is_escaped = false,
+            '\\' => is_escaped = true,
             _ if ch == quote => return offset + ch.len_utf8(),
             _ => {}
         }

@@ -1,7 +1,7 @@
 //! Repository-wide lint rules for Rust files and documents.
 //!
-//! The checks are textual: they strip comments and literals from Rust and match words, without
-//! expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks,
+//! The checks are textual: they strip comments and literals from Rust source and then match words,
+//! without expanding macros. Rules that clippy can enforce (`unwrap`, undocumented `unsafe` blocks,
 //! `todo!`) are left to clippy.
 
 use crate::source::{files, root, split_code_and_comments};
@@ -39,12 +39,14 @@ fn has_word(text: &str, word: &str) -> bool {
 fn problems(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split_code_and_comments(text);
     let mut messages = Vec::new();
-    let may_be_unsafe = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
+    let is_unsafe_allowed = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
         path.strip_prefix(prefix)
             .is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     });
-    if !may_be_unsafe && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
-        messages.push(format!("{path}: unsafe code is not allowed here"));
+    if !is_unsafe_allowed && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
+        messages.push(format!(
+            "{path}: unsafe code is allowed only in the paths listed in UNSAFE_ALLOWED"
+        ));
     }
     if !text.starts_with("//!") {
         messages.push(format!(
@@ -56,15 +58,20 @@ fn problems(path: &str, text: &str) -> Vec<String> {
             "{path}: contains an unimplemented placeholder macro"
         ));
     }
-    for marker in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
-        messages.push(format!("{path}: {marker} in a comment"));
+    for marker in TODO_MARKERS
+        .iter()
+        .filter(|marker| has_word(&comments, marker))
+    {
+        messages.push(format!(
+            "{path}: a comment contains {marker}; record deferred work in the issue tracker instead"
+        ));
     }
     messages
 }
 
-/// Returns the paths that a document references: relative link targets, resolved from the
-/// document's directory, and `quoted/paths` that start with a crate directory, resolved from the
-/// root.
+/// Returns the paths that a document references. Relative link targets are resolved from the
+/// document's directory. Paths in backticks that start with a crate directory are resolved from the
+/// workspace root.
 fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
     let dir = root()
         .join(document)
@@ -97,14 +104,23 @@ fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
 
 #[test]
 fn paths_in_documents_exist() {
-    let mut missing = Vec::new();
+    let mut missing_paths = Vec::new();
     for (document, text) in files("md") {
         let broken_paths = referenced_paths(&document, &text)
             .into_iter()
             .filter(|path| !path.exists());
-        missing.extend(broken_paths.map(|path| format!("{document} names {}", path.display())));
+        missing_paths.extend(broken_paths.map(|path| {
+            format!(
+                "{document} refers to {}, which does not exist",
+                path.display()
+            )
+        }));
     }
-    assert!(missing.is_empty(), "\n  {}", missing.join("\n  "));
+    assert!(
+        missing_paths.is_empty(),
+        "\n  {}",
+        missing_paths.join("\n  ")
+    );
     assert_eq!(
         referenced_paths(
             "docs/A.md",
@@ -123,16 +139,16 @@ fn file_stems(dir: &str) -> BTreeSet<String> {
             .map(|stem| stem.to_string_lossy().into_owned())
     };
     entries
-        .filter_map(|entry| stem_of(entry.expect("an entry").path()))
+        .filter_map(|entry| stem_of(entry.expect("failed to read a directory entry").path()))
         .collect()
 }
 
-/// A target without a corpus is not replayed by `cargo test`, and a corpus without a target is not
-/// fuzzed.
+/// Without a corpus, `cargo test` does not replay a fuzz target. Without a fuzz target, a corpus is
+/// never fuzzed.
 #[test]
 fn every_fuzz_target_has_program_corpus_and_replay_test() {
-    let manifest = fs::read_to_string(root().join("fuzz/Cargo.toml"))
-        .expect("the manifest of the fuzz targets");
+    let manifest =
+        fs::read_to_string(root().join("fuzz/Cargo.toml")).expect("failed to read fuzz/Cargo.toml");
     let fuzz_targets = manifest.lines().filter_map(|line| {
         line.strip_prefix("path = \"fuzz_targets/")?
             .strip_suffix(".rs\"")

@@ -134,10 +134,10 @@ impl Directory {
     pub fn update_provider(
         &self,
         arn: &str,
-        change: impl FnOnce(&mut OidcProvider),
+        modify: impl FnOnce(&mut OidcProvider),
     ) -> Result<Changes, IamError> {
         let mut provider = self.provider(arn)?.clone();
-        change(&mut provider);
+        modify(&mut provider);
         validate_provider(&provider)?;
         Changes::put(&provider)
     }

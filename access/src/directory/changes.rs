@@ -1,5 +1,5 @@
-//! Changes to IAM documents and access keys. They are computed here, and the caller commits them
-//! atomically.
+//! Changes to IAM documents and access keys. The directory computes them, and the caller commits
+//! them atomically.
 
 use super::documents::{Document, document_key};
 use super::error::IamError;
@@ -7,9 +7,9 @@ use super::error::IamError;
 /// A set of changes to commit atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Changes {
-    /// Documents by name; `None` removes one.
+    /// New document texts, by document key. `None` removes the document.
     pub documents: Vec<(String, Option<String>)>,
-    /// Changes by access key.
+    /// Changes to access keys, by access key id.
     pub keys: Vec<(String, KeyChange)>,
 }
 
@@ -21,8 +21,8 @@ pub enum KeyChange {
     /// Records the new name of the key's user.
     Rename(String),
     Remove,
-    /// Disables the key and destroys its secret. The record is kept, because the access key also
-    /// serves as the user's owner id.
+    /// Disables the key and destroys its secret. The record is kept, because the access key id also
+    /// identifies the user as the owner of buckets and objects.
     Retire,
 }
 
@@ -59,7 +59,7 @@ impl Changes {
         self
     }
 
-    pub(super) fn and_key(mut self, access_key: &str, change: KeyChange) -> Self {
+    pub(super) fn and_change_key(mut self, access_key: &str, change: KeyChange) -> Self {
         self.keys.push((access_key.to_owned(), change));
         self
     }

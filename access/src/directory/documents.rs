@@ -1,7 +1,7 @@
 //! The stored form of IAM entities: one JSON document per user, group, role, managed policy and
 //! identity provider.
 //!
-//! Fields may be added; those missing from an older document default to empty.
+//! Later releases may add fields. Fields that are missing from an older document default to empty.
 
 use crate::ACCOUNT;
 use crate::policy::PrincipalIds;
@@ -88,8 +88,9 @@ pub struct User {
     pub groups: BTreeSet<String>,
     /// Access keys and their creation times, in seconds since the Unix epoch.
     pub keys: BTreeMap<String, u64>,
-    /// The owner id of a user created by `tenfour admin user add`: the user's first access key,
-    /// even after that key is deleted. Buckets, quotas, ACLs and `CanonicalUser` refer to this id.
+    /// The id under which this user owns resources; set only for users created by `tenfour admin
+    /// user add`. The id is the user's first access key id, even after that key is deleted.
+    /// Buckets, quotas, ACLs and `CanonicalUser` refer to this id.
     pub owner: Option<String>,
 }
 
@@ -100,7 +101,7 @@ pub struct Group {
     pub rights: PolicySet,
 }
 
-/// A role that others can assume.
+/// An IAM role, which principals can assume to get temporary credentials.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Role {
@@ -108,7 +109,7 @@ pub struct Role {
     pub description: Option<String>,
     /// The trust policy, which says who may assume the role.
     pub trust: String,
-    /// Unique ids of the principals named in `trust`. Empty if an earlier release stored the role;
+    /// Unique ids of the principals named in `trust`. Empty if an older release stored the role;
     /// principals are then matched by ARN.
     #[serde(skip_serializing_if = "PrincipalIds::is_empty")]
     pub trust_ids: PrincipalIds,

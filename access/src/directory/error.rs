@@ -17,7 +17,7 @@ pub enum IamError {
     LimitExceeded(String),
     #[error("{0}")]
     MalformedPolicyDocument(String),
-    /// Built-in policies and root cannot be modified.
+    /// The request would modify a built-in policy or the root user.
     #[error("{0}")]
     AccessDenied(String),
     /// The input contradicts itself or the current state.

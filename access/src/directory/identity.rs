@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of cached session identities. The cache is cleared when it is full.
 const SESSIONS_MAX: usize = 10_000;
-/// Substitute for an unparsable policy. Denies everything, because the original's deny statements
-/// are unknown.
+/// Used in place of a policy that cannot be parsed. It denies everything, because the unparsable
+/// policy may contain deny statements.
 const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
-/// Allows nothing, and denies nothing.
+/// A policy that neither allows nor denies anything.
 const EMPTY_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
@@ -30,8 +30,8 @@ pub struct Identity {
     pub boundary: Option<Arc<NamedPolicy>>,
     /// The session policies.
     pub session_policies: Vec<Arc<NamedPolicy>>,
-    /// The access key under which this identity owns buckets. `None` for IAM users, whose buckets
-    /// belong to root (the equivalent of the account on Amazon S3).
+    /// The access key that is recorded as the owner of this identity's buckets. `None` for IAM
+    /// users, whose buckets belong to root (the equivalent of the AWS account).
     pub owner: Option<String>,
 }
 
@@ -73,7 +73,7 @@ impl Identity {
     }
 }
 
-/// Caches session identities for the lifetime of the directory.
+/// Caches session identities for the lifetime of one `Directory` snapshot.
 #[derive(Debug, Default)]
 pub(super) struct SessionCache(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
 
@@ -103,7 +103,7 @@ impl SessionCache {
 }
 
 /// Parses an identity policy. An unparsable one is replaced by a policy that denies everything.
-fn compile_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
+fn compile_identity_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
     let policy = Policy::parse_identity(text)
         .or_else(|_| Policy::parse_identity(DENY_ALL_POLICY))
         .ok()?;
@@ -133,9 +133,9 @@ impl Directory {
         })
     }
 
-    /// Returns the identity of a user. `user` must be in lower case.
-    pub(super) fn identity_by_name(&self, user: &str) -> Option<Arc<Identity>> {
-        let entry = self.users.get(user)?;
+    /// Returns the identity of a user. `user_name` must be in lower case.
+    pub(super) fn identity_by_name(&self, user_name: &str) -> Option<Arc<Identity>> {
+        let entry = self.users.get(user_name)?;
         entry.compiled.get_or_init(&self.generation, || {
             self.user_identity(&entry.document).map(Arc::new)
         })
@@ -144,10 +144,10 @@ impl Directory {
     fn user_identity(&self, user: &User) -> Option<Identity> {
         let mut policies =
             self.compile_policies(&user.rights, &format!("user {}", user.entity.name))?;
-        for group in &user.groups {
-            let Entry { document, compiled } = self.groups.get(group)?;
-            let name = format!("group {}", document.entity.name);
-            let compile = || self.compile_policies(&document.rights, &name);
+        for group_name in &user.groups {
+            let Entry { document, compiled } = self.groups.get(group_name)?;
+            let holder_label = format!("group {}", document.entity.name);
+            let compile = || self.compile_policies(&document.rights, &holder_label);
             policies.extend(compiled.get_or_init(&self.generation, compile)?);
         }
         let boundary = self.compile_boundary(user.boundary.as_deref())?;
@@ -158,17 +158,17 @@ impl Directory {
         })
     }
 
-    /// Returns the tags of a user or of an assumed role. A federated user inherits its issuer's
-    /// tags.
+    /// Returns the tags of a user or of an assumed role. A federated user inherits the tags of the
+    /// user who requested its token.
     pub fn principal_tags(&self, principal: &Principal) -> Option<&BTreeMap<String, String>> {
         let principal = principal.issuer.as_deref().unwrap_or(principal);
-        let role = principal
+        let role_name = principal
             .role
             .as_ref()
             .and_then(|arn| arn.rsplit('/').next());
-        let entity = match (role, &principal.name) {
-            (Some(role), _) => &self.role(role).ok()?.entity,
-            (None, Some(user)) => &self.user(user).ok()?.entity,
+        let entity = match (role_name, &principal.name) {
+            (Some(role_name), _) => &self.role(role_name).ok()?.entity,
+            (None, Some(user_name)) => &self.user(user_name).ok()?.entity,
             (None, None) => return None,
         };
         Some(&entity.tags)
@@ -189,11 +189,11 @@ impl Directory {
         let session_policies = session
             .policies
             .iter()
-            .map(|text| compile_policy("the session".to_owned(), text));
+            .map(|text| compile_identity_policy("the session".to_owned(), text));
         let mut session_policies: Vec<Arc<NamedPolicy>> =
             session_policies.collect::<Option<_>>()?;
         if session_policies.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
-            session_policies.push(compile_policy(
+            session_policies.push(compile_identity_policy(
                 "the session, which has no policy,".to_owned(),
                 EMPTY_POLICY,
             )?);
@@ -204,7 +204,8 @@ impl Directory {
         })
     }
 
-    /// Returns the identity of a federated user, which inherits its issuer's policies and buckets.
+    /// Returns the identity of a federated user. It inherits the policies and buckets of its
+    /// issuer, the user who requested the token.
     fn federated_identity(&self, access_key: &str, name: &str) -> Option<Identity> {
         let issuer = (*self.identity_for_key(access_key)?).clone();
         let principal = Principal {
@@ -222,10 +223,15 @@ impl Directory {
         })
     }
 
-    fn role_identity(&self, role: &str, id: &str, session_name: &str) -> Option<Identity> {
-        let Entry { document, compiled } = self.roles.get(&role.to_ascii_lowercase())?;
+    fn role_identity(
+        &self,
+        role_name: &str,
+        role_id: &str,
+        session_name: &str,
+    ) -> Option<Identity> {
+        let Entry { document, compiled } = self.roles.get(&role_name.to_ascii_lowercase())?;
         // A role recreated with the same name is a different role.
-        if document.entity.id != id {
+        if document.entity.id != role_id {
             return None;
         }
         let compile = || {
@@ -249,27 +255,27 @@ impl Directory {
         };
         let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, compile)?);
         identity.principal.arn = session_arn(document, session_name);
-        identity.principal.id = format!("{id}:{session_name}");
+        identity.principal.id = format!("{role_id}:{session_name}");
         Some(identity)
     }
 
     fn compile_policies(
         &self,
-        permissions: &PolicySet,
-        holder: &str,
+        policy_set: &PolicySet,
+        holder_label: &str,
     ) -> Option<Vec<Arc<NamedPolicy>>> {
-        let inline_policies = permissions
-            .inline
-            .iter()
-            .map(|(name, text)| compile_policy(format!("policy {name} of the {holder}"), text));
-        let attached_policies = permissions
+        let inline_policies = policy_set.inline.iter().map(|(name, text)| {
+            compile_identity_policy(format!("policy {name} of the {holder_label}"), text)
+        });
+        let attached_policies = policy_set
             .attached
             .iter()
             .map(|arn| self.compile_managed_policy(arn));
         inline_policies.chain(attached_policies).collect()
     }
 
-    /// Returns `Some(None)` if there is no boundary, and `None` if it cannot be resolved.
+    /// Returns `Some(None)` if there is no permissions boundary, and `None` if the boundary policy
+    /// cannot be resolved.
     #[expect(
         clippy::option_option,
         reason = "distinguishes no boundary from an unparsable one"
@@ -284,7 +290,7 @@ impl Directory {
     fn compile_managed_policy(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
         let Entry { document, compiled } = self.policy_entry(arn)?;
         compiled.get_or_init(&self.generation, || {
-            compile_policy(format!("policy {}", document.entity.name), document.text())
+            compile_identity_policy(format!("policy {}", document.entity.name), document.text())
         })
     }
 }

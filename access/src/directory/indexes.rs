@@ -4,7 +4,7 @@ use super::Credential;
 use super::documents::{PolicySet, User};
 use tenfour_types::SharedMap;
 
-/// A set of pairs, searchable by the first element.
+/// A many-to-many map, stored as a sorted set of (key, value) pairs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Relation(SharedMap<(String, String), ()>);
 
@@ -22,24 +22,25 @@ impl Relation {
     }
 }
 
-/// Lookups that would otherwise scan all users. Names are in lower case.
+/// Indexes that avoid scanning all users. Names are in lower case.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Indexes {
     /// All access keys.
     pub(super) credentials: SharedMap<String, StoredCredential>,
     /// Maps an access key to the users whose documents list it.
     pub(super) users_by_key: Relation,
-    /// Maps a name to the unlisted keys (those in no user's document) that have it as their display
-    /// name or access key.
+    /// Maps a name to the unlisted keys whose display name or access key id equals that name. A key
+    /// is *unlisted* if no user's document lists it.
     pub(super) unlisted_keys_by_name: Relation,
-    /// Maps an unlisted key to the name under which its implicit user (a user without a document)
-    /// is stored in `users`.
+    /// Maps an unlisted key to the name of its implicit user in `Directory::users`. An implicit
+    /// user is one that has no document.
     pub(super) implicit_users: SharedMap<String, String>,
     /// Users whose documents cannot be parsed.
     pub(super) unparsable_users: SharedMap<String, ()>,
     /// Maps a group to its members.
     pub(super) members: Relation,
-    /// Attachment count and boundary count of each managed policy, by ARN.
+    /// Maps a managed policy's ARN to the number of entities that have it attached and the number
+    /// that use it as their permissions boundary.
     pub(super) policy_usage: SharedMap<String, (usize, usize)>,
 }
 
@@ -65,28 +66,28 @@ impl Indexes {
         })
     }
 
-    /// Whether the key is a non-root key that no user's document lists, and so needs an implicit
-    /// user.
+    /// Whether `key` is a non-root key that appears in no user's document. Such a key needs an
+    /// implicit user.
     pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
         !key.is_root && self.users_by_key.get(key.access_key).next().is_none()
     }
 
-    pub(super) fn index_user(&mut self, name: &str, user: &User, is_present: bool) {
+    pub(super) fn update_user_indexes(&mut self, name: &str, user: &User, is_added: bool) {
         user.all_access_keys()
-            .for_each(|access_key| self.users_by_key.set(access_key, name, is_present));
+            .for_each(|access_key| self.users_by_key.set(access_key, name, is_added));
         user.groups
             .iter()
-            .for_each(|group| self.members.set(group, name, is_present));
-        self.update_policy_usage(&user.rights, user.boundary.as_ref(), is_present);
+            .for_each(|group| self.members.set(group, name, is_added));
+        self.update_policy_usage(&user.rights, user.boundary.as_ref(), is_added);
     }
 
     pub(super) fn update_policy_usage(
         &mut self,
-        permissions: &PolicySet,
+        policy_set: &PolicySet,
         boundary: Option<&String>,
         is_added: bool,
     ) {
-        let attachments = permissions.attached.iter().map(|arn| (arn, false));
+        let attachments = policy_set.attached.iter().map(|arn| (arn, false));
         for (arn, is_boundary) in attachments.chain(boundary.map(|arn| (arn, true))) {
             let mut counts = self.policy_usage.get(arn).copied().unwrap_or_default();
             let count = if is_boundary {

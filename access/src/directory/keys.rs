@@ -1,7 +1,7 @@
-//! Access keys: their holders, and operations on them.
+//! Operations on access keys, and the mapping from keys to users.
 //!
-//! A key that no document lists belongs to a user created by `tenfour admin user add`. Such a user
-//! gets a document when it is first modified.
+//! A key that appears in no user's document was created by `tenfour admin user add`. It belongs to
+//! an *implicit user*, which gets a document when the user is first modified.
 
 use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User};
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of access keys per user.
-pub const KEYS_MAX: usize = 2;
+pub const KEYS_PER_USER_MAX: usize = 2;
 
 /// An access key as shown in listings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +26,8 @@ pub struct KeyView<'a> {
 }
 
 impl User {
-    /// Whether the key was deleted and remains only as this user's owner id.
+    /// Whether the key is retired: it was deleted, but still identifies this user as a bucket
+    /// owner.
     pub fn is_retired_key(&self, access_key: &str) -> bool {
         self.owner.as_deref() == Some(access_key) && !self.keys.contains_key(access_key)
     }
@@ -40,9 +41,9 @@ impl User {
 }
 
 impl Directory {
-    /// Resolves the user of each key. `keys` must be sorted and, for each key, must include all
-    /// other keys that claim the same user name.
-    pub(super) fn add_keys(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
+    /// Assigns each access key to its user. `keys` must be sorted. Keys that claim the same user
+    /// name must all be passed in the same call.
+    pub(super) fn resolve_key_holders(&mut self, keys: &[Credential<'_>], indexes: &Indexes) {
         let mut name_counts: BTreeMap<String, usize> = BTreeMap::new();
         for key in keys.iter().filter(|key| indexes.is_unlisted(key)) {
             *name_counts
@@ -63,9 +64,9 @@ impl Directory {
                 // The user's document is unparsable, so its permissions are unknown.
                 continue;
             } else {
-                let is_unique =
+                let is_name_unique =
                     name_counts.get(&name) == Some(&1) && !self.users.contains_key(&name);
-                let has_valid_name = is_unique && is_valid_user_name(key.display_name);
+                let has_valid_name = is_name_unique && is_valid_user_name(key.display_name);
                 Some(self.add_implicit_user(
                     if has_valid_name {
                         key.display_name
@@ -86,7 +87,7 @@ impl Directory {
         }
     }
 
-    /// Adds an implicit user (one without a document), and returns its key in `users`.
+    /// Adds an implicit user (one without a document). Returns the name of its entry in `users`.
     fn add_implicit_user(&mut self, name: &str, access_key: &str) -> String {
         let entity = Entity {
             name: name.to_owned(),
@@ -103,8 +104,9 @@ impl Directory {
         };
         let mut entry_key = name.to_ascii_lowercase();
         if self.users.contains_key(&entry_key) {
-            // Two access keys may differ only in case. The upper-case `KEY` keeps any other name
-            // from matching this entry.
+            // Two access keys may differ only in case, and then get the same entry name. Make this
+            // one unique: all other entry names are in lower case, so a name with the upper-case
+            // `KEY` cannot collide with them.
             entry_key = format!("{entry_key}/KEY/{access_key}");
         }
         self.users.insert(entry_key.clone(), user.into());
@@ -129,7 +131,8 @@ impl Directory {
             .map_or(Some(access_key), |user| user.owner.as_deref())
     }
 
-    /// Returns a user's stored access keys, including a retired key.
+    /// Returns the user's access keys that exist in the cluster's metadata, including a retired
+    /// key.
     pub(super) fn stored_keys<'a>(&'a self, user: &'a User) -> impl Iterator<Item = &'a str> {
         user.all_access_keys()
             .map(String::as_str)
@@ -158,13 +161,16 @@ impl Directory {
     /// Adds an access key to a user.
     pub fn create_key(
         &self,
-        user: &str,
+        user_name: &str,
         access_key: &str,
         creation: &CreationInfo,
     ) -> Result<Changes, IamError> {
-        let mut user = self.user(user)?.clone();
-        if self.user_keys(&user).count() >= KEYS_MAX {
-            return Err(IamError::quota_exceeded("AccessKeysPerUser", KEYS_MAX));
+        let mut user = self.user(user_name)?.clone();
+        if self.user_keys(&user).count() >= KEYS_PER_USER_MAX {
+            return Err(IamError::quota_exceeded(
+                "AccessKeysPerUser",
+                KEYS_PER_USER_MAX,
+            ));
         }
         if self.keys.contains_key(access_key) {
             return Err(IamError::EntityAlreadyExists(format!(
@@ -172,35 +178,36 @@ impl Directory {
             )));
         }
         user.keys.insert(access_key.to_owned(), creation.now_s);
-        Ok(Changes::put(&user)?.and_key(access_key, KeyChange::Create(user.entity.name.clone())))
+        Ok(Changes::put(&user)?
+            .and_change_key(access_key, KeyChange::Create(user.entity.name.clone())))
     }
 
     /// Enables or disables an access key.
     pub fn set_key_enabled(
         &self,
-        user: &str,
+        user_name: &str,
         access_key: &str,
         is_enabled: bool,
     ) -> Result<Changes, IamError> {
-        self.user_with_key(user, access_key)?;
-        Ok(Changes::default().and_key(access_key, KeyChange::SetEnabled(is_enabled)))
+        self.user_with_key(user_name, access_key)?;
+        Ok(Changes::default().and_change_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
-    /// Removes an access key. A key that serves as the user's owner id is retired instead, so that
-    /// the user keeps its buckets, quota and grants. Removing any other key fails if it owns
+    /// Removes an access key. If the key is the user's owner id, it is retired instead, so that the
+    /// user keeps their buckets, quota and grants. Any other key cannot be removed while it owns
     /// buckets (`owns_buckets`), because those buckets would pass to root.
     pub fn remove_key(
         &self,
-        user: &str,
+        user_name: &str,
         access_key: &str,
         owns_buckets: bool,
     ) -> Result<Changes, IamError> {
-        let mut user = self.user_with_key(user, access_key)?.clone();
+        let mut user = self.user_with_key(user_name, access_key)?.clone();
         let is_owner_id = user.owner.as_deref() == Some(access_key);
         if owns_buckets && !is_owner_id {
             let message = format!(
-                "Cannot delete entity, the access key {access_key} owns buckets: delete them \
-                 first, deactivate the key instead, or transfer them to root with `tenfour admin \
+                "Cannot delete the access key {access_key} because it owns buckets. Delete the buckets \
+                 first, deactivate the key instead, or transfer the buckets to root with `tenfour admin \
                  user remove`."
             );
             return Err(IamError::DeleteConflict(message));
@@ -211,11 +218,11 @@ impl Directory {
         } else {
             KeyChange::Remove
         };
-        Ok(Changes::put(&user)?.and_key(access_key, change))
+        Ok(Changes::put(&user)?.and_change_key(access_key, change))
     }
 
-    fn user_with_key(&self, user: &str, access_key: &str) -> Result<&User, IamError> {
-        let user = self.user(user)?;
+    fn user_with_key(&self, user_name: &str, access_key: &str) -> Result<&User, IamError> {
+        let user = self.user(user_name)?;
         let has_key = user.keys.contains_key(access_key) && self.keys.contains_key(access_key);
         has_key
             .then_some(user)

@@ -1,8 +1,8 @@
 //! The IAM directory: users, access keys, groups, policies, roles and identity providers.
 //!
-//! A directory is an immutable snapshot of the cluster's access keys and IAM documents. Operations
-//! on it return [`Changes`], which the caller commits to the metadata service. The next snapshot
-//! shares everything that did not change. Policies are parsed on first use.
+//! A directory is an immutable snapshot of the cluster's access keys and IAM documents. Its
+//! operations return [`Changes`], which the caller commits to the metadata service. Successive
+//! snapshots share all unchanged entries. Policies are parsed on first use.
 
 mod account;
 mod changes;
@@ -46,7 +46,7 @@ use tenfour_types::SharedMap;
 #[derive(Clone, Copy, Debug)]
 pub struct Credential<'a> {
     pub access_key: &'a str,
-    /// For an IAM user's key, the user's name.
+    /// Display name. For an IAM user's key, this is the user's name.
     pub display_name: &'a str,
     pub is_enabled: bool,
     /// Whether the key belongs to the administrator.
@@ -57,18 +57,18 @@ pub struct Credential<'a> {
 #[derive(Debug)]
 struct Entry<D, C> {
     document: D,
-    compiled: Compiled<C>,
+    compiled: CompiledCache<C>,
 }
 
 /// Identifies a directory snapshot. Compared by pointer.
 type Generation = Arc<()>;
 
-/// A cached value that may depend on other documents. Entries are shared between directory
-/// snapshots, so the value is valid only for the snapshot that computed it.
+/// Caches a value compiled from a document. Snapshots share entries, but the value may also depend
+/// on other documents. It is therefore valid only for the snapshot that computed it.
 #[derive(Debug)]
-struct Compiled<C>(RwLock<Option<(Generation, C)>>);
+struct CompiledCache<C>(RwLock<Option<(Generation, C)>>);
 
-impl<C: Clone> Compiled<C> {
+impl<C: Clone> CompiledCache<C> {
     fn get_or_init(&self, generation: &Generation, compile: impl FnOnce() -> C) -> C {
         if let Some((cached_generation, value)) =
             &*self.0.read().unwrap_or_else(PoisonError::into_inner)
@@ -87,7 +87,7 @@ impl<D, C> From<D> for Entry<D, C> {
     fn from(document: D) -> Self {
         Self {
             document,
-            compiled: Compiled(RwLock::new(None)),
+            compiled: CompiledCache(RwLock::new(None)),
         }
     }
 }
@@ -113,7 +113,7 @@ pub struct Directory {
     sessions: SessionCache,
 }
 
-/// The user and state of an access key.
+/// The user that an access key belongs to, and whether the key is enabled.
 #[derive(Debug)]
 struct KeyHolder {
     /// The user's name in lower case; `None` for root.
@@ -134,8 +134,8 @@ impl Directory {
         }
     }
 
-    /// Returns the identity of a session, or `None` if the session's subject no longer exists or
-    /// the session was revoked.
+    /// Returns the identity of a session, or `None` if the session was revoked or its user or role
+    /// no longer exists.
     pub fn identity_for_session(&self, session: &Session) -> Option<Arc<Identity>> {
         self.sessions
             .get_or_insert_with(session, || self.session_identity(session))

@@ -44,7 +44,7 @@ pub fn escape_unprintable(text: &str) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Validates a name. `parameter` names the request parameter in the error.
+/// Validates a name. `parameter` is the request parameter to mention in the error message.
 pub fn check_name(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError> {
     if is_valid_name(name, max_len) {
         return Ok(());
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_limited() {
+    fn invalid_or_excess_tags_are_rejected() {
         let tags = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
         assert!(check_tags(&tags("team", "Büro 1/2")).is_ok());
         assert!(check_tags(&tags("", "x")).is_err());

@@ -10,7 +10,7 @@ use crate::policy::limits;
 
 /// Maximum number of managed policies attached to one entity.
 const ATTACHED_POLICIES_MAX: usize = 20;
-/// Names a user, group or role.
+/// A user, group or role, identified by name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PolicyHolder<'a> {
     User(&'a str),
@@ -28,7 +28,7 @@ impl PolicyHolder<'_> {
         }
     }
 
-    fn inline_size_limit(self) -> usize {
+    fn max_inline_policy_chars(self) -> usize {
         match self {
             Self::User(_) => limits::USER_INLINE_CHARS_MAX,
             Self::Group(_) => limits::GROUP_INLINE_CHARS_MAX,
@@ -49,22 +49,22 @@ impl Directory {
     fn update_policy_set(
         &self,
         holder: PolicyHolder<'_>,
-        change: impl FnOnce(&mut PolicySet) -> Result<(), IamError>,
+        modify: impl FnOnce(&mut PolicySet) -> Result<(), IamError>,
     ) -> Result<Changes, IamError> {
         match holder {
             PolicyHolder::User(name) => {
                 let mut user = self.user(name)?.clone();
-                change(&mut user.rights)?;
+                modify(&mut user.rights)?;
                 Changes::put(&user)
             }
             PolicyHolder::Group(name) => {
                 let mut group = self.group(name)?.clone();
-                change(&mut group.rights)?;
+                modify(&mut group.rights)?;
                 Changes::put(&group)
             }
             PolicyHolder::Role(name) => {
                 let mut role = self.role(name)?.clone();
-                change(&mut role.rights)?;
+                modify(&mut role.rights)?;
                 Changes::put(&role)
             }
         }
@@ -87,11 +87,11 @@ impl Directory {
         text: &str,
     ) -> Result<Changes, IamError> {
         names::check_name("policyName", name, LONG_NAME_CHARS_MAX)?;
-        self.update_policy_set(holder, |permissions| {
+        self.update_policy_set(holder, |policy_set| {
             Policy::parse_identity(text)?;
-            permissions.inline.insert(name.to_owned(), text.to_owned());
-            let limit = holder.inline_size_limit();
-            if permissions
+            policy_set.inline.insert(name.to_owned(), text.to_owned());
+            let limit = holder.max_inline_policy_chars();
+            if policy_set
                 .inline
                 .values()
                 .map(|text| limits::counted_chars(text))
@@ -113,19 +113,17 @@ impl Directory {
         holder: PolicyHolder<'_>,
         name: &str,
     ) -> Result<Changes, IamError> {
-        self.update_policy_set(holder, |permissions| {
-            match permissions.inline.remove(name) {
-                Some(_) => Ok(()),
-                None => Err(no_such_policy_error(holder, name)),
-            }
+        self.update_policy_set(holder, |policy_set| match policy_set.inline.remove(name) {
+            Some(_) => Ok(()),
+            None => Err(no_such_policy_error(holder, name)),
         })
     }
 
     pub fn attach_policy(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
         let arn = self.attachable_arn(arn)?;
-        self.update_policy_set(holder, |permissions| {
-            permissions.attached.insert(arn);
-            if permissions.attached.len() > ATTACHED_POLICIES_MAX {
+        self.update_policy_set(holder, |policy_set| {
+            policy_set.attached.insert(arn);
+            if policy_set.attached.len() > ATTACHED_POLICIES_MAX {
                 return Err(IamError::quota_exceeded(
                     "PoliciesPerEntity",
                     ATTACHED_POLICIES_MAX,
@@ -136,8 +134,8 @@ impl Directory {
     }
 
     pub fn detach_policy(&self, holder: PolicyHolder<'_>, arn: &str) -> Result<Changes, IamError> {
-        self.update_policy_set(holder, |permissions| {
-            if permissions.attached.remove(arn) {
+        self.update_policy_set(holder, |policy_set| {
+            if policy_set.attached.remove(arn) {
                 return Ok(());
             }
             Err(IamError::NoSuchEntity(format!(

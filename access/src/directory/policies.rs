@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 /// Maximum number of versions per policy.
 const VERSIONS_MAX: usize = 5;
 
-/// The built-in policies in the form of stored documents.
+/// The built-in policies, converted to the same form as stored policies.
 static BUILTINS: LazyLock<Vec<PolicyEntry>> = LazyLock::new(|| {
     builtin::all()
         .iter()
@@ -163,59 +163,63 @@ impl Directory {
                  must delete an existing version.";
             return Err(IamError::LimitExceeded(message.to_owned()));
         }
-        let number = policy.next;
-        policy.next = number.saturating_add(1);
+        let version_number = policy.next;
+        policy.next = version_number.saturating_add(1);
         policy.updated_s = creation.now_s;
         policy.versions.insert(
-            number,
+            version_number,
             PolicyVersion {
                 text: text.to_owned(),
                 created_s: creation.now_s,
             },
         );
         if is_default {
-            policy.default = number;
+            policy.default = version_number;
         }
-        Ok((Changes::put(&policy)?, number))
+        Ok((Changes::put(&policy)?, version_number))
     }
 
     pub fn set_default_policy_version(
         &self,
         arn: &str,
-        number: u32,
+        version_number: u32,
         creation: &CreationInfo,
     ) -> Result<Changes, IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
-        if !policy.versions.contains_key(&number) {
-            return Err(no_such_version_error(arn, number));
+        if !policy.versions.contains_key(&version_number) {
+            return Err(no_such_version_error(arn, version_number));
         }
-        policy.default = number;
+        policy.default = version_number;
         policy.updated_s = creation.now_s;
         Changes::put(&policy)
     }
 
     /// Deletes a version other than the default one.
-    pub fn delete_policy_version(&self, arn: &str, number: u32) -> Result<Changes, IamError> {
+    pub fn delete_policy_version(
+        &self,
+        arn: &str,
+        version_number: u32,
+    ) -> Result<Changes, IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
-        if policy.default == number {
+        if policy.default == version_number {
             let message = "Cannot delete the default version of a policy.";
             return Err(IamError::DeleteConflict(message.to_owned()));
         }
         policy
             .versions
-            .remove(&number)
-            .ok_or_else(|| no_such_version_error(arn, number))?;
+            .remove(&version_number)
+            .ok_or_else(|| no_such_version_error(arn, version_number))?;
         Changes::put(&policy)
     }
 
-    /// Applies `change` to a policy's tags.
+    /// Applies `modify` to a policy's tags.
     pub fn tag_policy(
         &self,
         arn: &str,
-        change: impl FnOnce(&mut BTreeMap<String, String>),
+        modify: impl FnOnce(&mut BTreeMap<String, String>),
     ) -> Result<Changes, IamError> {
         let mut policy = self.mutable_policy(arn)?.clone();
-        change(&mut policy.entity.tags);
+        modify(&mut policy.entity.tags);
         check_tags(&policy.entity.tags)?;
         Changes::put(&policy)
     }
@@ -245,8 +249,8 @@ impl Directory {
     }
 }
 
-pub fn no_such_version_error(arn: &str, number: u32) -> IamError {
+pub fn no_such_version_error(arn: &str, version_number: u32) -> IamError {
     IamError::NoSuchEntity(format!(
-        "Policy {arn} version v{number} does not exist or is not attachable."
+        "Policy {arn} version v{version_number} does not exist or is not attachable."
     ))
 }

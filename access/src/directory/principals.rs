@@ -1,7 +1,8 @@
 //! Resolves the principals that bucket policies and trust policies name.
 //!
-//! A stored policy is bound to the unique ids of its users and roles, as on Amazon: it follows a
-//! user who is renamed, and does not apply to a new user or role that takes an old name.
+//! As on AWS, a stored policy is bound to the unique ids of the users and roles that it names. The
+//! policy therefore still applies to a renamed user, and does not apply to a new user or role that
+//! reuses an old name.
 
 use super::Directory;
 use super::documents::{Document, PolicySet, Role};
@@ -17,7 +18,8 @@ enum ResolvedPrincipal {
     /// issued.
     FederatedUser,
     OtherAccount,
-    /// No principal has this ARN. The message suggests a similar one, if any.
+    /// No principal has this ARN. Holds an error message, which suggests a similar ARN if one
+    /// exists.
     Missing(String),
 }
 
@@ -29,7 +31,7 @@ impl Directory {
         };
         let (kind, path) = resource.split_once('/').unwrap_or_default();
         let name = path.rsplit('/').next().unwrap_or_default();
-        let candidate = match kind {
+        let arn_and_id = match kind {
             "user" => self
                 .user(name)
                 .ok()
@@ -52,7 +54,7 @@ impl Directory {
             }
             _ => None,
         };
-        match candidate {
+        match arn_and_id {
             Some((actual_arn, id)) if actual_arn == arn => ResolvedPrincipal::Id(id),
             Some((actual_arn, _)) => ResolvedPrincipal::Missing(format!(
                 "{arn} does not exist; did you mean {actual_arn}?"
@@ -61,14 +63,14 @@ impl Directory {
         }
     }
 
-    /// Returns the current ARN of the principal that `arn` named when it was bound to `id`, or
-    /// `None` if that principal was deleted.
+    /// Returns the current ARN of the principal with this `id`, or `None` if it was deleted. `arn`
+    /// is the ARN that the principal had when the policy was stored.
     fn current_arn(&self, arn: &str, id: &str) -> Option<String> {
         if matches!(self.resolve_principal(arn), ResolvedPrincipal::Id(current_id) if current_id == id)
         {
             return Some(arn.to_owned());
         }
-        // Roles cannot be renamed.
+        // Only users can be renamed, so roles need not be searched.
         self.users()
             .find(|user| user.entity.id == id)
             .map(Document::arn)
@@ -81,7 +83,8 @@ impl Directory {
             || self.users().any(has_id)
     }
 
-    /// Explains why `principal` can match no requester. Returns `None` if it can match.
+    /// Returns the reason why `principal` cannot match any requester, or `None` if it can match
+    /// one.
     fn unmatchable_reason(&self, principal: &PolicyPrincipal) -> Option<String> {
         match principal {
             PolicyPrincipal::Wildcard | PolicyPrincipal::Account => None,
@@ -100,10 +103,10 @@ impl Directory {
                 (!self.is_canonical_id(id)).then(|| format!("no user has the canonical id {id}"))
             }
             PolicyPrincipal::Federated(name) => {
-                let exists = self
+                let provider_exists = self
                     .providers()
                     .any(|provider| provider.name == **name || provider.arn() == **name);
-                (!exists).then(|| format!("the identity provider {name} does not exist"))
+                (!provider_exists).then(|| format!("the identity provider {name} does not exist"))
             }
             PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
                 .then(|| format!("the service {name} never sends requests to this cluster")),
@@ -111,8 +114,8 @@ impl Directory {
         }
     }
 
-    /// Returns the ids to store with a new policy. Fails if the policy names a user or role of this
-    /// account that does not exist with exactly that ARN.
+    /// Resolves a new policy's principals to the unique ids that are stored with it. Fails if an
+    /// ARN in this account does not exactly match an existing user or role.
     pub fn bind_principals(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
         for principal in policy.principals() {
@@ -133,8 +136,8 @@ impl Directory {
         Ok(ids)
     }
 
-    /// Like [`Self::bind_principals`], but also rejects other accounts, as S3 rejects accounts that
-    /// do not exist.
+    /// Like [`Self::bind_principals`], but also rejects principals of other accounts. The cluster
+    /// has only one account, and S3 rejects accounts that do not exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut named_principals = policy.principals().filter(|principal| {
             matches!(
@@ -148,10 +151,10 @@ impl Directory {
         }
     }
 
-    /// Renders a stored policy for clients: renamed users appear with their new ARNs, and deleted
-    /// principals with their ids. Otherwise, a client that writes the policy back could bind it to
-    /// a new principal that has taken the old name.
-    pub fn with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
+    /// Renders a stored policy for clients. Renamed users appear with their new ARNs, and deleted
+    /// principals with their ids. Showing the old ARNs would be unsafe: a client that writes the
+    /// policy back could bind it to a new principal that has reused an old name.
+    pub fn render_with_current_principals(&self, text: &str, ids: &PrincipalIds) -> String {
         let current_arns = ids.iter().map(|(arn, id)| {
             (
                 arn.clone(),
@@ -174,16 +177,17 @@ impl Directory {
             .map(as_mut_slice)
             .unwrap_or_default()
         {
-            for element in ["/Principal/AWS", "/NotPrincipal/AWS"] {
-                for name in statement
-                    .pointer_mut(element)
+            for json_pointer in ["/Principal/AWS", "/NotPrincipal/AWS"] {
+                for principal_value in statement
+                    .pointer_mut(json_pointer)
                     .map(as_mut_slice)
                     .unwrap_or_default()
                 {
-                    if let Some(new_arn) =
-                        name.as_str().and_then(|old_arn| changed_arns.get(old_arn))
+                    if let Some(new_arn) = principal_value
+                        .as_str()
+                        .and_then(|old_arn| changed_arns.get(old_arn))
                     {
-                        *name = Value::String(new_arn.clone());
+                        *principal_value = Value::String(new_arn.clone());
                     }
                 }
             }
@@ -209,7 +213,7 @@ impl Directory {
 
     /// Returns the findings for all inline, managed and trust policies, each with a description of
     /// its policy.
-    pub fn all_findings(&self) -> Vec<(String, Finding)> {
+    pub fn lint_all_policies(&self) -> Vec<(String, Finding)> {
         let mut findings = Vec::new();
         let mut add_findings = |name: String, policy| {
             findings.extend(
@@ -262,9 +266,9 @@ impl Role {
     }
 }
 
-pub(super) fn session_arn(role: &Role, session: &str) -> String {
+pub(super) fn session_arn(role: &Role, session_name: &str) -> String {
     format!(
-        "arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session}",
+        "arn:aws:sts::{ACCOUNT}:assumed-role/{}/{session_name}",
         role.entity.name
     )
 }

@@ -24,7 +24,7 @@ pub struct RoleUpdate<'a> {
 }
 
 impl RoleUpdate<'_> {
-    fn apply(self, directory: &Directory, role: &mut Role) -> Result<(), IamError> {
+    fn apply_to(self, directory: &Directory, role: &mut Role) -> Result<(), IamError> {
         if let Some(trust_policy) = self.trust_policy {
             if limits::counted_chars(trust_policy) > limits::TRUST_POLICY_CHARS_MAX {
                 return Err(IamError::quota_exceeded(
@@ -39,8 +39,8 @@ impl RoleUpdate<'_> {
             check_description(description)?;
             role.description = Some(description.to_owned()).filter(|text| !text.is_empty());
         }
-        if let Some(seconds) = self.max_session_duration_s {
-            if !SESSION_DURATION_RANGE_S.contains(&seconds) {
+        if let Some(duration_s) = self.max_session_duration_s {
+            if !SESSION_DURATION_RANGE_S.contains(&duration_s) {
                 let message = format!(
                     "maxSessionDuration must be between {} and {} seconds.",
                     SESSION_DURATION_RANGE_S.start(),
@@ -48,7 +48,7 @@ impl RoleUpdate<'_> {
                 );
                 return Err(IamError::ValidationError(message));
             }
-            role.session_s_max = seconds;
+            role.session_s_max = duration_s;
         }
         Ok(())
     }
@@ -72,8 +72,8 @@ impl Directory {
         entry.map(|entry| &entry.document).ok_or_else(not_found)
     }
 
-    /// Returns the role's parsed trust policy, or `None` if it is unparsable, in which case the
-    /// role cannot be assumed.
+    /// Returns the role's parsed trust policy. Returns `None` if the policy cannot be parsed; such
+    /// a role cannot be assumed.
     pub fn named_trust_policy(&self, role: &Role) -> Option<NamedPolicy> {
         let name = format!("the trust policy of the role {}", role.entity.name);
         Some(NamedPolicy {
@@ -101,24 +101,24 @@ impl Directory {
             session_s_max: *SESSION_DURATION_RANGE_S.start(),
             ..Role::default()
         };
-        update.apply(self, &mut role)?;
+        update.apply_to(self, &mut role)?;
         Ok((Changes::put(&role)?, role))
     }
 
     pub fn update_role(&self, name: &str, update: RoleUpdate<'_>) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
-        update.apply(self, &mut role)?;
+        update.apply_to(self, &mut role)?;
         Changes::put(&role)
     }
 
-    /// Applies `change` to a role's tags.
+    /// Applies `modify` to a role's tags.
     pub fn tag_role(
         &self,
         name: &str,
-        change: impl FnOnce(&mut std::collections::BTreeMap<String, String>),
+        modify: impl FnOnce(&mut std::collections::BTreeMap<String, String>),
     ) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
-        change(&mut role.entity.tags);
+        modify(&mut role.entity.tags);
         names::check_tags(&role.entity.tags)?;
         Changes::put(&role)
     }

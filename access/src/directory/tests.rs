@@ -9,7 +9,7 @@ const READ_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allo
 const DENY_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","Action":"s3:GetObject","Resource":"*"}}"#;
 const TRUST_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Effect":"Allow","Principal":"*","Action":"sts:AssumeRole"}}"#;
 
-/// Mocks the access keys and IAM documents stored in the cluster configuration group.
+/// Mocks the access keys and IAM documents that metadata group 0 stores.
 #[derive(Default)]
 struct MockStore {
     /// Display name and enabled flag, by access key.
@@ -62,14 +62,16 @@ impl MockStore {
                 KeyChange::Create(name) => drop(self.keys.insert(key, (name, true))),
                 KeyChange::Remove => drop(self.keys.remove(&key)),
                 KeyChange::Retire => self.keys.get_mut(&key).unwrap().1 = false,
-                KeyChange::SetEnabled(enabled) => self.keys.get_mut(&key).unwrap().1 = enabled,
+                KeyChange::SetEnabled(is_enabled) => {
+                    self.keys.get_mut(&key).unwrap().1 = is_enabled;
+                }
                 KeyChange::Rename(name) => self.keys.get_mut(&key).unwrap().0 = name,
             }
         }
     }
 
-    fn commit(&mut self, change: impl FnOnce(&Directory) -> Result<Changes, IamError>) {
-        let changes = change(&self.directory()).unwrap();
+    fn commit(&mut self, build_changes: impl FnOnce(&Directory) -> Result<Changes, IamError>) {
+        let changes = build_changes(&self.directory()).unwrap();
         self.apply(changes);
     }
 
@@ -116,7 +118,7 @@ fn may_read(identity: &Identity) -> bool {
 }
 
 #[test]
-fn implicit_users_use_display_name_if_unique() {
+fn implicit_user_is_named_after_display_name_if_that_is_unique() {
     let store = MockStore::with_keys(&[
         ("root", "root"),
         ("A", "ann"),
@@ -143,12 +145,12 @@ fn implicit_users_use_display_name_if_unique() {
 }
 
 #[test]
-fn persisted_user_keeps_its_name_on_collision() {
+fn user_with_document_keeps_its_name_on_collision() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("A", "ann")]);
     store.commit(|directory| directory.persist_user("ann"));
     store.keys.insert("B".to_owned(), ("ann".to_owned(), true));
     let directory = store.directory();
-    let (original_user, namesake) = (
+    let (original_user, colliding_user) = (
         directory.identity_for_key("A").unwrap(),
         directory.identity_for_key("B").unwrap(),
     );
@@ -156,9 +158,15 @@ fn persisted_user_keeps_its_name_on_collision() {
         original_user.principal.arn,
         "arn:aws:iam::000000000000:user/ann"
     );
-    assert_eq!(namesake.principal.arn, "arn:aws:iam::000000000000:user/B");
     assert_eq!(
-        (original_user.owner.as_deref(), namesake.owner.as_deref()),
+        colliding_user.principal.arn,
+        "arn:aws:iam::000000000000:user/B"
+    );
+    assert_eq!(
+        (
+            original_user.owner.as_deref(),
+            colliding_user.owner.as_deref()
+        ),
         (Some("A"), Some("B"))
     );
 }
@@ -194,7 +202,7 @@ fn user_and_group_policies_apply() {
 }
 
 #[test]
-fn unparsable_policy_denies() {
+fn unparsable_policy_denies_access() {
     let mut store = MockStore::with_keys(&[("root", "root"), ("B", "bob")]);
     store.create_user("ann", "A");
     store.commit(|directory| {
@@ -215,7 +223,7 @@ fn unparsable_policy_denies() {
     store.documents.insert("user/ann".into(), "{".into());
     assert!(
         store.directory().identity_for_key("A").is_none(),
-        "the key must not be treated as an implicit user"
+        "the key of an unparsable user must not be assigned to an implicit user"
     );
     assert!(store.directory().identity_for_key("B").is_some());
     store.documents.insert(
@@ -226,7 +234,7 @@ fn unparsable_policy_denies() {
 }
 
 #[test]
-fn boundary_applies_and_blocks_policy_deletion() {
+fn permissions_boundary_limits_access_and_its_policy_cannot_be_deleted() {
     let mut store = MockStore::with_keys(&[("root", "root")]);
     store.create_user("ann", "A");
     let creation = store.next_creation_info();
@@ -309,7 +317,7 @@ fn owner_keeps_buckets_after_key_rotation() {
     store.keys.get_mut("A").unwrap().1 = true;
     assert!(
         store.directory().identity_for_key("A").is_none(),
-        "a retired key cannot be enabled again"
+        "a retired key must stay unusable even if it is re-enabled"
     );
     store.commit(|directory| directory.update_user("ann", Some("anna"), None));
     assert_eq!(store.keys["A2"].0, "anna");
@@ -344,12 +352,12 @@ fn deleting_role_ends_its_sessions() {
         });
     };
     create_role(&mut store);
-    let id = store.directory().role("job").unwrap().entity.id.clone();
+    let role_id = store.directory().role("job").unwrap().entity.id.clone();
     let session = |policies: &[&str]| Session {
         access_key: "ASIA".into(),
         of: SessionSubject::Role {
             role: "Job".into(),
-            id: id.clone(),
+            id: role_id.clone(),
             name: "run-1".into(),
         },
         policies: policies.iter().map(|policy| (*policy).to_owned()).collect(),
@@ -363,7 +371,7 @@ fn deleting_role_ends_its_sessions() {
         identity.principal.arn,
         "arn:aws:sts::000000000000:assumed-role/Job/run-1"
     );
-    assert_eq!(identity.principal.id, format!("{id}:run-1"));
+    assert_eq!(identity.principal.id, format!("{role_id}:run-1"));
     assert!(may_read(&identity));
     // A different session with the same access key must not hit the cache.
     assert!(!may_read(
@@ -383,7 +391,7 @@ fn deleting_role_ends_its_sessions() {
             .directory()
             .identity_for_session(&session(&[]))
             .is_none(),
-        "a recreated role must not revive old sessions"
+        "a recreated role must not make old sessions valid again"
     );
 }
 

@@ -1,8 +1,8 @@
-//! Builds a directory from its predecessor and the changed access keys and documents, at a cost
-//! proportional to the change.
+//! Builds a new directory snapshot from the previous one and the changed access keys and documents.
+//! The cost is proportional to the size of the change.
 //!
-//! The result depends only on the keys and documents, never on the order in which they changed,
-//! because all gateways must agree.
+//! All gateways must reach the same result. The result therefore depends only on the keys and
+//! documents, never on the order in which they changed.
 
 use super::documents::{
     Account, Document, Group, ManagedPolicy, OidcProvider, Role, User, document_key,
@@ -11,12 +11,12 @@ use super::indexes::StoredCredential;
 use super::{Credential, Directory, Entry};
 use std::collections::BTreeSet;
 
-/// Returns the candidate names for a key's implicit user.
+/// Returns the names that a key's implicit user could get: the display name and the access key id.
 fn claimed_names(key: Credential<'_>) -> [String; 2] {
     [key.display_name, key.access_key].map(str::to_ascii_lowercase)
 }
 
-/// Returns `None` if the document was removed or cannot be parsed.
+/// Parses a document. Returns `None` if it was removed or cannot be parsed.
 fn parse<D: Document>(text: Option<&str>) -> Option<D> {
     serde_json::from_str(text?).ok()
 }
@@ -94,16 +94,16 @@ impl Directory {
             );
             changed_names.push((*name).to_owned());
         }
-        let affected_keys = self.affected_keys(changed_keys, changed_names);
+        let affected_keys = self.find_affected_keys(changed_keys, changed_names);
 
         affected_keys
             .iter()
             .for_each(|access_key| directory.unassign_key(access_key));
-        for (name, user, exists) in changed_users {
-            directory
-                .indexes
-                .unparsable_users
-                .set(name.to_owned(), (exists && user.is_none()).then_some(()));
+        for (name, user, has_document) in changed_users {
+            directory.indexes.unparsable_users.set(
+                name.to_owned(),
+                (has_document && user.is_none()).then_some(()),
+            );
             directory.set_user(name, user);
         }
         for (access_key, key) in keys {
@@ -128,9 +128,10 @@ impl Directory {
         directory
     }
 
-    /// Returns the keys whose user may change. Unlisted keys (those in no user's document) compete
-    /// for user names, so the result transitively includes all keys that claim the same name.
-    fn affected_keys<'a>(
+    /// Returns the keys that may now belong to a different user. Unlisted keys (those in no user's
+    /// document) compete for user names. A change to one key therefore also affects, transitively,
+    /// every key that claims the same name.
+    fn find_affected_keys<'a>(
         &'a self,
         mut keys: Vec<&'a str>,
         mut names: Vec<String>,
@@ -195,15 +196,16 @@ impl Directory {
                     .set(&name, key.access_key, true);
             }
         }
-        self.add_keys(&keys, &indexes);
+        self.resolve_key_holders(&keys, &indexes);
     }
 
     fn set_user(&mut self, name: &str, user: Option<User>) {
         if let Some(old_entry) = self.users.get(name) {
-            self.indexes.index_user(name, &old_entry.document, false);
+            self.indexes
+                .update_user_indexes(name, &old_entry.document, false);
         }
         if let Some(new_user) = &user {
-            self.indexes.index_user(name, new_user, true);
+            self.indexes.update_user_indexes(name, new_user, true);
         }
         self.users.set(name.to_owned(), user.map(Entry::from));
     }
@@ -243,13 +245,14 @@ mod tests {
     use serde_json::json;
     use std::collections::BTreeMap;
 
-    /// A small set, so that names and access keys collide, including by case.
+    /// There are few distinct names, so that user names and access keys often collide, sometimes
+    /// differing only in case.
     const NAMES: [&str; 6] = ["a", "A", "b", "B", "c", "no name"];
-    const POLICY: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
+    const POLICY_ARN: &str = "arn:aws:iam::aws:policy/AmazonS3FullAccess";
 
     /// Renders the directory's observable state, for comparison.
     fn observable_state(directory: &Directory) -> String {
-        let holders = NAMES.map(|key| {
+        let users_and_arns = NAMES.map(|key| {
             (
                 directory.user_for_key(key),
                 directory
@@ -260,26 +263,26 @@ mod tests {
         let (users, root_keys): (Vec<_>, Vec<_>) =
             (directory.users().collect(), directory.root_keys().collect());
         format!(
-            "{holders:?} {users:?} {root_keys:?} {:?} {:?}",
-            directory.policy_usage_counts(POLICY),
+            "{users_and_arns:?} {users:?} {root_keys:?} {:?} {:?}",
+            directory.policy_usage_counts(POLICY_ARN),
             directory.indexes
         )
     }
 
-    fn credential(key_index: usize, name_index: usize, kind: usize) -> Credential<'static> {
+    fn credential(key_index: usize, name_index: usize, variant: usize) -> Credential<'static> {
         Credential {
             access_key: NAMES[key_index],
             display_name: NAMES[name_index],
-            is_enabled: kind != 1,
-            is_root: kind == 2,
+            is_enabled: variant != 1,
+            is_root: variant == 2,
         }
     }
 
-    fn document(name: &str, key_index: usize, kind: usize) -> String {
-        let (keys, attached) = (BTreeMap::from([(NAMES[key_index], 1)]), [POLICY]);
-        match kind {
+    fn document(name: &str, key_index: usize, variant: usize) -> String {
+        let (keys, attached) = (BTreeMap::from([(NAMES[key_index], 1)]), [POLICY_ARN]);
+        match variant {
             1 => "unreadable".to_owned(),
-            2 => json!({ "entity": { "name": name }, "boundary": POLICY, "groups": ["g"] }).to_string(),
+            2 => json!({ "entity": { "name": name }, "boundary": POLICY_ARN, "groups": ["g"] }).to_string(),
             _ => json!({ "entity": { "name": name }, "keys": keys, "rights": { "attached": attached } })
                 .to_string(),
         }

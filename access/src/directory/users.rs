@@ -8,7 +8,7 @@ use super::{Credential, Directory, names::check_tags};
 use std::collections::BTreeMap;
 
 /// Maximum number of groups per user.
-const GROUPS_MAX: usize = 10;
+const GROUPS_PER_USER_MAX: usize = 10;
 
 /// Name, path and tags of a new user, group, role or policy.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -23,13 +23,13 @@ impl EntitySpec<'_> {
     /// Validates the spec and builds the entity, whose unique id starts with `id_prefix`.
     pub(super) fn into_entity(
         self,
-        parameter: &str,
-        max_len: usize,
+        name_parameter: &str,
+        max_name_len: usize,
         id_prefix: &str,
         creation: &CreationInfo,
     ) -> Result<Entity, IamError> {
         let path = self.path.unwrap_or("/");
-        names::check_name(parameter, self.name, max_len)?;
+        names::check_name(name_parameter, self.name, max_name_len)?;
         names::check_path(path)?;
         check_tags(&self.tags)?;
         Ok(Entity {
@@ -77,8 +77,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Stores a document for an implicit user, so that it keeps its name if another user with the
-    /// same display name is added.
+    /// Stores a document for an implicit user (one that has none yet). The user then keeps its name
+    /// even if another access key with the same display name is added.
     pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
     }
@@ -130,21 +130,21 @@ impl Directory {
             changes = changes.and_remove::<User>(&old_name);
         }
         let rename_key = |changes: Changes, access_key: &str| {
-            changes.and_key(access_key, KeyChange::Rename(new_name.to_owned()))
+            changes.and_change_key(access_key, KeyChange::Rename(new_name.to_owned()))
         };
         Ok(self
             .stored_keys(&user)
             .fold(changes.and_put(&user)?, rename_key))
     }
 
-    /// Applies `change` to a user's tags.
+    /// Applies `modify` to a user's tags.
     pub fn tag_user(
         &self,
         name: &str,
-        change: impl FnOnce(&mut BTreeMap<String, String>),
+        modify: impl FnOnce(&mut BTreeMap<String, String>),
     ) -> Result<Changes, IamError> {
         let mut user = self.user(name)?.clone();
-        change(&mut user.entity.tags);
+        modify(&mut user.entity.tags);
         check_tags(&user.entity.tags)?;
         Changes::put(&user)
     }
@@ -160,22 +160,26 @@ impl Directory {
         Changes::put(&user)
     }
 
-    /// Adds a user to a group, or removes it.
+    /// Adds a user to a group if `is_member` is true, and removes the user from the group
+    /// otherwise.
     pub fn set_membership(
         &self,
-        user: &str,
-        group: &str,
+        user_name: &str,
+        group_name: &str,
         is_member: bool,
     ) -> Result<Changes, IamError> {
-        let mut user = self.user(user)?.clone();
-        let name = self.group(group)?.entity.name.to_ascii_lowercase();
+        let mut user = self.user(user_name)?.clone();
+        let lowercase_group_name = self.group(group_name)?.entity.name.to_ascii_lowercase();
         if is_member {
-            user.groups.insert(name);
-            if user.groups.len() > GROUPS_MAX {
-                return Err(IamError::quota_exceeded("GroupsPerUser", GROUPS_MAX));
+            user.groups.insert(lowercase_group_name);
+            if user.groups.len() > GROUPS_PER_USER_MAX {
+                return Err(IamError::quota_exceeded(
+                    "GroupsPerUser",
+                    GROUPS_PER_USER_MAX,
+                ));
             }
-        } else if !user.groups.remove(&name) {
-            let message = format!("User {} is not in group {group}.", user.entity.name);
+        } else if !user.groups.remove(&lowercase_group_name) {
+            let message = format!("User {} is not in group {group_name}.", user.entity.name);
             return Err(IamError::NoSuchEntity(message));
         }
         Changes::put(&user)
@@ -209,7 +213,7 @@ impl Directory {
         let user = self.user(name)?;
         let keys = self.stored_keys(user);
         Ok(keys.fold(Changes::remove(user), |changes, access_key| {
-            changes.and_key(access_key, KeyChange::Remove)
+            changes.and_change_key(access_key, KeyChange::Remove)
         }))
     }
 }

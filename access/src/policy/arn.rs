@@ -2,7 +2,7 @@
 
 use super::bigrams::Bigrams;
 use super::error::ParseError;
-use super::pattern::{Pattern, Syntax};
+use super::pattern::{Pattern, PatternSyntax};
 use crate::request::Request;
 
 const PART_COUNT: usize = 6;
@@ -14,7 +14,7 @@ pub(super) enum Arn {
     All,
     /// The first five parts are literal, so the ARN can be matched as one string.
     SinglePattern(Pattern),
-    /// A wildcard does not extend beyond its own part.
+    /// One pattern per ARN part, so that a wildcard cannot match across parts.
     PerPart(Box<[Pattern; PART_COUNT]>),
 }
 
@@ -31,7 +31,7 @@ impl Arn {
         {
             return Err(invalid_arn_error());
         }
-        let syntax = Syntax {
+        let syntax = PatternSyntax {
             has_wildcards: true,
             has_variables,
         };
@@ -69,11 +69,12 @@ impl Arn {
         let Self::SinglePattern(pattern) = self else {
             return false;
         };
-        let name = pattern
+        let key_suffix = pattern
             .literal_prefix()
             .strip_prefix("arn:aws:s3:::")
             .and_then(|name| name.strip_prefix(bucket));
-        name.is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
+        key_suffix
+            .is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_literal())
     }
 
     /// Whether the pattern names the bucket itself.
@@ -83,7 +84,7 @@ impl Arn {
             && !matches!(self, Self::SinglePattern(name) if name.literal_prefix().contains('/'))
     }
 
-    /// Returns bigrams that occur in every matching ARN.
+    /// Returns bigrams (pairs of adjacent bytes) that occur in every ARN that matches this pattern.
     pub(super) fn bigrams(&self) -> Bigrams {
         let mut bigrams = Bigrams::default();
         match self {
@@ -119,12 +120,12 @@ fn invalid_arn_format_error(text: &str) -> ParseError {
 
 /// Splits at the first five colons that are outside policy variables.
 fn split_arn(text: &str, has_variables: bool) -> Vec<&str> {
-    let (mut parts, mut part_start, mut in_variable) = (Vec::new(), 0, false);
+    let (mut parts, mut part_start, mut is_in_variable) = (Vec::new(), 0, false);
     for (index, byte) in text.bytes().enumerate() {
         match byte {
-            b'{' if has_variables && text[..index].ends_with('$') => in_variable = true,
-            b'}' => in_variable = false,
-            b':' if !in_variable && parts.len() < PART_COUNT - 1 => {
+            b'{' if has_variables && text[..index].ends_with('$') => is_in_variable = true,
+            b'}' => is_in_variable = false,
+            b':' if !is_in_variable && parts.len() < PART_COUNT - 1 => {
                 parts.push(&text[part_start..index]);
                 part_start = index + 1;
             }

@@ -1,17 +1,18 @@
-//! A Bloom filter that quickly skips statements whose resources cannot match the request, which is
-//! the common case.
+//! A Bloom filter for quickly skipping statements whose resources cannot match the request. Most
+//! statements do not match.
 //!
 //! A string that matches a pattern contains all of the pattern's literals, and therefore all of
-//! their bigrams (pairs of adjacent bytes). A statement's bigrams are computed when the policy is
-//! parsed, and the requested resource's bigrams once per decision. The filter uses a single hash.
-//! False positives are possible, so a hit still needs a full match.
+//! their bigrams (pairs of adjacent bytes). A statement can thus be skipped if the requested
+//! resource lacks one of its bigrams. A statement's bigrams are computed when the policy is parsed,
+//! and the resource's once per decision. The filter uses a single hash function. False positives
+//! are possible, so a statement that passes the filter must still be matched in full.
 
 use crate::Request;
 
 const FILTER_WORDS: usize = 4;
 
-/// A request with its action in lower case, and values precomputed for matching against all
-/// statements.
+/// A request prepared for matching against many statements: its action is in lower case, and its
+/// resource's bigrams are precomputed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,
@@ -32,7 +33,7 @@ impl<'a> PreparedRequest<'a> {
 pub(crate) struct Bigrams([u64; FILTER_WORDS]);
 
 impl Bigrams {
-    /// The full set, which is the identity element of `intersection`.
+    /// The set of all bigrams. Intersecting it with another set yields that set.
     pub(super) const ALL: Self = Self([u64::MAX; FILTER_WORDS]);
 
     pub(crate) fn from_text(text: &str) -> Self {
@@ -50,7 +51,9 @@ impl Bigrams {
     }
 
     pub(super) fn intersection(self, other: Self) -> Self {
-        Self(std::array::from_fn(|word| self.0[word] & other.0[word]))
+        Self(std::array::from_fn(|word_index| {
+            self.0[word_index] & other.0[word_index]
+        }))
     }
 
     /// Subset test. Hash collisions can cause false positives.
@@ -58,8 +61,8 @@ impl Bigrams {
         self.0
             .iter()
             .zip(&superset.0)
-            .fold(0, |missing, (word, superset_word)| {
-                missing | word & !superset_word
+            .fold(0, |missing_bits, (word, superset_word)| {
+                missing_bits | word & !superset_word
             })
             == 0
     }

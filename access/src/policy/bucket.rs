@@ -1,5 +1,5 @@
-//! S3's checks on bucket policies. They reject resources outside the bucket, unknown actions, and
-//! actions that apply to none of the listed resources.
+//! S3's additional checks on bucket policies. These checks reject resources outside the bucket,
+//! unknown actions, and actions that apply to none of the listed resources.
 
 use super::arn::Arn;
 use super::error::ParseError;
@@ -43,7 +43,7 @@ const OBJECT_ACTIONS: [&str; 33] = [
     "restoreobject",
 ];
 
-/// Actions on buckets.
+/// Actions on buckets, without `s3:` and in lower case.
 const BUCKET_ACTIONS: [&str; 55] = [
     "createbucket",
     "createbucketmetadatatableconfiguration",
@@ -108,7 +108,7 @@ fn matches_any(action: &Pattern, names: &[&str]) -> bool {
         .any(|name| action.matches_action(&format!("s3:{name}")))
 }
 
-/// Whether a pattern matches any action on buckets or objects.
+/// Whether the pattern matches at least one known S3 action.
 pub(super) fn is_s3_action(action: &Pattern) -> bool {
     matches_any(action, &OBJECT_ACTIONS)
         || matches_any(action, &BUCKET_ACTIONS)
@@ -139,9 +139,9 @@ pub(super) fn check_statement(statement: &Statement, bucket: &str) -> Result<(),
         if !is_object_action && !is_bucket_action {
             return Err(ParseError::new("Policy has invalid action"));
         }
-        let applies = is_object_action && !object_arns.is_empty()
+        let applies_to_a_resource = is_object_action && !object_arns.is_empty()
             || is_bucket_action && !bucket_arns.is_empty();
-        if has_resource_element && !is_negated && !applies {
+        if has_resource_element && !is_negated && !applies_to_a_resource {
             return Err(ParseError::new(
                 "Action does not apply to any resource(s) in statement",
             ));

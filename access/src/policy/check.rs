@@ -1,4 +1,5 @@
-//! Finds statements that parse but can never apply. A `Deny` of that kind protects nothing.
+//! Finds policy statements that are valid but can never apply. Such a `Deny` statement protects
+//! nothing.
 
 use super::Policy;
 use super::bucket::is_s3_action;
@@ -6,12 +7,15 @@ use super::condition::Condition;
 use super::error::{ParseError, PolicyError};
 use super::principals::PolicyPrincipal;
 use super::statement::Statement;
-use crate::condition_keys::{Availability, availability, is_provider_key, with_dependent_actions};
+use crate::condition_keys::{
+    KeyAvailability, availability, is_provider_key, with_dependent_actions,
+};
 
-/// A statement that has no effect, either at all or for one of its principals.
+/// A statement that has no effect at all, or no effect for one of its principals.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Finding {
-    /// `statement "ReadOnly"`, or its position if it has no `Sid`: `statement 2`.
+    /// The statement's label: `statement "ReadOnly"`, or `statement 2` (its position) if it has no
+    /// `Sid`.
     pub statement: String,
     /// Whether the statement's effect is `Deny`.
     pub is_deny: bool,
@@ -20,21 +24,21 @@ pub struct Finding {
 }
 
 impl Policy {
-    /// Rejects the conditions that S3 rejects in a new bucket policy. Policies that are already
-    /// stored are not checked.
+    /// Rejects conditions that S3 would reject in a new bucket policy. This check is not applied to
+    /// policies that are already stored.
     pub fn check_bucket_conditions(&self) -> Result<(), PolicyError> {
         for statement in &self.statements {
             for condition in &statement.conditions {
                 let key = &condition.key;
                 let message = match availability(key) {
                     None => format!("Policy has an invalid condition key: {key}"),
-                    Some(Availability::BucketTag) => {
+                    Some(KeyAvailability::BucketTag) => {
                         format!(
                             "Policy has an invalid condition key: {key}. Conditions on bucket \
                              tags are not supported"
                         )
                     }
-                    Some(Availability::Actions(_))
+                    Some(KeyAvailability::Actions(_))
                         if !statement.is_allow && is_never_satisfied(statement, condition) =>
                     {
                         format!(
@@ -52,8 +56,8 @@ impl Policy {
         Ok(())
     }
 
-    /// Returns the ineffective statements. `unmatchable_reason` explains why a principal can match
-    /// no requester, or returns `None` if it can match.
+    /// Reports the statements that have no effect. `unmatchable_reason` returns the reason why a
+    /// principal cannot match any requester, or `None` if it can match one.
     pub(crate) fn findings(
         &self,
         unmatchable_reason: impl Fn(&PolicyPrincipal) -> Option<String>,
@@ -63,13 +67,13 @@ impl Policy {
             let principals = statement
                 .principals
                 .iter()
-                .filter(|principal| !principal.is_negated)
-                .flat_map(|principal| &principal.list);
-            let dead_conditions = statement
+                .filter(|element| !element.is_negated)
+                .flat_map(|element| &element.list);
+            let unsatisfiable_conditions = statement
                 .conditions
                 .iter()
                 .filter(|condition| is_never_satisfied(statement, condition));
-            let condition_problems = dead_conditions.map(|condition| {
+            let condition_problems = unsatisfiable_conditions.map(|condition| {
                 format!(
                     "requests for its actions never have the condition key {}",
                     condition.key
@@ -94,7 +98,7 @@ impl Policy {
     }
 }
 
-/// Whether a statement is only evaluated for S3 requests.
+/// Whether all of the statement's actions are S3 actions.
 fn is_s3_only(statement: &Statement) -> bool {
     let actions = &statement.actions;
     !actions.is_negated
@@ -104,21 +108,22 @@ fn is_s3_only(statement: &Statement) -> bool {
             .all(|action| action.literal_prefix().starts_with("s3:"))
 }
 
-/// Whether the condition can never hold, because the requests that the statement covers never
-/// supply its key.
+/// Whether the condition can never be true, because its key is absent from every request that the
+/// statement covers.
 fn is_never_satisfied(statement: &Statement, condition: &Condition) -> bool {
     let key = &*condition.key;
     let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();
     let is_s3_only = is_bucket_policy || is_s3_only(statement);
     let is_absent = match availability(key) {
-        Some(Availability::General) => false,
-        Some(Availability::Actions(actions)) => {
+        Some(KeyAvailability::General) => false,
+        Some(KeyAvailability::Actions(actions)) => {
             !with_dependent_actions(actions).any(|action| statement.covers_action(action))
         }
-        Some(Availability::Absent) => true,
-        // IAM and STS supply the tags of users and roles.
-        Some(Availability::BucketTag) => is_s3_only || key.starts_with("s3:"),
-        // IAM, STS and identity providers have keys of their own.
+        Some(KeyAvailability::Absent) => true,
+        // Tag keys can still be present in IAM and STS requests, which supply the tags of users and
+        // roles.
+        Some(KeyAvailability::BucketTag) => is_s3_only || key.starts_with("s3:"),
+        // A key that S3 does not know can still be supplied by IAM, STS or an identity provider.
         None => {
             is_s3_only
                 || !(is_provider_key(key) || key.starts_with("iam:") || key.starts_with("sts:"))

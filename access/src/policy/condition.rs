@@ -3,7 +3,7 @@
 use super::arn::Arn;
 use super::error::ParseError;
 use super::json::Json;
-use super::pattern::{Pattern, Syntax};
+use super::pattern::{Pattern, PatternSyntax};
 use super::values::{Network, parse_boolean, parse_date, parse_number};
 use crate::condition_keys::normalize;
 use crate::request::{ConditionValues, Request};
@@ -11,14 +11,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::cmp::Ordering;
 
-/// The condition key for the source of a copy: `bucket/key`. Policies may write the value with a
-/// leading slash, as some clients send it.
+/// The condition key for the source of a copy, with values of the form `bucket/key`. A policy may
+/// write the value with a leading slash, because some clients send it that way.
 pub const COPY_SOURCE: &str = "s3:x-amz-copy-source";
 
 /// One operator applied to one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Condition {
-    /// In lower case.
+    /// The condition key, in lower case.
     pub(super) key: Box<str>,
     quantifier: Quantifier,
     if_exists: bool,
@@ -26,7 +26,7 @@ pub(super) struct Condition {
     pub(super) operator: Operator,
 }
 
-/// Selects the request values that must satisfy the condition.
+/// How many of the request's values for a key must satisfy the condition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Quantifier {
     /// The key must have a single value.
@@ -35,7 +35,8 @@ enum Quantifier {
     Any,
 }
 
-/// An operator and the policy's values for it. Matching any one value suffices.
+/// A condition operator, with the values that the policy lists for it. A request value must match
+/// at least one of these values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Operator {
     String(Box<[Pattern]>),
@@ -50,7 +51,7 @@ pub(super) enum Operator {
     Null(Box<[bool]>),
 }
 
-/// The required ordering of the request's value relative to the policy's.
+/// How the request's value must compare with the policy's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Comparison {
     Equal,
@@ -73,7 +74,7 @@ impl Comparison {
 }
 
 impl Condition {
-    /// Parses the conditions under one operator, one per key.
+    /// Parses one operator's block of a `Condition` element into one condition per key.
     pub(super) fn parse_all(
         operator: &str,
         keys: &Json,
@@ -92,7 +93,7 @@ impl Condition {
     }
 
     fn parse(
-        operator: &str,
+        operator_name: &str,
         key: &str,
         values: &Json,
         has_variables: bool,
@@ -102,10 +103,10 @@ impl Condition {
                 "Actions/Conditions must be prefaced by a vendor, e.g., iam, sdb, ec2, etc.";
             return Err(ParseError::new(message));
         }
-        let (quantifier, name) = match operator.split_once(':') {
+        let (quantifier, name) = match operator_name.split_once(':') {
             Some(("ForAllValues", name)) => (Quantifier::All, name),
             Some(("ForAnyValue", name)) => (Quantifier::Any, name),
-            _ => (Quantifier::Single, operator),
+            _ => (Quantifier::Single, operator_name),
         };
         let (if_exists, name) = name
             .strip_suffix("IfExists")
@@ -123,7 +124,7 @@ impl Condition {
                 || quantifier == Quantifier::Single && !if_exists
         });
         let parsed_operator = parsed_operator
-            .ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator}")))?;
+            .ok_or_else(|| ParseError::new(format!("Invalid Condition type : {operator_name}")))?;
         Ok(Self {
             key: normalize(key),
             quantifier,
@@ -134,13 +135,14 @@ impl Condition {
     }
 
     /// Evaluates the condition. Fails closed if a request value has the wrong type for the
-    /// operator: an `Allow` does not apply, and a `Deny` does.
+    /// operator: the condition is then false in an `Allow` statement and true in a `Deny`
+    /// statement.
     pub(super) fn holds(&self, request: &Request<'_>, is_allow_statement: bool) -> bool {
         let values = request
             .values(&self.key)
             .filter(|values| values.iter().next().is_some());
-        if let Operator::Null(expected) = &self.operator {
-            return expected.contains(&values.is_none());
+        if let Operator::Null(expected_missing) = &self.operator {
+            return expected_missing.contains(&values.is_none());
         }
         // A set that contains only empty strings counts as empty.
         let values = values.filter(|values| {
@@ -149,46 +151,46 @@ impl Condition {
         let Some(values) = values else {
             return self.holds_without_key();
         };
-        self.holds_for(values, request)
+        self.holds_for_values(values, request)
             .unwrap_or(!is_allow_statement)
     }
 
     /// Whether the condition holds for a request that lacks its key.
     pub(super) fn holds_without_key(&self) -> bool {
         match (&self.operator, self.quantifier) {
-            (Operator::Null(expected), _) => expected.contains(&true),
+            (Operator::Null(expected_missing), _) => expected_missing.contains(&true),
             (_, Quantifier::All) => true,
             (_, Quantifier::Any) => self.if_exists,
             (_, Quantifier::Single) => self.if_exists || self.is_negated,
         }
     }
 
-    fn holds_for(&self, values: ConditionValues<'_>, request: &Request<'_>) -> Option<bool> {
-        let holds = |value| {
+    fn holds_for_values(&self, values: ConditionValues<'_>, request: &Request<'_>) -> Option<bool> {
+        let value_satisfies = |value| {
             self.operator
                 .matches(value, request)
-                .map(|matches| matches != self.is_negated)
+                .map(|is_match| is_match != self.is_negated)
         };
         match self.quantifier {
-            Quantifier::Single => holds(values.single()?),
+            Quantifier::Single => value_satisfies(values.single()?),
             Quantifier::All => values
                 .iter()
-                .map(holds)
+                .map(value_satisfies)
                 .try_fold(true, |all_hold, holds| Some(all_hold & holds?)),
             Quantifier::Any => values
                 .iter()
-                .map(holds)
+                .map(value_satisfies)
                 .try_fold(false, |any_holds, holds| Some(any_holds | holds?)),
         }
     }
 
     /// Whether the condition holds only if the request has one of the listed values.
-    pub(super) fn is_positive(&self) -> bool {
+    pub(super) fn requires_listed_value(&self) -> bool {
         !self.is_negated && !self.if_exists && self.quantifier != Quantifier::All
     }
 }
 
-/// Returns whether the operator is negated, and its positive form.
+/// Returns whether the operator is negated, and the name of its non-negated form.
 fn split_negation(name: &str) -> (bool, &str) {
     match name {
         "StringNotEquals" => (true, "StringEquals"),
@@ -226,7 +228,7 @@ fn scalar_strings(values: &Json) -> Result<Vec<&str>, ParseError> {
 impl Operator {
     /// Returns `None` for an unknown operator.
     fn parse(
-        operator: &str,
+        operator_name: &str,
         values: &[&str],
         has_variables: bool,
     ) -> Result<Option<Self>, ParseError> {
@@ -234,7 +236,7 @@ impl Operator {
             let parse = |text: &&str| {
                 Pattern::parse(
                     text,
-                    Syntax {
+                    PatternSyntax {
                         has_wildcards,
                         has_variables,
                     },
@@ -252,20 +254,26 @@ impl Operator {
                 _ => return None,
             })
         };
-        if let Some(comparison) = operator.strip_prefix("Numeric").and_then(parse_comparison) {
+        if let Some(comparison) = operator_name
+            .strip_prefix("Numeric")
+            .and_then(parse_comparison)
+        {
             return Ok(Some(Self::Number(
                 comparison,
                 parse_each(values, "a number", parse_number)?,
             )));
         }
-        if let Some(comparison) = operator.strip_prefix("Date").and_then(parse_comparison) {
+        if let Some(comparison) = operator_name
+            .strip_prefix("Date")
+            .and_then(parse_comparison)
+        {
             return Ok(Some(Self::Date(
                 comparison,
                 parse_each(values, "a date", parse_date)?,
             )));
         }
         let parse_binary = |text: &str| STANDARD.decode(text).ok().map(Into::into);
-        Ok(Some(match operator {
+        Ok(Some(match operator_name {
             "StringEquals" => Self::String(parse_patterns(false)?),
             "StringEqualsIgnoreCase" => Self::StringIgnoreCase(parse_patterns(false)?),
             "StringLike" => Self::String(parse_patterns(true)?),

@@ -3,12 +3,14 @@
 use std::fmt::Display;
 use thiserror::Error;
 
-/// Why a policy is invalid and where, with Amazon's message if there is one.
+/// Describes why a policy is invalid and where. Uses AWS's error message if AWS has an equivalent
+/// error.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error("{0}")]
 pub struct PolicyError(pub String);
 
-/// A `PolicyError` whose location is still being accumulated.
+/// A parse error. Each enclosing element adds itself to the location as the error propagates.
+/// Converts to a `PolicyError`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct ParseError {
     message: String,

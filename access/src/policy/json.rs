@@ -49,7 +49,7 @@ impl Json {
     }
 }
 
-/// Remaining nesting depth.
+/// A deserializer for `Json` that holds the remaining nesting depth.
 struct DepthBudget(u8);
 
 impl<'de> DeserializeSeed<'de> for DepthBudget {
@@ -104,16 +104,16 @@ impl<'de> Visitor<'de> for DepthBudget {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let depth_left = self.descend()?;
+        let remaining_depth = self.descend()?;
         let mut list = Vec::new();
-        while let Some(value) = values.next_element_seed(DepthBudget(depth_left))? {
+        while let Some(value) = values.next_element_seed(DepthBudget(remaining_depth))? {
             list.push(value);
         }
         Ok(Json::List(list))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
-        let depth_left = self.descend()?;
+        let remaining_depth = self.descend()?;
         let mut object: Vec<(String, Json)> = Vec::new();
         while let Some(name) = entries.next_key::<String>()? {
             if object
@@ -122,7 +122,7 @@ impl<'de> Visitor<'de> for DepthBudget {
             {
                 return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
-            object.push((name, entries.next_value_seed(DepthBudget(depth_left))?));
+            object.push((name, entries.next_value_seed(DepthBudget(remaining_depth))?));
         }
         Ok(Json::Object(object))
     }

@@ -11,12 +11,12 @@ use crate::{Context, Principal};
 /// Maximum number of wildcards and variables in a pattern, to bound the cost of matching.
 const WILDCARDS_MAX: usize = 128;
 
-/// The special syntax that is enabled in a pattern.
+/// Which special syntax is enabled in a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Syntax {
-    /// `*` and `?`.
+pub(super) struct PatternSyntax {
+    /// Whether `*` and `?` are wildcards.
     pub(super) has_wildcards: bool,
-    /// `${aws:username}`.
+    /// Whether policy variables such as `${aws:username}` are substituted.
     pub(super) has_variables: bool,
 }
 
@@ -27,7 +27,7 @@ pub(super) enum Pattern {
     All,
     /// No wildcards or variables.
     Exact(Box<str>),
-    /// A single trailing `*`.
+    /// A literal prefix followed by a single `*`.
     Prefix(Box<str>),
     Tokens(Box<[Token]>),
 }
@@ -39,13 +39,13 @@ pub(super) enum Token {
     AnyString,
     /// `?`: one character.
     AnyChar,
-    /// A lower-case condition key and an optional default, which is used if the request has no
-    /// single value for the key.
+    /// A policy variable: a lower-case condition key and an optional default. The default is used
+    /// unless the request has exactly one value for the key.
     Variable(Box<str>, Option<Box<str>>),
 }
 
 impl Pattern {
-    pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Self, ParseError> {
+    pub(super) fn parse(text: &str, syntax: PatternSyntax) -> Result<Self, ParseError> {
         let parsed_tokens = tokenize(text, syntax)?;
         Ok(match &*parsed_tokens {
             [] => Self::Exact("".into()),
@@ -66,7 +66,7 @@ impl Pattern {
         matches!(self, Self::Tokens(tokens) if tokens.iter().any(is_variable))
     }
 
-    /// Returns the literal prefix of all matching strings.
+    /// Returns the literal prefix that every matching string starts with.
     pub(super) fn literal_prefix(&self) -> &str {
         match self {
             Self::Exact(text) | Self::Prefix(text) => text,
@@ -150,15 +150,15 @@ impl Pattern {
 fn resolve_token<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
     match token {
         Token::Text(text) => Some(text),
-        Token::Variable(key, default) => request
+        Token::Variable(key, default_value) => request
             .values(key)
             .and_then(super::super::request::ConditionValues::single)
-            .or(default.as_deref()),
+            .or(default_value.as_deref()),
         Token::AnyString | Token::AnyChar => None,
     }
 }
 
-fn tokenize(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
+fn tokenize(text: &str, syntax: PatternSyntax) -> Result<Vec<Token>, ParseError> {
     let (mut parsed_tokens, mut literal, mut rest) = (Vec::new(), String::new(), text);
     let mut wildcard_count = 0;
     while let Some(character) = rest.chars().next() {
@@ -196,7 +196,7 @@ fn tokenize(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
     flush_literal(&mut parsed_tokens, &mut literal);
     if wildcard_count > WILDCARDS_MAX {
         return Err(ParseError::new(format!(
-            "A value must have at most {WILDCARDS_MAX} wildcards and variables"
+            "A policy value may contain at most {WILDCARDS_MAX} wildcards and variables"
         )));
     }
     Ok(parsed_tokens)
@@ -220,8 +220,8 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
     }
     let key_end = body.find(['}', ',']).ok_or_else(invalid_variable_error)?;
     let key = body[..key_end].trim();
-    let is_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
-    let key: Box<str> = if is_key {
+    let is_valid_key = key.contains(':') && !key.contains(['$', '{', '*', '?', '\'']);
+    let key: Box<str> = if is_valid_key {
         normalize(key)
     } else {
         return Err(invalid_variable_error());
@@ -234,14 +234,14 @@ fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
         .trim_start()
         .strip_prefix('\'')
         .ok_or_else(invalid_variable_error)?;
-    let (default, remainder) = quoted_default
+    let (default_value, remainder) = quoted_default
         .split_once('\'')
         .ok_or_else(invalid_variable_error)?;
     let remainder = remainder
         .trim_start()
         .strip_prefix('}')
         .ok_or_else(invalid_variable_error)?;
-    Ok((Token::Variable(key, Some(default.into())), remainder))
+    Ok((Token::Variable(key, Some(default_value.into())), remainder))
 }
 
 fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
@@ -251,39 +251,39 @@ fn match_tokens(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
         return false;
     }
     let (mut tokens, mut text) = (tokens, text);
-    // Backtracking point: the tokens after the last `*`, and the text position of the last attempt
-    // to match them.
-    let mut backtrack: Option<(&[Token], &str)> = None;
+    // The point to return to after a mismatch: the tokens after the most recent `*`, and the suffix
+    // of the text that those tokens were last tried against.
+    let mut backtrack_point: Option<(&[Token], &str)> = None;
     loop {
         let next_state = match tokens.split_first() {
             None if text.is_empty() => return true,
             None => None,
             Some((Token::AnyString, [])) => return true,
             Some((Token::AnyString, rest)) => {
-                let Some(position) = skip_to_candidate(rest, text) else {
+                let Some(candidate_text) = skip_to_candidate(rest, text) else {
                     return false;
                 };
-                backtrack = Some((rest, position));
-                Some((rest, position))
+                backtrack_point = Some((rest, candidate_text));
+                Some((rest, candidate_text))
             }
             Some((Token::AnyChar, rest)) => skip_char(text).map(|text| (rest, text)),
             Some((token, rest)) => {
-                let Some(expected) = resolve_token(token, request) else {
+                let Some(literal) = resolve_token(token, request) else {
                     return false;
                 };
-                text.strip_prefix(expected).map(|text| (rest, text))
+                text.strip_prefix(literal).map(|text| (rest, text))
             }
         };
-        (tokens, text) = match (next_state, backtrack) {
+        (tokens, text) = match (next_state, backtrack_point) {
             (Some(next_state), _) => next_state,
-            (None, Some((backtrack_tokens, position))) => {
-                let position = skip_char(position)
-                    .and_then(|position| skip_to_candidate(backtrack_tokens, position));
-                let Some(position) = position else {
+            (None, Some((backtrack_tokens, attempted_text))) => {
+                let candidate_text = skip_char(attempted_text)
+                    .and_then(|next_text| skip_to_candidate(backtrack_tokens, next_text));
+                let Some(candidate_text) = candidate_text else {
                     return false;
                 };
-                backtrack = Some((backtrack_tokens, position));
-                (backtrack_tokens, position)
+                backtrack_point = Some((backtrack_tokens, candidate_text));
+                (backtrack_tokens, candidate_text)
             }
             (None, None) => return false,
         };

@@ -14,8 +14,8 @@ pub(crate) enum PolicyPrincipal {
     Account,
     /// A user, role or role session, identified by ARN.
     Arn(Box<str>),
-    /// Like `Arn`, but matched by the unique id of the user or role that the ARN named when the
-    /// policy was stored.
+    /// A principal that the policy names by ARN, but that is matched by unique id. `id` is the id
+    /// of the user or role that had the ARN when the policy was stored.
     Bound { arn: Box<str>, id: Box<str> },
     /// A bucket owner's canonical id.
     Canonical(Box<str>),
@@ -32,7 +32,8 @@ pub(crate) enum PolicyPrincipal {
 pub enum PrincipalMatch {
     /// By account only. The requester's identity policies must also allow the request.
     Account,
-    /// By the role or user behind the session. The boundary and session policies still apply.
+    /// By the role that the session assumed, or by the user who requested the session. The
+    /// permissions boundary and session policies still apply.
     RoleOrIssuer,
     /// By `*`.
     Wildcard,
@@ -45,9 +46,9 @@ impl PolicyPrincipal {
     pub(super) fn parse(element: &Json) -> Result<Box<[Self]>, ParseError> {
         match element {
             Json::String(text) if text == "*" => Ok([Self::Wildcard].into()),
-            Json::Object(kinds) if !kinds.is_empty() => {
+            Json::Object(names_by_kind) if !names_by_kind.is_empty() => {
                 let mut entries = Vec::new();
-                for (kind, names) in kinds {
+                for (kind, names) in names_by_kind {
                     let invalid_principal_error =
                         || ParseError::new(format!("Invalid principal in policy: {kind:?}"));
                     for name in names
@@ -92,7 +93,7 @@ impl PolicyPrincipal {
     fn from_arn(arn: &str) -> Option<Self> {
         let mut parts = arn.splitn(6, ':');
         let leading_parts = [(); 4].map(|()| parts.next());
-        let (account, name) = (parts.next()?, parts.next()?);
+        let (account, resource) = (parts.next()?, parts.next()?);
         let [
             Some("arn"),
             Some("aws" | "aws-cn" | "aws-us-gov"),
@@ -102,17 +103,17 @@ impl PolicyPrincipal {
         else {
             return None;
         };
-        let (kind, path) = name.split_once('/').unwrap_or((name, ""));
+        let (kind, path) = resource.split_once('/').unwrap_or((resource, ""));
         let is_supported_type = match (service, kind) {
             ("iam", "root") => {
-                return (name == "root" && is_account_id(account))
+                return (resource == "root" && is_account_id(account))
                     .then(|| Self::from_account(account));
             }
             ("iam", "user" | "role") | ("sts", "federated-user") => !path.is_empty(),
             ("sts", "assumed-role") => path.split('/').filter(|part| !part.is_empty()).count() == 2,
             _ => false,
         };
-        let is_literal = is_account_id(account) && !name.contains(['*', '?']);
+        let is_literal = is_account_id(account) && !resource.contains(['*', '?']);
         (is_supported_type && is_literal).then(|| Self::Arn(arn.into()))
     }
 
@@ -136,7 +137,7 @@ impl PolicyPrincipal {
                 _ => None,
             },
             // A federated user carries its issuer's canonical id only so that its objects have an
-            // owner, so that id is not a direct match.
+            // owner. The id therefore does not count as a direct match.
             Self::Canonical(id) => direct_match_if(
                 principal.issuer.is_none() && principal.canonical_id.as_deref() == Some(id),
             ),
@@ -164,9 +165,11 @@ pub(super) fn strongest_match(
         .max()
 }
 
-/// Whether a `NotPrincipal` list exempts `principal`. Such lists usually name the account alongside
-/// individual principals, so an account entry exempts the whole account only if no individual is
-/// named. A session is exempt only if it is named itself, not through its role or user.
+/// Whether a `NotPrincipal` list exempts `principal` from the statement.
+///
+/// Such lists usually name the account as well as individual principals. An account entry therefore
+/// exempts the whole account only if the list names no individual principal. A session is exempt
+/// only if the list names the session itself, not just its role or user.
 pub(super) fn is_exempt(entries: &[PolicyPrincipal], principal: &Principal) -> bool {
     match strongest_match(entries, principal) {
         Some(PrincipalMatch::Direct | PrincipalMatch::Wildcard) => true,

@@ -7,8 +7,9 @@ use super::principals::PolicyPrincipal;
 use super::statement::Statement;
 use crate::{Context, Principal, Request};
 
-/// Condition keys that restrict access if compared with fixed values. None of them is under the
-/// caller's control. Amazon also lists the KMS key id, but that is a request header.
+/// Condition keys that make a statement non-public when they are compared with fixed values. The
+/// requester cannot choose the value of any of these keys. AWS's list also includes the KMS key id,
+/// which is omitted here because the requester sets it in a header.
 const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
@@ -39,7 +40,8 @@ pub(super) fn is_public(statement: &Statement) -> bool {
 }
 
 fn restricts_access(condition: &Condition) -> bool {
-    // Unsigned requests have values for some keys, such as `anonymous` for `aws:userid`.
+    // A condition that an anonymous request satisfies restricts nothing. Anonymous requests have
+    // values for some keys, such as `anonymous` for `aws:userid`.
     let (principal, context) = (Principal::anonymous(), Context::default());
     let anonymous_request = Request {
         principal: &principal,
@@ -47,7 +49,7 @@ fn restricts_access(condition: &Condition) -> bool {
         resource: "",
         context: &context,
     };
-    if !condition.is_positive() || condition.holds(&anonymous_request, true) {
+    if !condition.requires_listed_value() || condition.holds(&anonymous_request, true) {
         return false;
     }
     match &condition.operator {

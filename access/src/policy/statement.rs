@@ -5,7 +5,7 @@ use super::bigrams::{Bigrams, PreparedRequest};
 use super::condition::Condition;
 use super::error::ParseError;
 use super::json::Json;
-use super::pattern::{Pattern, Syntax};
+use super::pattern::{Pattern, PatternSyntax};
 use super::principals::{PolicyPrincipal, PrincipalMatch, is_exempt, strongest_match};
 use crate::Request;
 
@@ -20,7 +20,8 @@ pub(super) enum PolicyKind {
     Trust,
 }
 
-/// Matches if any entry matches or, when negated, if none does.
+/// A list element such as `Action` or `NotAction`. It matches if any entry matches or, when
+/// negated, if no entry does.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct MatchList<T> {
     pub(super) list: Box<[T]>,
@@ -28,8 +29,8 @@ pub(super) struct MatchList<T> {
 }
 
 impl<T> MatchList<T> {
-    fn predicate(&self, matches: impl FnMut(&T) -> bool) -> bool {
-        self.list.iter().any(matches) != self.is_negated
+    fn matches_with(&self, entry_matches: impl FnMut(&T) -> bool) -> bool {
+        self.list.iter().any(entry_matches) != self.is_negated
     }
 }
 
@@ -46,8 +47,8 @@ pub(super) struct Statement {
     pub(super) actions: MatchList<Pattern>,
     /// `None` in trust policies, which apply to their role.
     pub(super) resources: Option<MatchList<Arn>>,
-    /// Bigrams (pairs of adjacent characters) that occur in every matching resource, used to reject
-    /// non-matching requests early.
+    /// Bigrams (pairs of adjacent bytes) that occur in every matching resource. Used to skip the
+    /// statement quickly for requests that cannot match.
     resource_bigrams: Bigrams,
     pub(super) conditions: Box<[Condition]>,
 }
@@ -72,7 +73,7 @@ impl Statement {
             return Err(ParseError::new(format!("Unknown field {name}")));
         }
         let elements = StatementElements(elements);
-        let sid = elements.sid(kind)?;
+        let sid = elements.parse_sid(kind)?;
         let label = sid.as_ref().map_or_else(
             || format!("statement {position}"),
             |sid| format!("statement {sid:?}"),
@@ -91,13 +92,13 @@ impl Statement {
             label: label.into(),
             sid,
             is_allow,
-            principals: elements.principals(kind, is_allow)?,
+            principals: elements.parse_principals(kind, is_allow)?,
             actions: elements.actions(kind)?,
             resource_bigrams: resources
                 .as_ref()
                 .map_or_else(Bigrams::default, common_bigrams),
             resources,
-            conditions: elements.conditions(has_variables)?,
+            conditions: elements.parse_conditions(has_variables)?,
         })
     }
 
@@ -108,9 +109,9 @@ impl Statement {
             .is_subset_of(&prepared_request.resource_bigrams)
             && self
                 .actions
-                .predicate(|action| action.matches(request.action, request))
+                .matches_with(|action| action.matches(request.action, request))
             && self.resources.as_ref().is_none_or(|resources| {
-                resources.predicate(|arn| arn.matches(request.resource, request))
+                resources.matches_with(|arn| arn.matches(request.resource, request))
             })
             && self
                 .conditions
@@ -121,7 +122,7 @@ impl Statement {
     /// Whether the statement's `Action` or `NotAction` element covers `action`.
     pub(super) fn covers_action(&self, action: &str) -> bool {
         self.actions
-            .predicate(|pattern| pattern.matches_action(action))
+            .matches_with(|pattern| pattern.matches_action(action))
     }
 
     /// Returns how the statement matches the requester, if it does.
@@ -168,8 +169,8 @@ impl<'a> StatementElements<'a> {
             .map(|(_, value)| value)
     }
 
-    /// Returns the element or its negated form, and whether it is negated. Fails if both are
-    /// present.
+    /// Looks up an element such as `Action` or its negated form `NotAction`. Returns the value and
+    /// whether the negated form was found. Fails if both forms are present.
     fn get_or_negated(
         &self,
         name: &'static str,
@@ -185,7 +186,7 @@ impl<'a> StatementElements<'a> {
         }
     }
 
-    fn sid(&self, kind: PolicyKind) -> Result<Option<Box<str>>, ParseError> {
+    fn parse_sid(&self, kind: PolicyKind) -> Result<Option<Box<str>>, ParseError> {
         let Some(sid) = self.get("Sid") else {
             return Ok(None);
         };
@@ -200,7 +201,7 @@ impl<'a> StatementElements<'a> {
         Ok((!sid.is_empty()).then(|| sid.into()))
     }
 
-    fn principals(
+    fn parse_principals(
         &self,
         kind: PolicyKind,
         is_allow: bool,
@@ -234,8 +235,8 @@ impl<'a> StatementElements<'a> {
         let element = self.get_or_negated("Action", "NotAction")?;
         let (element, is_negated) =
             element.ok_or_else(|| ParseError::new("Policy statement must contain actions."))?;
-        let name = if is_negated { "NotAction" } else { "Action" };
-        let parse = |action: &str| {
+        let element_name = if is_negated { "NotAction" } else { "Action" };
+        let parse_action = |action: &str| {
             let has_service_prefix = action == "*"
                 || action
                     .split_once(':')
@@ -260,14 +261,18 @@ impl<'a> StatementElements<'a> {
             }
             Pattern::parse(
                 &action,
-                Syntax {
+                PatternSyntax {
                     has_wildcards: true,
                     has_variables: false,
                 },
             )
         };
-        let list = parse_list(element, "Policy statement must contain actions.", parse)
-            .map_err(|error| error.with_location(name))?;
+        let list = parse_list(
+            element,
+            "Policy statement must contain actions.",
+            parse_action,
+        )
+        .map_err(|error| error.with_location(element_name))?;
         Ok(MatchList { list, is_negated })
     }
 
@@ -284,18 +289,23 @@ impl<'a> StatementElements<'a> {
             (None, _) => return Err(ParseError::new("Policy statement must contain resources.")),
             (Some(element), _) => element,
         };
-        let name = if is_negated {
+        let element_name = if is_negated {
             "NotResource"
         } else {
             "Resource"
         };
-        let parse = |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
-        let list = parse_list(element, "Policy statement must contain resources.", parse)
-            .map_err(|error| error.with_location(name))?;
+        let parse_resource =
+            |text: &str| Arn::parse(text, has_variables)?.check_variable_position(text);
+        let list = parse_list(
+            element,
+            "Policy statement must contain resources.",
+            parse_resource,
+        )
+        .map_err(|error| error.with_location(element_name))?;
         Ok(Some(MatchList { list, is_negated }))
     }
 
-    fn conditions(&self, has_variables: bool) -> Result<Box<[Condition]>, ParseError> {
+    fn parse_conditions(&self, has_variables: bool) -> Result<Box<[Condition]>, ParseError> {
         let operators = match self.get("Condition") {
             None => return Ok(Box::default()),
             Some(Json::Object(operators)) => operators,
@@ -320,14 +330,14 @@ impl<'a> StatementElements<'a> {
 
 fn parse_list<T>(
     element: &Json,
-    empty_message: &str,
+    empty_list_message: &str,
     parse: impl Fn(&str) -> Result<T, ParseError>,
 ) -> Result<Box<[T]>, ParseError> {
-    let texts = element.as_strings().ok_or_else(|| {
+    let strings = element.as_strings().ok_or_else(|| {
         ParseError::new("Syntax errors in policy. Expected a string or a list of strings")
     })?;
-    if texts.is_empty() {
-        return Err(ParseError::new(empty_message));
+    if strings.is_empty() {
+        return Err(ParseError::new(empty_list_message));
     }
-    texts.into_iter().map(parse).collect()
+    strings.into_iter().map(parse).collect()
 }

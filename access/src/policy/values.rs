@@ -3,12 +3,13 @@
 use std::net::IpAddr;
 use time::{Date, Month};
 
-/// Fixed-point scale of numbers and seconds, so that all comparisons use integers.
+/// Numbers and times are stored as fixed-point integers, in billionths, so that comparisons are
+/// exact.
 const SCALE: i128 = 1_000_000_000;
 const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;
 
-/// Parses a decimal number into billionths.
+/// Parses a decimal number, and returns it multiplied by `SCALE`.
 pub(super) fn parse_number(text: &str) -> Option<i128> {
     let (is_negative, digits) = match text.strip_prefix('-') {
         Some(digits) => (true, digits),
@@ -57,34 +58,34 @@ pub(super) fn parse_date(text: &str) -> Option<i128> {
 
 /// Parses `10:00Z`, `10:00:00+02:00` or `10:00:00.5Z` into nanoseconds since midnight UTC.
 fn parse_time_of_day(text: &str) -> Option<i128> {
-    let index = text.find(['Z', '+', '-'])?;
-    let (clock, zone) = text.split_at(index);
+    let zone_start = text.find(['Z', '+', '-'])?;
+    let (time_text, zone) = text.split_at(zone_start);
     let offset_minutes = match zone.split_at(1) {
         ("Z", "") => 0,
-        ("+", zone) => parse_minutes(zone)?,
-        ("-", zone) => -parse_minutes(zone)?,
+        ("+", zone) => parse_hh_mm_as_minutes(zone)?,
+        ("-", zone) => -parse_hh_mm_as_minutes(zone)?,
         _ => return None,
     };
-    let (clock, seconds) = match clock.char_indices().nth("10:00".len()) {
-        Some((index, ':')) => (&clock[..index], &clock[index + 1..]),
+    let (hours_and_minutes, seconds) = match time_text.char_indices().nth("10:00".len()) {
+        Some((index, ':')) => (&time_text[..index], &time_text[index + 1..]),
         Some(_) => return None,
-        None => (clock, "00"),
+        None => (time_text, "00"),
     };
     let whole_seconds = seconds.split('.').next()?;
     let seconds = parse_number(seconds).filter(|_| {
         parse_digits(whole_seconds, 2).is_some_and(|whole_seconds| whole_seconds < 60)
     })?;
-    Some((parse_minutes(clock)? - offset_minutes) * 60 * SCALE + seconds)
+    Some((parse_hh_mm_as_minutes(hours_and_minutes)? - offset_minutes) * 60 * SCALE + seconds)
 }
 
-fn parse_minutes(text: &str) -> Option<i128> {
+fn parse_hh_mm_as_minutes(text: &str) -> Option<i128> {
     let (hours, minutes) = text.split_once(':')?;
     let (hours, minutes) = (parse_digits(hours, 2)?, parse_digits(minutes, 2)?);
     (hours < 24 && minutes < 60).then_some(i128::from(hours * 60 + minutes))
 }
 
-fn parse_digits(text: &str, count: usize) -> Option<u32> {
-    let are_digits = text.len() == count && text.bytes().all(|byte| byte.is_ascii_digit());
+fn parse_digits(text: &str, digit_count: usize) -> Option<u32> {
+    let are_digits = text.len() == digit_count && text.bytes().all(|byte| byte.is_ascii_digit());
     are_digits.then(|| text.parse().ok()).flatten()
 }
 
@@ -107,7 +108,7 @@ impl Network {
     pub fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text
             .split_once('/')
-            .map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
+            .map_or((text, None), |(address, prefix)| (address, Some(prefix)));
         let address: IpAddr = address.parse().ok()?;
         let address_bits = if address.is_ipv4() { 32 } else { 128 };
         let prefix_len = match prefix {
@@ -125,15 +126,15 @@ impl Network {
         })
     }
 
-    /// IPv4-mapped IPv6 addresses are treated as IPv4.
+    /// Whether the network contains `address`. IPv4-mapped IPv6 addresses are treated as IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
-            (IpAddr::V4(network_address), IpAddr::V4(candidate)) => {
-                let differing_bits = network_address.to_bits() ^ candidate.to_bits();
+            (IpAddr::V4(network_address), IpAddr::V4(address_v4)) => {
+                let differing_bits = network_address.to_bits() ^ address_v4.to_bits();
                 differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
-            (IpAddr::V6(network_address), IpAddr::V6(candidate)) => {
-                let differing_bits = network_address.to_bits() ^ candidate.to_bits();
+            (IpAddr::V6(network_address), IpAddr::V6(address_v6)) => {
+                let differing_bits = network_address.to_bits() ^ address_v6.to_bits();
                 differing_bits.leading_zeros() >= u32::from(self.prefix_len)
             }
             _ => false,
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_exact() {
+    fn numbers_are_parsed_exactly() {
         assert_eq!(parse_number("10"), Some(10 * SCALE));
         assert_eq!(parse_number("-0.5"), Some(-SCALE / 2));
         assert_eq!(parse_number("+10.000000001"), Some(10 * SCALE + 1));
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_w3c_dates_and_epoch_seconds() {
+    fn w3c_dates_and_epoch_seconds_are_parsed() {
         let expected = Some(1_714_557_600 * SCALE);
         for text in [
             "2024-05-01T10:00Z",

@@ -1,13 +1,14 @@
-//! Checks the condition key table against Amazon's documentation, and tests the validation based on
-//! it.
+//! Checks the table of condition keys against AWS's documentation, and tests the policy validation
+//! that uses the table.
 
 use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{
-    Availability, applies_to, availability, with_dependent_actions,
+    KeyAvailability, applies_to, availability, with_dependent_actions,
 };
 use tenfour_access::{Policy, Principal};
 
-/// Keys that Amazon lists for supported actions, but that belong to unsupported features.
+/// Condition keys of unsupported features, which AWS nevertheless lists for actions that tenfour
+/// supports.
 const UNSUPPORTED_KEYS: [&str; 14] = [
     "aws:ResourceTag/team",
     "s3:AccessGrantsInstanceArn",
@@ -38,10 +39,10 @@ fn documented_keys_are_available_for_their_actions() {
         let key_availability = availability(key).unwrap_or_else(|| panic!("{key} is unknown"));
         for action in words {
             let is_supplied = match key_availability {
-                Availability::General => true,
-                Availability::Actions(actions) => with_dependent_actions(actions)
+                KeyAvailability::General => true,
+                KeyAvailability::Actions(actions) => with_dependent_actions(actions)
                     .any(|supplying_action| supplying_action[3..] == *action),
-                Availability::Absent | Availability::BucketTag => false,
+                KeyAvailability::Absent | KeyAvailability::BucketTag => false,
             };
             assert_eq!(
                 is_supplied,
@@ -53,7 +54,7 @@ fn documented_keys_are_available_for_their_actions() {
 }
 
 #[test]
-fn ignored_headers_are_not_condition_keys() {
+fn condition_keys_apply_only_to_actions_that_use_them() {
     assert!(
         applies_to("s3:x-amz-acl", "s3:PutObject") && applies_to("aws:referer", "s3:GetObject")
     );
@@ -104,7 +105,7 @@ fn bucket_policy_rejects_unknown_or_inapplicable_keys() {
 }
 
 #[test]
-fn caller_controlled_value_leaves_policy_public() {
+fn condition_that_anonymous_caller_can_satisfy_leaves_policy_public() {
     for (condition, is_public) in [
         (
             r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#,
@@ -133,7 +134,7 @@ fn caller_controlled_value_leaves_policy_public() {
 }
 
 #[test]
-fn issuer_may_have_trailing_slash() {
+fn oidc_provider_name_may_have_trailing_slash() {
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example";
     for slash in ["", "/"] {
         let trust_policy = format!(

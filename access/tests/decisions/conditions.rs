@@ -2,9 +2,9 @@
 
 use crate::scenario::{Scenario, context, role_session_principal, user};
 
-/// The heading in
-/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>,
-/// the condition, the request's keys, and the expected result.
+/// A test case: the heading in AWS's documentation, the condition, the request's condition keys,
+/// and whether the condition holds. The headings are from
+/// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>.
 type Case = (
     &'static str,
     &'static str,
@@ -446,8 +446,8 @@ fn unparsable_values_fail_closed() {
     }
 }
 
-/// Each case has a heading, the policy version, the resource pattern, the requested resource, and
-/// whether they match.
+/// Each case lists the heading in AWS's documentation, the policy version, the resource pattern,
+/// the requested resource, and whether the pattern matches that resource.
 #[test]
 fn resources_match_as_documented() {
     // https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_resource.html
@@ -598,7 +598,7 @@ fn resources_match_as_documented() {
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>
 #[test]
-fn principal_keys_come_only_from_the_principal() {
+fn request_context_cannot_override_principal_condition_keys() {
     let condition_holds = |principal: &tenfour_access::Principal, condition: &str| {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#

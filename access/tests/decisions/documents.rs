@@ -7,8 +7,9 @@ fn error_text(result: Result<Policy, PolicyError>) -> String {
     result.map_or_else(|error| error.to_string(), |_| "no error".to_owned())
 }
 
+/// Tests the grammar in
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>. The error
-/// messages match Amazon's where an equivalent exists.
+/// messages match AWS's where an equivalent exists.
 #[test]
 fn invalid_identity_policies_are_rejected() {
     let base_fields = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
@@ -198,11 +199,11 @@ fn invalid_identity_policies_are_rejected() {
             "at most 128 wildcards",
         ),
     ];
-    for (text, expected) in cases {
+    for (text, expected_message) in cases {
         let error = error_text(Policy::parse_identity(&text));
         assert!(
-            error.contains(expected),
-            "{error}\n  instead of {expected}\n  for {text}"
+            error.contains(expected_message),
+            "{error}\n  instead of {expected_message}\n  for {text}"
         );
     }
 }
@@ -308,11 +309,11 @@ fn invalid_bucket_policies_are_rejected() {
             "Policy has invalid action",
         ),
     ];
-    for (text, expected) in cases {
+    for (text, expected_message) in cases {
         let error = error_text(Policy::parse_bucket(&text, "data"));
         assert!(
-            error.contains(expected),
-            "{error}\n  instead of {expected}\n  for {text}"
+            error.contains(expected_message),
+            "{error}\n  instead of {expected_message}\n  for {text}"
         );
     }
     let valid_policy = build_policy(
@@ -327,28 +328,29 @@ fn invalid_bucket_policies_are_rejected() {
         error_text(Policy::parse_resource(&valid_policy)),
         "no error"
     );
-    for actions in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
-        let text = build_policy(any_principal, object_resource).replace("s3:GetObject", actions);
+    for action_pattern in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
+        let text =
+            build_policy(any_principal, object_resource).replace("s3:GetObject", action_pattern);
         assert_eq!(
             error_text(Policy::parse_bucket(&text, "data")),
             "no error",
-            "{actions}"
+            "{action_pattern}"
         );
     }
 }
 
 #[test]
 fn invalid_trust_policies_are_rejected() {
-    let valid_policy = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
+    let valid_statement = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
     assert_eq!(
-        error_text(Policy::parse_trust(&document(valid_policy))),
+        error_text(Policy::parse_trust(&document(valid_statement))),
         "no error"
     );
     assert_eq!(
-        error_text(Policy::parse_resource(&document(valid_policy))),
+        error_text(Policy::parse_resource(&document(valid_statement))),
         "no error"
     );
-    for (pattern, replacement, expected) in [
+    for (pattern, replacement, expected_message) in [
         (
             "\"sts:TagSession\"",
             "\"s3:GetObject\"",
@@ -367,9 +369,12 @@ fn invalid_trust_policies_are_rejected() {
         ),
     ] {
         let error = error_text(Policy::parse_trust(&document(
-            &valid_policy.replace(pattern, replacement),
+            &valid_statement.replace(pattern, replacement),
         )));
-        assert!(error.contains(expected), "{error}\n  instead of {expected}");
+        assert!(
+            error.contains(expected_message),
+            "{error}\n  instead of {expected_message}"
+        );
     }
 }
 

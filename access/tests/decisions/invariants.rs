@@ -17,7 +17,7 @@ const FEDERATED_USER_ARN: &str = "arn:aws:sts::000000000000:federated-user/guest
 const ROLE_SESSION_ARN: &str = "arn:aws:sts::000000000000:assumed-role/reader/job";
 const KMS_KEY_ID_HEADER: &str = "s3:x-amz-server-side-encryption-aws-kms-key-id";
 
-/// The policies in force, and one request. The user and the role have the same policies.
+/// A set of policies and one request. The user and the role have the same policies.
 #[derive(Clone, Debug)]
 struct Case {
     identity_statements: Vec<Value>,
@@ -38,7 +38,7 @@ enum Caller {
     SessionToken,
     Federated,
     FederatedByRoot,
-    /// A session of the role that has no session policy.
+    /// A role session without a session policy.
     Role,
     RoleSession,
 }
@@ -101,7 +101,7 @@ impl Case {
             id: "AROA1".into(),
             name: "job".into(),
         };
-        let (subject, policy) = match caller {
+        let (subject, session_policy) = match caller {
             Caller::Anonymous => {
                 let principal = Principal::anonymous();
                 return Identity {
@@ -131,7 +131,7 @@ impl Case {
             Caller::Role => (role_subject, None),
             Caller::RoleSession => (role_subject, policy_text(&self.session_statements)),
         };
-        let policies = policy.into_iter().collect();
+        let policies = session_policy.into_iter().collect();
         let session = Session {
             access_key: "ASIA".into(),
             of: subject,
@@ -178,7 +178,7 @@ impl Case {
             resource: bucket_policy.as_ref(),
             is_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
             acl_grant: None,
-            restricts_public: true,
+            restrict_public_buckets: true,
         };
         let request = Request {
             principal: &identity.principal,
@@ -189,7 +189,8 @@ impl Case {
         decide(&applicable_policies, &request).is_allowed
     }
 
-    /// Returns the case without the bucket policy's grants to these principals.
+    /// Returns a copy of the case whose bucket policy has no `Allow` statement for any of
+    /// `principals`.
     fn without_grants_to(&self, principals: &[&str]) -> Self {
         let mut case = self.clone();
         let is_named = |statement: &Value| {
@@ -229,8 +230,9 @@ fn condition() -> impl Strategy<Value = Value> {
     ];
     let string_condition = (select(operators), select(key_value_pairs))
         .prop_map(|(operator, (key, value))| json!({operator: {key: value}}));
-    // The caller's address is outside every narrow network used here, because a policy limited to
-    // such a network is not public and could allow anonymous requests.
+    // None of the narrow networks here contains the caller's address. A policy limited to a narrow
+    // network is not public, so if the address matched, the policy could allow an anonymous
+    // request.
     let address_condition = (
         select(vec!["IpAddress", "NotIpAddress"]),
         select(vec!["0.0.0.0/0", "128.0.0.0/1", "10.0.0.0/8"]),
@@ -240,7 +242,7 @@ fn condition() -> impl Strategy<Value = Value> {
 }
 
 fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value = Value> {
-    let arns = [
+    let aws_principals = [
         "*",
         "*",
         "000000000000",
@@ -250,7 +252,7 @@ fn statement(deny_probability: f64, has_principal: bool) -> impl Strategy<Value 
         ROLE_SESSION_ARN,
     ]
     .map(|name| json!({"AWS": name}));
-    let principals = [&arns[..], &[json!({"CanonicalUser": "KEY"})]].concat();
+    let principals = [&aws_principals[..], &[json!({"CanonicalUser": "KEY"})]].concat();
     let actions = select(vec!["s3:*", "s3:*", "s3:GetObject", "s3:PutObject"]);
     let resources = select(vec![
         "arn:aws:s3:::data/*",

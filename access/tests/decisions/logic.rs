@@ -61,7 +61,7 @@ fn explicit_deny_always_wins() {
         assert!(!scenario.can_get(&alice));
         assert!(
             scenario.can_get(&root()) == scenario.session.is_empty(),
-            "root cannot be locked out, but its sessions are limited"
+            "root must be allowed unless a session policy denies the request"
         );
     }
     assert!(
@@ -70,13 +70,14 @@ fn explicit_deny_always_wins() {
     );
     assert!(
         no_policies.can_get(&root()),
-        "with the exception of the root user"
+        "root must be allowed even without policies"
     );
 }
 
-/// From the same page: permissions are the intersection of identity policies, boundary and session
-/// policies. One allowing session policy suffices: Amazon Cognito gives its guests two, one of
-/// which allows only sending metrics.
+/// From the same page: permissions are the intersection of the identity policies, the boundary and
+/// the session policies. If there are several session policies, only one of them must allow the
+/// request. For example, Amazon Cognito gives guests two session policies, one of which only allows
+/// sending metrics.
 #[test]
 fn boundaries_and_session_policies_restrict_access() {
     let no_policies = Scenario::default();
@@ -215,8 +216,8 @@ fn boundaries_and_session_policies_restrict_access() {
     );
 }
 
-/// From the same page, "Resource-based policies": the principal that the policy names determines
-/// whether the boundary and session policies apply.
+/// From the same page, "Resource-based policies": whether the boundary and session policies apply
+/// depends on which principal the bucket policy names.
 #[test]
 fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, role_session, anonymous) = (
@@ -261,14 +262,14 @@ fn bucket_policy_applies_to_named_principals() {
             r#"{"Service": "cloudtrail.amazonaws.com"}"#.to_owned(),
             [false; 4],
         ),
-        // Naming the account delegates to its identity policies.
+        // Naming the account leaves the decision to each requester's identity policies.
         (format!(r#"{{"AWS": "{account}"}}"#), [false; 4]),
         (
             format!(r#"{{"AWS": "arn:aws:iam::{account}:root"}}"#),
             [false; 4],
         ),
     ];
-    for (principal, expected) in cases {
+    for (principal, expected_allowed) in cases {
         let policy = allow_statement(&principal);
         let scenario = Scenario {
             bucket: &policy,
@@ -276,9 +277,9 @@ fn bucket_policy_applies_to_named_principals() {
         };
         let actual =
             [&alice, &bob, &role_session, &anonymous].map(|requester| scenario.can_get(requester));
-        assert_eq!(actual, expected, "{principal}");
+        assert_eq!(actual, expected_allowed, "{principal}");
     }
-    let limited_by_boundary_and_session = |principal: &str, requester: &Principal| {
+    let is_limited_by_boundary_and_by_session = |principal: &str, requester: &Principal| {
         let policy = allow_statement(principal);
         let allowed_with_boundary = Scenario {
             bucket: &policy,
@@ -296,26 +297,26 @@ fn bucket_policy_applies_to_named_principals() {
     };
     let role_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
     assert_eq!(
-        limited_by_boundary_and_session(&role_principal, &role_session),
+        is_limited_by_boundary_and_by_session(&role_principal, &role_session),
         (true, true),
-        "IAM role"
+        "a grant to a role must be limited by both the boundary and the session policy"
     );
     let named_principal = format!(r#"{{"AWS": "arn:aws:sts::{account}:assumed-role/reader/job"}}"#);
     assert_eq!(
-        limited_by_boundary_and_session(&named_principal, &role_session),
+        is_limited_by_boundary_and_by_session(&named_principal, &role_session),
         (false, false),
-        "IAM role session"
+        "a grant to a role session must be limited by neither the boundary nor the session policy"
     );
     let named_principal = format!(r#"{{"AWS": "arn:aws:iam::{account}:user/alice"}}"#);
     assert_eq!(
-        limited_by_boundary_and_session(&named_principal, &alice),
+        is_limited_by_boundary_and_by_session(&named_principal, &alice),
         (false, true),
-        "IAM user; federated user sessions"
+        "a grant to a user must be limited by the session policy but not by the boundary"
     );
 }
 
 #[test]
-fn account_deny_applies_to_all_its_principals() {
+fn deny_for_account_applies_to_all_principals_of_the_account() {
     let policy = bucket_statement("Deny", r#""Principal": {"AWS": "000000000000"}"#);
     let scenario = Scenario {
         bucket: &policy,
@@ -367,9 +368,9 @@ fn not_principal_denies_everyone_else() {
 
 #[test]
 fn tagging_a_federated_user_needs_no_trust_policy() {
-    let is_allowed = |identity: &str, resource: &str| {
+    let is_allowed = |identity_statements: &str, resource: &str| {
         let scenario = Scenario {
-            identity,
+            identity: identity_statements,
             ..Scenario::default()
         };
         scenario
@@ -386,30 +387,32 @@ fn tagging_a_federated_user_needs_no_trust_policy() {
     ));
 }
 
-/// "IAM role trust policies … must explicitly allow access for principals."
+/// From AWS's documentation: "IAM role trust policies … must explicitly allow access for
+/// principals."
 #[test]
 fn only_trust_policy_allows_assuming_a_role() {
     let allow_assume_role = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
     let trust_statement = |principal: &str| {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
     };
-    let is_allowed = |identity: &str, trust: &str, requester: &Principal| {
-        let scenario = Scenario {
-            identity,
-            bucket: trust,
-            is_owner: true,
-            has_acl_grant: true,
-            ..Scenario::default()
+    let is_allowed =
+        |identity_statements: &str, trust_statement_text: &str, requester: &Principal| {
+            let scenario = Scenario {
+                identity: identity_statements,
+                bucket: trust_statement_text,
+                is_owner: true,
+                has_acl_grant: true,
+                ..Scenario::default()
+            };
+            scenario
+                .decide(
+                    requester,
+                    "sts:AssumeRole",
+                    "arn:aws:iam::000000000000:role/reader",
+                    &context(&[]),
+                )
+                .is_allowed
         };
-        scenario
-            .decide(
-                requester,
-                "sts:AssumeRole",
-                "arn:aws:iam::000000000000:role/reader",
-                &context(&[]),
-            )
-            .is_allowed
-    };
     let alice = user("alice");
     assert!(
         !is_allowed(allow_assume_role, "", &alice)
@@ -512,10 +515,14 @@ fn public_status_matches_s3() {
         ),
         (r#""*""#, r#"{"StringEquals": {"s3:prefix": "a"}}"#, true),
     ];
-    for (principal, condition, expected) in cases {
+    for (principal, condition, expected_public) in cases {
         let text = crate::scenario::document(&statement(principal, condition));
         let policy = Policy::parse_bucket(&text, "data").unwrap();
-        assert_eq!(policy.is_public(), expected, "{principal} {condition}");
+        assert_eq!(
+            policy.is_public(),
+            expected_public,
+            "{principal} {condition}"
+        );
     }
     let deny_policy = crate::scenario::document(&bucket_statement("Deny", r#""Principal": "*""#));
     assert!(
@@ -525,14 +532,14 @@ fn public_status_matches_s3() {
     );
 }
 
-/// From the same page, `RestrictPublicBuckets`: the account's users keep the access that a public
-/// policy grants, and a non-public policy stays in effect.
+/// From the same page: with `RestrictPublicBuckets`, the account's own users keep the access that a
+/// public policy grants, and a non-public policy stays in effect.
 #[test]
 fn restricted_bucket_denies_anonymous_access() {
     let public_statement = allow_statement(r#""*""#);
     let restricted_scenario = Scenario {
         bucket: &public_statement,
-        restricts_public: true,
+        restrict_public_buckets: true,
         ..Scenario::default()
     };
     assert!(

@@ -1,5 +1,6 @@
-//! Tests of policies and decisions: tables of cases that cite Amazon's documentation, and a naive
-//! reference evaluator for arbitrary policies and requests.
+//! Tests of policies and authorization decisions. Some are tables of cases from AWS's
+//! documentation. Others compare arbitrary policies and requests against a naive reference
+//! evaluator.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod condition_keys;

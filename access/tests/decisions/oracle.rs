@@ -9,21 +9,23 @@ use serde_json::{Value, json};
 use tenfour_access::{Context, Principal, PrincipalKind};
 
 /// Matches `text` against a wildcard pattern by exhaustive backtracking.
-fn glob_match(pattern: &[char], text: &[char]) -> bool {
+fn matches_glob_chars(pattern: &[char], text: &[char]) -> bool {
     match pattern.split_first() {
         None => text.is_empty(),
         Some(('*', pattern_rest)) => {
-            (0..=text.len()).any(|skip_count| glob_match(pattern_rest, &text[skip_count..]))
+            (0..=text.len()).any(|skip_count| matches_glob_chars(pattern_rest, &text[skip_count..]))
         }
-        Some(('?', pattern_rest)) => !text.is_empty() && glob_match(pattern_rest, &text[1..]),
-        Some((first, pattern_rest)) => {
-            text.first() == Some(first) && glob_match(pattern_rest, &text[1..])
+        Some(('?', pattern_rest)) => {
+            !text.is_empty() && matches_glob_chars(pattern_rest, &text[1..])
+        }
+        Some((pattern_char, pattern_rest)) => {
+            text.first() == Some(pattern_char) && matches_glob_chars(pattern_rest, &text[1..])
         }
     }
 }
 
 fn matches_glob(pattern: &str, text: &str) -> bool {
-    glob_match(
+    matches_glob_chars(
         &pattern.chars().collect::<Vec<_>>(),
         &text.chars().collect::<Vec<_>>(),
     )
@@ -67,34 +69,34 @@ impl TestRequest {
         }
     }
 
-    fn condition_holds(&self, operator: &str, key: &str, expected: &[&str]) -> bool {
+    fn condition_holds(&self, operator: &str, key: &str, policy_values: &[&str]) -> bool {
         let values = self.values(key);
-        let matches_value = |value: &str| match operator
+        let value_satisfies = |value: &str| match operator
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
         {
-            "StringEquals" => expected
-                .iter()
-                .any(|expected| self.substitute_username(expected).as_deref() == Some(value)),
-            "StringNotEquals" => !expected
-                .iter()
-                .any(|expected| self.substitute_username(expected).as_deref() == Some(value)),
-            "StringLike" | "StringLikeIfExists" => expected.iter().any(|expected| {
-                self.substitute_username(expected)
-                    .is_some_and(|expected| matches_glob(&expected, value))
+            "StringEquals" => policy_values.iter().any(|policy_value| {
+                self.substitute_username(policy_value).as_deref() == Some(value)
+            }),
+            "StringNotEquals" => !policy_values.iter().any(|policy_value| {
+                self.substitute_username(policy_value).as_deref() == Some(value)
+            }),
+            "StringLike" | "StringLikeIfExists" => policy_values.iter().any(|policy_value| {
+                self.substitute_username(policy_value)
+                    .is_some_and(|pattern| matches_glob(&pattern, value))
             }),
             other => panic!("{other}"),
         };
         match operator {
-            "Null" => expected.contains(&if values.is_empty() { "true" } else { "false" }),
+            "Null" => policy_values.contains(&if values.is_empty() { "true" } else { "false" }),
             _ if operator.starts_with("ForAllValues:") => {
-                values.iter().all(|value| matches_value(value))
+                values.iter().all(|value| value_satisfies(value))
             }
             _ if operator.starts_with("ForAnyValue:") => {
-                values.iter().any(|value| matches_value(value))
+                values.iter().any(|value| value_satisfies(value))
             }
             "StringLikeIfExists" | "StringNotEquals" if values.is_empty() => true,
-            _ => values.first().is_some_and(|value| matches_value(value)),
+            _ => values.first().is_some_and(|value| value_satisfies(value)),
         }
     }
 
@@ -123,15 +125,15 @@ impl TestRequest {
                 keys.as_object()
                     .into_iter()
                     .flatten()
-                    .all(|(key, expected)| {
-                        self.condition_holds(operator, key, &as_strings(expected))
+                    .all(|(key, policy_values)| {
+                        self.condition_holds(operator, key, &as_strings(policy_values))
                     })
             });
         is_action_match && is_resource_match && conditions_hold
     }
 
-    /// Returns how the principal is matched: 0 for no match, 1 by account, 2 by role, 3 by its own
-    /// ARN or `*`.
+    /// Returns how strongly `principals` matches the requester: 0 for no match, 1 by account, 2 by
+    /// role, 3 by the requester's own ARN or `*`.
     fn match_strength(&self, principals: &Value) -> u8 {
         let principal = &self.principal;
         let strength = |name: &str| match name {
@@ -154,7 +156,7 @@ impl TestRequest {
             .any(|statement| statement["Effect"] == "Allow" && self.matches_statement(statement))
     }
 
-    fn is_denied(&self, statements: &[Value]) -> bool {
+    fn is_denied_by(&self, statements: &[Value]) -> bool {
         statements.iter().any(|statement| {
             statement["Effect"] == "Deny"
                 && self.matches_statement(statement)
@@ -185,23 +187,26 @@ impl Policies {
             .iter()
             .all(|policy| policy.is_empty() || request.allows(policy));
         if kind == PrincipalKind::Root {
-            return within_limits && !request.is_denied(&self.session);
+            return within_limits && !request.is_denied_by(&self.session);
         }
         let all_policies = [&self.identity, &self.boundary, &self.session, &self.bucket];
-        if all_policies.iter().any(|policy| request.is_denied(policy)) {
+        if all_policies
+            .iter()
+            .any(|policy| request.is_denied_by(policy))
+        {
             return false;
         }
         let is_matching_allow = |statement: &&Value| {
             statement["Effect"] == "Allow" && request.matches_statement(statement)
         };
-        let best_match = self
+        let best_match_strength = self
             .bucket
             .iter()
             .filter(is_matching_allow)
             .map(|statement| request.match_strength(&statement["Principal"]))
             .max();
         let bypasses_limits = self.session.is_empty() || kind == PrincipalKind::AssumedRole;
-        match best_match.unwrap_or(0) {
+        match best_match_strength.unwrap_or(0) {
             3 if bypasses_limits => true,
             2 | 3 => within_limits,
             _ => within_limits && (self.is_owner || request.allows(&self.identity)),
@@ -398,8 +403,8 @@ proptest! {
     }
 }
 
-/// This input would take a backtracking matcher exponential time. Matching must be O(text length ×
-/// pattern length).
+/// This input would take a naive backtracking matcher exponential time. Matching must take O(text
+/// length × pattern length).
 #[test]
 fn wildcard_matching_is_not_exponential() {
     let pattern = format!("{}b", "*a".repeat(120));
@@ -413,7 +418,7 @@ fn wildcard_matching_is_not_exponential() {
         ..Scenario::default()
     };
     let request_context = context(&[("x:y", &"a".repeat(16 << 10))]);
-    let started = std::time::Instant::now();
+    let start_time = std::time::Instant::now();
     assert!(
         !scenario
             .decide(
@@ -424,5 +429,9 @@ fn wildcard_matching_is_not_exponential() {
             )
             .is_allowed
     );
-    assert!(started.elapsed().as_secs() < 5, "{:?}", started.elapsed());
+    assert!(
+        start_time.elapsed().as_secs() < 5,
+        "{:?}",
+        start_time.elapsed()
+    );
 }

@@ -1,5 +1,5 @@
-//! Tests that principals are bound to ids when a policy is stored, and that ineffective statements
-//! are reported.
+//! Tests that a policy's principals are bound to their unique ids when the policy is stored, and
+//! that statements without effect are reported.
 
 use crate::scenario::document;
 use std::collections::BTreeMap;
@@ -66,7 +66,7 @@ fn principal_arn_must_match_exactly() {
             .bind_bucket_policy(&Policy::parse_resource(text).unwrap())
             .is_ok()
     };
-    for (arn, expected) in [
+    for (arn, expected_valid) in [
         ("arn:aws:iam::000000000000:user/staff/Alice", true),
         ("arn:aws:iam::000000000000:role/jobs/Reader", true),
         ("arn:aws:sts::000000000000:assumed-role/Reader/job", true),
@@ -79,7 +79,7 @@ fn principal_arn_must_match_exactly() {
         ("arn:aws-cn:iam::000000000000:user/staff/Alice", false),
         ("arn:aws:iam::111122223333:user/staff/Alice", false),
     ] {
-        assert_eq!(is_valid(&deny_policy_for_arn(arn)), expected, "{arn}");
+        assert_eq!(is_valid(&deny_policy_for_arn(arn)), expected_valid, "{arn}");
     }
     assert!(!is_valid(&deny_policy(r#"{"CanonicalUser": "nobody"}"#)));
 }
@@ -110,17 +110,17 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
         PolicyHolder::User("Alice")
     ));
     assert_eq!(
-        original_directory.with_current_principals(&text, &ids),
+        original_directory.render_with_current_principals(&text, &ids),
         text
     );
     assert!(
         renamed_directory
-            .with_current_principals(&text, &ids)
+            .render_with_current_principals(&text, &ids)
             .contains(":user/hr/Carol")
     );
     assert!(
         !recreated_directory
-            .with_current_principals(&text, &ids)
+            .render_with_current_principals(&text, &ids)
             .contains("Alice")
     );
     assert_eq!(
@@ -151,7 +151,7 @@ fn bound_policy_follows_rename_but_not_name_reuse() {
 #[test]
 fn ineffective_statements_are_reported() {
     let directory = directory("Alice", "/staff/", "1");
-    for (principal, expected) in [
+    for (principal, expected_finding_count) in [
         (
             r#"{"AWS": "arn:aws:iam::000000000000:user/staff/Alice"}"#,
             0,
@@ -168,11 +168,11 @@ fn ineffective_statements_are_reported() {
             directory
                 .findings(Policy::parse_resource(&deny_policy(principal)))
                 .len(),
-            expected,
+            expected_finding_count,
             "{principal}"
         );
     }
-    for (action, condition, expected) in [
+    for (action, condition, expected_finding_count) in [
         ("s3:*", r#"{"Bool": {"aws:ViaAWSService": "false"}}"#, 0),
         (
             "s3:*",
@@ -212,7 +212,7 @@ fn ineffective_statements_are_reported() {
         ));
         assert_eq!(
             directory.findings(Policy::parse_identity(&text)).len(),
-            expected,
+            expected_finding_count,
             "{action} {condition}"
         );
     }

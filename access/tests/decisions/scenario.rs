@@ -58,7 +58,7 @@ pub struct Scenario<'a> {
     pub bucket: &'a str,
     pub is_owner: bool,
     pub has_acl_grant: bool,
-    pub restricts_public: bool,
+    pub restrict_public_buckets: bool,
 }
 
 /// Wraps `statements` in a policy document.
@@ -72,12 +72,12 @@ fn parse_named_policy(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> 
     } else {
         Policy::parse_identity
     };
-    let policy =
+    let parse_policy =
         || parse(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
     (!statements.is_empty()).then(|| {
         Arc::new(NamedPolicy {
             name: name.to_owned(),
-            policy: policy(),
+            policy: parse_policy(),
         })
     })
 }
@@ -109,7 +109,7 @@ impl Scenario<'_> {
             resource: bucket.as_deref(),
             is_owner: self.is_owner,
             acl_grant: self.has_acl_grant.then_some("the ACL"),
-            restricts_public: self.restricts_public,
+            restrict_public_buckets: self.restrict_public_buckets,
         };
         decide(
             &applicable_policies,

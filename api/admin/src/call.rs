@@ -43,7 +43,7 @@ pub struct Call {
     pub identity: Option<Arc<Identity>>,
     /// The session, if the call was signed with temporary credentials.
     pub session: Option<Arc<Session>>,
-    /// How the request arrived, such as its source address and use of TLS.
+    /// Properties of the request's connection, such as its source address and whether it uses TLS.
     pub request_context: RequestContext,
     /// Condition keys for policy evaluation.
     pub context: Context,
@@ -64,7 +64,8 @@ impl Call {
 
 /// The parameters of a call. If a name is repeated, the first value wins.
 ///
-/// Lookups take constant time, because unauthenticated clients can send thousands of parameters.
+/// Parameters are stored in a hash map because unauthenticated clients can send thousands of them,
+/// which would make linear lookups expensive.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Parameters(HashMap<String, String>);
 
@@ -108,7 +109,7 @@ impl Parameters {
 
     /// Returns the given fields of each structure in a list (`Name.member.1.Field` and so on).
     /// Stops at the first member that has none of the fields.
-    pub fn struct_list<const N: usize>(
+    pub fn list_struct_members<const N: usize>(
         &self,
         name: &str,
         fields: [&str; N],

@@ -8,12 +8,13 @@ use tenfour_access::{
 };
 use tenfour_ops::requester::Verdict;
 
-/// Condition key for transitive tags. In a session, it lists the tags that chained sessions
-/// inherit. In a call, it lists the tags to mark as transitive in the new session.
+/// Condition key that lists transitive session tags. Among a session's condition keys, it lists the
+/// tags that chained sessions inherit. Among a call's condition keys, it lists the tags to mark as
+/// transitive in the new session.
 pub const TRANSITIVE_TAG_KEYS: &str = "sts:TransitiveTagKeys";
 
-/// Returns the call's condition keys, extended with the signing session's keys and the principal's
-/// tags.
+/// Returns the call's condition keys, plus the principal's tags and the condition keys of the
+/// session that signed the call.
 pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal) -> Context {
     let mut context = call.context.clone();
     let session_keys = call.session.iter().flat_map(|session| &session.context);
@@ -30,7 +31,8 @@ pub fn condition_keys(call: &Call, directory: &Directory, principal: &Principal)
     context
 }
 
-/// Adds the tags of the user, role, policy or identity provider that the call targets.
+/// Adds condition keys for the tags of the user, role, policy or identity provider that the call
+/// acts on.
 pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>) {
     for (name, value) in tags {
         context.add(&format!("aws:ResourceTag/{name}"), value.clone());
@@ -70,7 +72,8 @@ pub fn evaluate_identity(
     )
 }
 
-/// Authorizes the call, and records the decision for the audit log. Fails with `AccessDenied`.
+/// Authorizes the call, and records the decision for the audit log. Fails with `AccessDenied` if
+/// the call is not allowed.
 pub fn authorize(
     call: &Call,
     identity: &Identity,
@@ -80,7 +83,7 @@ pub fn authorize(
 ) -> Result<(), ApiError> {
     let principal_arn = &identity.principal.arn;
     let decision = evaluate_identity(identity, action, resource, context);
-    let denial = (!decision.is_allowed).then(|| {
+    let denial_error = (!decision.is_allowed).then(|| {
         let message = format!(
             "User: {principal_arn} is not authorized to perform: {action} on resource: {resource}: {}",
             decision.reason
@@ -93,5 +96,5 @@ pub fn authorize(
         resource: resource.to_owned(),
         decision,
     });
-    denial.map_or(Ok(()), Err)
+    denial_error.map_or(Ok(()), Err)
 }

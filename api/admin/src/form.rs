@@ -9,7 +9,7 @@ use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, header};
 use std::sync::Arc;
-use tenfour_s3::body::buffered::{self, BodyState, Limits};
+use tenfour_s3::body::buffered::{self, BodyLimits, BodyState};
 use tenfour_s3::body::expected::ExpectedDigests;
 use tenfour_s3::body::memory::MemoryBudget;
 use tenfour_s3::body::progress::BodyProgress;
@@ -29,10 +29,14 @@ pub struct Form {
     _body_state: Option<Arc<BodyState>>,
 }
 
-/// Reads the parameters from the query string and, for a POST, from the body. The signature covers
-/// both.
-pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
-    let (bytes, body_state) = read_limited_body(parts, body, memory).await?;
+/// Reads a form-encoded call. Its parameters come from the query string and, for a POST, from the
+/// body. The signature covers both.
+pub async fn read(
+    parts: &Parts,
+    body: Incoming,
+    memory_budget: &MemoryBudget,
+) -> Result<Form, ApiError> {
+    let (bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();
     let body = if parts.method == Method::GET {
         &[][..]
@@ -50,9 +54,9 @@ pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Resul
 pub async fn read_json(
     parts: &Parts,
     body: Incoming,
-    memory: &MemoryBudget,
+    memory_budget: &MemoryBudget,
 ) -> Result<Form, ApiError> {
-    let (bytes, body_state) = read_limited_body(parts, body, memory).await?;
+    let (bytes, body_state) = read_limited_body(parts, body, memory_budget).await?;
     let parameters = parse_parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
     Ok(Form {
         bytes,
@@ -64,20 +68,20 @@ pub async fn read_json(
 async fn read_limited_body(
     parts: &Parts,
     body: Incoming,
-    memory: &MemoryBudget,
+    memory_budget: &MemoryBudget,
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
     let content_length = parts
         .headers
         .get(header::CONTENT_LENGTH)
         .and_then(|value| value.to_str().ok()?.parse().ok());
-    if content_length.is_some_and(|bytes: u64| bytes > FORM_BYTES_MAX) {
+    if content_length.is_some_and(|body_len: u64| body_len > FORM_BYTES_MAX) {
         let message = format!("The request body must not exceed {FORM_BYTES_MAX} bytes.");
         return Err(ApiError::new("RequestEntityTooLarge", 413, message));
     }
     if body.is_end_stream() {
         Ok((Bytes::new(), None))
     } else {
-        receive_body(parts, body, memory).await
+        receive_body(parts, body, memory_budget).await
     }
 }
 
@@ -110,12 +114,12 @@ fn parse_parameters(sources: &[&[u8]]) -> Result<Parameters, ApiError> {
 async fn receive_body(
     parts: &Parts,
     body: Incoming,
-    memory: &MemoryBudget,
+    memory_budget: &MemoryBudget,
 ) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
-    let limits = Limits {
+    let limits = BodyLimits {
         max_bytes: FORM_BYTES_MAX,
-        xml_tags_max: usize::MAX,
-        budget: memory.clone(),
+        max_xml_tags: usize::MAX,
+        budget: memory_budget.clone(),
     };
     let progress = parts
         .extensions

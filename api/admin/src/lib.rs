@@ -1,5 +1,5 @@
-//! The APIs that share the S3 endpoint: IAM and STS (Amazon's query protocol), the cluster's admin
-//! API, and the web console.
+//! The APIs that share the S3 endpoint: IAM and STS (which use the AWS query protocol), the
+//! cluster's admin API, and the web console.
 //!
 //! Start with [`AdminConfig`], which adds these routes to a [`tenfour_s3::Server`]. This crate
 //! parses each request and verifies its signature; `iam`, `sts` and `admin` implement the
@@ -55,7 +55,8 @@ struct Api {
     key_usage: KeyUsageRecorder,
     memory_budget: MemoryBudget,
     issuers: Issuers,
-    /// Serialises changes to users, groups, roles and policies.
+    /// Held during each change to users, groups, roles and policies, so that changes run one at a
+    /// time.
     change_lock: Mutex<()>,
     admin: Admin,
 }
@@ -85,9 +86,11 @@ impl Api {
         &*self.backend
     }
 
-    /// Whether a request is an API call rather than an S3 request. The two cannot be confused: S3
-    /// has no URL-encoded form posts, no `Action` parameter on ListBuckets, and no bucket named
-    /// `-`. A virtual-hosted request is never an admin API call, because its path is an object key.
+    /// Whether a request is an IAM, STS or admin API call rather than an S3 request.
+    ///
+    /// An S3 request cannot be mistaken for an API call: S3 has no URL-encoded form posts, no
+    /// `Action` parameter on ListBuckets, and no bucket named `-`. A virtual-hosted request is
+    /// never an admin API call, because its path is an object key.
     pub fn is_api_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
             return !host::is_virtual_hosted(&parts.headers, rules);
@@ -102,17 +105,20 @@ impl Api {
                 content_type.eq_ignore_ascii_case("application/x-www-form-urlencoded")
             })
         };
-        let query_has = |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
-        // With virtual-hosted buckets, S3's own POST requests also have the path `/`, and name
-        // their subresource in the query.
+        let has_query_parameter =
+            |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
+        // An S3 POST to a virtual-hosted bucket also has the path `/`. Unlike an API call, it names
+        // a subresource in its query.
         let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))
         };
         parts.uri.path() == "/"
             && (parts.method == Method::POST
-                && (query_has("Action") || is_form() && has_only_signature_parameters())
-                || parts.method == Method::GET && query_has("Action") && query_has("Version"))
+                && (has_query_parameter("Action") || is_form() && has_only_signature_parameters())
+                || parts.method == Method::GET
+                    && has_query_parameter("Action")
+                    && has_query_parameter("Version"))
     }
 
     pub async fn handle(
@@ -155,13 +161,14 @@ impl Api {
         &self,
         parts: &mut Parts,
         form: form::Form,
-        service: &'static str,
+        service_name: &'static str,
         request_context: RequestContext,
     ) -> Result<Call, ApiError> {
         session::attach_session(parts, &*self.backend).map_err(signature::convert_token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
         let signer =
-            signature::verify_signature(parts, &form.bytes, service, &self.secret_keys).await?;
+            signature::verify_signature(parts, &form.bytes, service_name, &self.secret_keys)
+                .await?;
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
             requester
@@ -171,13 +178,13 @@ impl Api {
         let identity = match &requester {
             Some(requester) => {
                 let identity = self.resolve_identity(requester).await?;
-                self.key_usage.record(requester, service);
+                self.key_usage.record(requester, service_name);
                 Some(identity)
             }
             None => None,
         };
         let action = form.parameters.get("Action").unwrap_or_default().to_owned();
-        let context = call::global_condition_keys(parts, &request_context);
+        let condition_keys = call::global_condition_keys(parts, &request_context);
         Ok(Call {
             action,
             parameters: form.parameters,
@@ -185,7 +192,7 @@ impl Api {
             identity,
             session,
             request_context,
-            context,
+            context: condition_keys,
         })
     }
 

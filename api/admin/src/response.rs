@@ -12,15 +12,15 @@ use tenfour_ops::OpError;
 use tenfour_s3::errors::{Rejection, to_s3_error};
 use tenfour_s3::response::xml;
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-amzn-requestid");
 
 /// A builder for a sequence of XML elements: the content of a response or of one element.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Xml(String);
 
 impl Xml {
-    /// Creates a text node. Characters that XML forbids are replaced, because a single such
-    /// character in a stored description would make a whole listing unparsable.
+    /// Creates a text node. Characters that XML forbids are replaced with U+FFFD. Otherwise, one
+    /// such character in a stored description would make a whole listing unparsable.
     pub fn text_node(text: &str) -> Self {
         let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
         Self(escape(text).replace(is_forbidden, "\u{fffd}"))
@@ -185,7 +185,7 @@ fn xml_response(
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("text/xml"));
     if let Ok(request_id) = HeaderValue::from_str(request_id) {
-        response.headers_mut().insert(REQUEST_ID, request_id);
+        response.headers_mut().insert(REQUEST_ID_HEADER, request_id);
     }
     response
 }

@@ -20,14 +20,14 @@ use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 pub struct AdminConfig {
     /// Whether identity providers' host names may resolve to loopback or link-local addresses. Off
     /// by default.
-    pub local_identity_providers: bool,
+    pub allow_local_identity_providers: bool,
     /// Connection settings for identity providers that need a private CA or a bearer token. Empty
     /// by default.
     pub identity_providers: Vec<IdentityProviderConfig>,
     pub deployment: Deployment,
     /// Empty unless [`History::record`] runs.
     pub history: History,
-    /// Set if this is the console's listener.
+    /// The console's settings. Set only on the console's listener.
     pub console: Option<ConsoleConfig>,
     /// The operators' commands that the admin API runs; none by default.
     pub commands: Option<Arc<dyn Commands>>,
@@ -35,7 +35,10 @@ pub struct AdminConfig {
 
 impl AdminConfig {
     fn issuers(&self) -> Issuers {
-        Issuers::new(self.local_identity_providers, &self.identity_providers)
+        Issuers::new(
+            self.allow_local_identity_providers,
+            &self.identity_providers,
+        )
     }
 }
 

@@ -1,8 +1,9 @@
-//! Verifies Signature Version 4 for API calls, which the S3 library cannot do. The signature is in
-//! a header or the query, and covers the method, path, query, headers and body.
+//! Verifies Signature Version 4 for IAM, STS and admin calls, because the s3s library verifies only
+//! S3 requests. The signature is in a header or in the query. It covers the method, path, query,
+//! headers and body.
 //!
-//! Any region is accepted in the scope, because IAM clients sign for us-east-1 regardless of the
-//! cluster's region.
+//! The credential scope may name any region, because IAM clients sign for us-east-1 regardless of
+//! the cluster's region.
 
 use crate::response::ApiError;
 use hyper::http::request::Parts;
@@ -36,7 +37,8 @@ struct SignatureParams {
     signed_headers: Vec<String>,
     signature: String,
     timestamp: String,
-    /// Validity period, for a signature in the query.
+    /// How long the signature is valid. Set only for a signature in the query (a presigned
+    /// request).
     expires_in: Option<Duration>,
 }
 
@@ -105,7 +107,7 @@ pub fn convert_token_error(error: Rejection) -> ApiError {
     }
 }
 
-fn incomplete_signature(message: impl Into<String>) -> ApiError {
+fn incomplete_signature_error(message: impl Into<String>) -> ApiError {
     ApiError::new("IncompleteSignature", 400, message.into())
 }
 
@@ -115,9 +117,9 @@ fn parse_signature(
 ) -> Result<Option<SignatureParams>, ApiError> {
     let mut authorizations = headers.get_all(header::AUTHORIZATION).iter();
     let authorization = authorizations.next();
-    let in_query = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
-    if authorizations.next().is_some() || authorization.is_some() && in_query {
-        return Err(incomplete_signature(
+    let has_query_signature = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
+    if authorizations.next().is_some() || authorization.is_some() && has_query_signature {
+        return Err(incomplete_signature_error(
             "The request must have only one signature.",
         ));
     }
@@ -125,7 +127,7 @@ fn parse_signature(
         let header_value = value.to_str().unwrap_or_default();
         return parse_header_signature(header_value, headers).map(Some);
     }
-    if in_query {
+    if has_query_signature {
         parse_query_signature(query).map(Some)
     } else {
         Ok(None)
@@ -137,7 +139,9 @@ fn parse_header_signature(
     headers: &HeaderMap,
 ) -> Result<SignatureParams, ApiError> {
     let fields = header_value.strip_prefix(ALGORITHM).ok_or_else(|| {
-        incomplete_signature(format!("Unsupported authorization: sign with {ALGORITHM}."))
+        incomplete_signature_error(format!(
+            "Unsupported authorization scheme. Sign the request with {ALGORITHM}."
+        ))
     })?;
     let required_field = |name: &str| {
         let field = fields
@@ -148,7 +152,7 @@ fn parse_header_signature(
             .and_then(|field| field.strip_prefix('='))
             .filter(|value| !value.is_empty());
         value.ok_or_else(|| {
-            incomplete_signature(format!("Authorization header requires '{name}' parameter."))
+            incomplete_signature_error(format!("Authorization header requires '{name}' parameter."))
         })
     };
     let timestamp = headers
@@ -168,24 +172,26 @@ fn parse_header_signature(
 
 fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
     let required_parameter = |name: &str| {
-        query
-            .get(name)
-            .ok_or_else(|| incomplete_signature(format!("The query string requires '{name}'.")))
+        query.get(name).ok_or_else(|| {
+            incomplete_signature_error(format!(
+                "The query string lacks the required signature parameter '{name}'."
+            ))
+        })
     };
     if required_parameter("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
-        return Err(incomplete_signature(format!(
-            "Sign with {ALGORITHM}, and do not repeat query parameters."
+        return Err(incomplete_signature_error(format!(
+            "X-Amz-Algorithm must be {ALGORITHM}, and query parameters must not be repeated."
         )));
     }
-    // Defaults to 15 minutes, as in AWS.
-    let expires = query
+    // `X-Amz-Expires` defaults to 15 minutes, as in AWS.
+    let expires_s = query
         .get("X-Amz-Expires")
         .map_or(Some(900), |text| text.parse::<u32>().ok());
-    let expires = expires.filter(|seconds| *seconds <= 7 * 24 * 3600);
-    let expires = expires.ok_or_else(|| {
-        incomplete_signature("X-Amz-Expires must be a number of seconds, at most one week.")
+    let expires_s = expires_s.filter(|seconds| *seconds <= 7 * 24 * 3600);
+    let expires_s = expires_s.ok_or_else(|| {
+        incomplete_signature_error("X-Amz-Expires must be a number of seconds, at most one week.")
     })?;
-    let expires = Some(Duration::seconds(i64::from(expires)));
+    let expires_in = Some(Duration::seconds(i64::from(expires_s)));
     let (credential, signature) = (
         required_parameter("X-Amz-Credential")?,
         required_parameter("X-Amz-Signature")?,
@@ -195,7 +201,7 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
         required_parameter("X-Amz-SignedHeaders")?,
         signature,
         required_parameter("X-Amz-Date")?,
-        expires,
+        expires_in,
     )
 }
 
@@ -220,14 +226,18 @@ impl SignatureParams {
             })
             .filter(|(key, scope)| !key.is_empty() && scope.ends_with("/aws4_request"))
             .ok_or_else(|| {
-                incomplete_signature("Credential must be KEY/DATE/REGION/SERVICE/aws4_request.")
+                incomplete_signature_error(
+                    "Credential must be KEY/DATE/REGION/SERVICE/aws4_request.",
+                )
             })?;
         let signed_headers: Vec<String> = signed_headers
             .split(';')
             .map(str::to_ascii_lowercase)
             .collect();
         if signed_headers.len() > SIGNED_HEADERS_MAX {
-            return Err(incomplete_signature("Too many signed headers."));
+            return Err(incomplete_signature_error(
+                "The request's signature lists too many signed headers.",
+            ));
         }
         Ok(Self {
             access_key: access_key.to_owned(),
@@ -246,7 +256,7 @@ fn check_scope(params: &SignatureParams, service: &str) -> Result<(), ApiError> 
         scope.next().unwrap_or_default(),
         scope.nth(1).unwrap_or_default(),
     );
-    let mismatch_error = |text: String| ApiError::new("SignatureDoesNotMatch", 403, text);
+    let mismatch_error = |message: String| ApiError::new("SignatureDoesNotMatch", 403, message);
     if scoped_service != service {
         return Err(mismatch_error(format!(
             "Credential should be scoped to correct service: '{service}'."
@@ -265,8 +275,9 @@ fn check_scope(params: &SignatureParams, service: &str) -> Result<(), ApiError> 
 fn check_time(params: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
     let signed_at = PrimitiveDateTime::parse(&params.timestamp, TIMESTAMP_FORMAT)
         .map(PrimitiveDateTime::assume_utc);
-    let signed_at = signed_at
-        .map_err(|_| incomplete_signature("X-Amz-Date must have the form 20261123T071954Z."))?;
+    let signed_at = signed_at.map_err(|_| {
+        incomplete_signature_error("X-Amz-Date must have the form 20261123T071954Z.")
+    })?;
     let max_skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
     let age = now - signed_at;
     if age > params.expires_in.unwrap_or(max_skew) {
@@ -317,12 +328,14 @@ fn string_to_sign(
         let message = "The x-amz-content-sha256 header does not match the SHA-256 of the body.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, message));
     }
-    let names = params.signed_headers.iter().map(String::as_str);
-    let values = names
+    let header_names = params.signed_headers.iter().map(String::as_str);
+    let values = header_names
         .clone()
         .map(|name| canonical_header(&parts.headers, name));
     let values = values.collect::<Result<Vec<_>, _>>()?;
-    let headers: Vec<_> = names.zip(values.iter().map(String::as_str)).collect();
+    let headers: Vec<_> = header_names
+        .zip(values.iter().map(String::as_str))
+        .collect();
     let request = CanonicalRequest {
         method: parts.method.as_str(),
         path: parts.uri.path(),
@@ -347,8 +360,8 @@ fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError>
             )
         })
         .collect();
-    let values =
-        values.ok_or_else(|| incomplete_signature(format!("The header {name} is not UTF-8.")))?;
+    let values = values
+        .ok_or_else(|| incomplete_signature_error(format!("The header {name} is not UTF-8.")))?;
     Ok(values.join(","))
 }
 
@@ -363,7 +376,7 @@ mod tests {
     use super::*;
     use hyper::Request;
 
-    const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
+    const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
     const SCOPE: &str = "20150830/us-east-1/iam/aws4_request";
     const SIGNATURE: &str = "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
 
@@ -388,7 +401,7 @@ mod tests {
         let params =
             parse_signature(&parts.headers, &query)?.expect("the request should be signed");
         Ok(signature_matches(
-            SECRET,
+            SECRET_KEY,
             &params,
             &string_to_sign(parts, &query, &params, body)?,
         ))

@@ -1,8 +1,10 @@
-//! Determines the ACLs of buckets and objects from requests.
+//! Determines the ACL of a bucket or object from the ACL that a request asks for.
 
 use crate::buckets::bucket_owner;
 use crate::rejection::Rejection;
-use crate::requester::{AccessRequest, PUBLIC_ACCESS_DOCUMENT, PublicAccess, Requester, directory};
+use crate::requester::{
+    AccessRequest, PUBLIC_ACCESS_DOCUMENT, PublicAccessBlock, Requester, directory,
+};
 use crate::stored_acls::{ACL_DOCUMENT, OWNERSHIP_DOCUMENT, are_enabled, object_acl, ownership};
 use crate::transfer::Authorize as _;
 use crate::{Backend, attributes};
@@ -22,23 +24,23 @@ impl From<AclError> for Rejection {
 
 /// Extracts the ACL controls from a bucket's settings.
 pub fn acl_controls(settings: &BucketSettings) -> AclControls {
-    let public_access = PublicAccess::from_settings(settings);
+    let public_access = PublicAccessBlock::from_settings(settings);
     AclControls {
         ownership: ownership(settings),
-        blocks_public: public_access.blocks_acls,
-        ignores_public: public_access.ignores_acls,
+        blocks_public_acls: public_access.block_public_acls,
+        ignores_public_acls: public_access.ignore_public_acls,
     }
 }
 
 /// Rejects grants to unknown users. Also rejects grants to access keys of IAM users, because IAM
 /// users get access only through policies.
 fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), AclError> {
-    let is_known = |id: &str| {
-        let identity = directory(config).identity_for_key(id);
-        config.users.contains_key(id)
-            && identity.is_none_or(|identity| identity.owner.as_deref() == Some(id))
+    let is_valid_grantee = |grantee_id: &str| {
+        let identity = directory(config).identity_for_key(grantee_id);
+        config.users.contains_key(grantee_id)
+            && identity.is_none_or(|identity| identity.owner.as_deref() == Some(grantee_id))
     };
-    if requested_acl.users().all(is_known) {
+    if requested_acl.users().all(is_valid_grantee) {
         Ok(())
     } else {
         Err(AclError::NoSuchUser)
@@ -46,26 +48,26 @@ fn check_grantees(requested_acl: &RequestedAcl, config: &Config) -> Result<(), A
 }
 
 /// Validates the requested ACL of a new object and adds it to `headers`. If no ACL is requested,
-/// the object is private to its writer.
+/// only the user who writes the object gets access.
 pub async fn apply_new_object_acl(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     requested_acl: &RequestedAcl,
     headers: &mut Headers,
 ) -> Result<(), Rejection> {
     let cached_config = backend.config();
     let writer_owns_bucket = || {
-        access
+        access_request
             .check(&cached_config)
-            .is_ok_and(|bucket| access.writer(&cached_config) == Some(bucket.owner))
+            .is_ok_and(|bucket| access_request.writer(&cached_config) == Some(bucket.owner))
     };
     if requested_acl.is_default(false) || requested_acl.is_default(true) && writer_owns_bucket() {
         return Ok(());
     }
     let config = backend.refresh_config().await?;
-    let (bucket, settings) = bucket_and_settings(access, &config)?;
+    let (bucket, settings) = bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
-    let writer = access.writer(&config);
+    let writer = access_request.writer(&config);
     let acl =
         acl_controls(&settings).new_object_acl(requested_acl, writer.as_deref(), &bucket.owner)?;
     if are_enabled(&settings) {
@@ -75,10 +77,10 @@ pub async fn apply_new_object_acl(
 }
 
 fn bucket_and_settings(
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     config: &Config,
 ) -> Result<(Bucket, Arc<BucketSettings>), Rejection> {
-    let bucket = access.check(config)?;
+    let bucket = access_request.check(config)?;
     let settings = config.bucket_settings(bucket.id);
     Ok((bucket, settings))
 }
@@ -86,11 +88,11 @@ fn bucket_and_settings(
 /// Validates and returns the new ACL of a bucket.
 pub async fn resolve_bucket_acl(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     requested_acl: &RequestedAcl,
 ) -> Result<Acl, Rejection> {
     let config = backend.refresh_config().await?;
-    let (bucket, settings) = bucket_and_settings(access, &config)?;
+    let (bucket, settings) = bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
     Ok(acl_controls(&settings).bucket_acl(requested_acl, &bucket.owner)?)
 }
@@ -98,12 +100,12 @@ pub async fn resolve_bucket_acl(
 /// Validates and returns the new ACL of an existing object.
 pub async fn resolve_object_acl(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     requested_acl: &RequestedAcl,
     attributes: &Attributes,
 ) -> Result<Acl, Rejection> {
     let config = backend.refresh_config().await?;
-    let (bucket, settings) = bucket_and_settings(access, &config)?;
+    let (bucket, settings) = bucket_and_settings(access_request, &config)?;
     check_grantees(requested_acl, &config)?;
     let owner = object_acl(&bucket, &settings, attributes).owner;
     Ok(acl_controls(&settings).object_acl(requested_acl, &owner, &bucket.owner)?)
@@ -113,16 +115,16 @@ pub async fn resolve_object_acl(
 /// and ACL.
 pub async fn init_bucket(
     backend: &dyn Backend,
-    (requester, name): (&Requester, &BucketName),
+    (requester, bucket_name): (&Requester, &BucketName),
     ownership: Option<Ownership>,
     requested_acl: &RequestedAcl,
     settings: &mut BucketSettings,
 ) -> Result<(), Rejection> {
     let config = backend.refresh_config().await?;
-    let resource = format!("arn:aws:s3:::{name}");
-    // Authorize `s3:CreateBucket` first, because the audit log records a request under the first
+    let bucket_arn = format!("arn:aws:s3:::{bucket_name}");
+    // Authorize `s3:CreateBucket` first, because the audit log labels a request with the first
     // action that was authorized.
-    requester.authorize(&config, "s3:CreateBucket", &resource)?;
+    requester.authorize(&config, "s3:CreateBucket", &bucket_arn)?;
     let extra_actions = [
         (ownership.is_some(), "s3:PutBucketOwnershipControls"),
         (!requested_acl.is_default(true), "s3:PutBucketAcl"),
@@ -131,7 +133,7 @@ pub async fn init_bucket(
         .iter()
         .filter(|(is_requested, _)| *is_requested)
     {
-        requester.authorize(&config, action, &resource)?;
+        requester.authorize(&config, action, &bucket_arn)?;
     }
     let defaults = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
     let ownership = ownership.unwrap_or(defaults.object_ownership);

@@ -1,7 +1,7 @@
-//! Maps S3 operations to IAM actions, following Amazon's table "Actions, resources, and condition
-//! keys for Amazon S3". Unlisted operations are restricted to the bucket owner and root.
+//! Maps S3 operations to IAM actions, following AWS's table "Actions, resources, and condition keys
+//! for Amazon S3". Only the bucket owner and root may perform operations that are not listed here.
 
-use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, TAGGING};
+use crate::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, TAGGING_HEADER};
 
 /// The actions that an operation requires. All of them must be allowed.
 pub type Actions = &'static [&'static str];
@@ -155,8 +155,8 @@ fn for_configuration_operation(operation: &str) -> Option<Actions> {
     })
 }
 
-/// Whether authorization waits until the request body or the copy source has been read, because
-/// conditions may depend on it.
+/// Whether the operation is authorized only after its request body or copy source has been read,
+/// because policy conditions may depend on their contents.
 pub fn is_authorized_after_body(operation: &str) -> bool {
     matches!(
         operation,
@@ -169,22 +169,29 @@ pub fn is_authorized_after_body(operation: &str) -> bool {
     )
 }
 
-/// Returns the extra actions that a PUT's headers require. `header` looks up a lower-case name.
-pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
-    let has_any = |names: &[&str]| names.iter().any(|name| header(name).is_some());
+/// Returns the extra actions that a PUT's headers require. `get_header` returns the value of a
+/// header, given its lower-case name.
+pub fn for_put_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
+    let has_any_header = |names: &[&str]| names.iter().any(|name| get_header(name).is_some());
     // These two canned ACLs grant no additional access.
     let grants_nothing = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
-    let grants_access = header("x-amz-acl").is_some_and(|acl| !grants_nothing(acl.as_ref()))
-        || has_any(&[
+    let grants_access = get_header("x-amz-acl").is_some_and(|acl| !grants_nothing(acl.as_ref()))
+        || has_any_header(&[
             "x-amz-grant-read",
             "x-amz-grant-read-acp",
             "x-amz-grant-write-acp",
             "x-amz-grant-full-control",
         ]);
     [
-        (has_any(&[TAGGING]), "s3:PutObjectTagging"),
-        (has_any(&[LOCK_MODE, LOCK_UNTIL]), "s3:PutObjectRetention"),
-        (has_any(&[LEGAL_HOLD]), "s3:PutObjectLegalHold"),
+        (has_any_header(&[TAGGING_HEADER]), "s3:PutObjectTagging"),
+        (
+            has_any_header(&[LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER]),
+            "s3:PutObjectRetention",
+        ),
+        (
+            has_any_header(&[LEGAL_HOLD_HEADER]),
+            "s3:PutObjectLegalHold",
+        ),
         (grants_access, "s3:PutObjectAcl"),
     ]
     .into_iter()
@@ -192,10 +199,11 @@ pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec
     .collect()
 }
 
-/// Whether an action is subject to the existing object's tags (`s3:ExistingObjectTag`) and ACL.
+/// Whether authorizing `action` can depend on the existing object's tags (`s3:ExistingObjectTag`)
+/// or ACL.
 pub fn applies_to_existing_object(action: &str) -> bool {
-    let name = action.strip_prefix("s3:").unwrap_or_default();
-    let unversioned_name = name.replacen("ObjectVersion", "Object", 1);
+    let action_name = action.strip_prefix("s3:").unwrap_or_default();
+    let unversioned_name = action_name.replacen("ObjectVersion", "Object", 1);
     matches!(
         &*unversioned_name,
         "GetObject"
@@ -208,7 +216,7 @@ pub fn applies_to_existing_object(action: &str) -> bool {
     )
 }
 
-/// Whether an operation is for an existing multipart upload.
+/// Whether the operation acts on an existing multipart upload.
 pub fn is_upload_operation(operation: &str) -> bool {
     matches!(
         operation,
@@ -220,7 +228,8 @@ pub fn is_upload_operation(operation: &str) -> bool {
     )
 }
 
-/// Whether the initiator of a multipart upload may perform `action` on it without a grant.
+/// Whether the initiator of a multipart upload may perform `action` on that upload without an
+/// explicit permission.
 pub fn is_allowed_for_initiator(action: &str) -> bool {
     matches!(
         action,
@@ -254,7 +263,7 @@ mod tests {
         assert_eq!(
             for_operation("DeleteObjects", false),
             None,
-            "each key is authorized separately"
+            "DeleteObjects must have no action of its own, because each key is authorized separately"
         );
     }
 
@@ -277,7 +286,7 @@ mod tests {
             ["s3:PutObjectAcl"]
         );
         assert_eq!(
-            actions_for(&[(TAGGING, "a=b"), (LEGAL_HOLD, "ON")]),
+            actions_for(&[(TAGGING_HEADER, "a=b"), (LEGAL_HOLD_HEADER, "ON")]),
             ["s3:PutObjectTagging", "s3:PutObjectLegalHold"]
         );
     }

@@ -8,47 +8,51 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone};
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of attempts. A retry is needed if a concurrent policy change makes authorization
-/// depend on the object's tags.
+/// Maximum number of attempts. An attempt can fail because a concurrent policy change made the
+/// authorization depend on the object's tags; the retry then reads the tags.
 const ATTEMPTS_MAX: usize = 4;
 
 /// Applies `change` to `version`, or to the current version if `version` is `None`. Returns the
 /// version id if the bucket is versioned.
 pub async fn change_attributes(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
     change: AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    let mut attempts = 1;
+    let mut attempt = 1;
     loop {
-        let access = &*reading::with_object_state(backend, access, key, version).await?;
-        let result = if access.is_object_absent() {
+        let access_request =
+            &*reading::with_object_state(backend, access_request, key, version).await?;
+        let result = if access_request.is_object_absent() {
             // The request was authorized while the object did not exist, so it must not modify an
             // object created since then.
-            Err(not_found_error(backend, access, key, version).await)
+            Err(not_found_error(backend, access_request, key, version).await)
         } else {
-            commit_attribute_change(backend, access, key, version, &change).await
+            commit_attribute_change(backend, access_request, key, version, &change).await
         };
         if result.is_ok()
-            || attempts == ATTEMPTS_MAX
-            || !access.depends_on_object(&backend.config())
+            || attempt == ATTEMPTS_MAX
+            || !access_request.depends_on_object(&backend.config())
         {
             return result;
         }
-        attempts += 1;
+        attempt += 1;
     }
 }
 
 /// Determines which error to return for an absent object.
 async fn not_found_error(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> OpError {
-    let error = match backend.get(access, key, version, ReadRange::Head).await {
+    let error = match backend
+        .get(access_request, key, version, ReadRange::Head)
+        .await
+    {
         Ok(_)
         | Err(
             ReadError::NoSuchKey
@@ -63,17 +67,17 @@ async fn not_found_error(
         }) => OpError::IsDeleteMarker,
         Err(error) => error.into(),
     };
-    reading::hide_absence(backend, access, key, error)
+    reading::hide_absence(backend, access_request, key, error)
 }
 
 async fn commit_attribute_change(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
     change: &AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    // Set from the bucket state against which the command was last authorized.
+    // Records whether the bucket had versions when the command was last built and authorized.
     let has_versions = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -93,8 +97,8 @@ async fn commit_attribute_change(
             notification,
         }
     };
-    let result = backend.commit(access, key, &build_command).await;
-    match result.map_err(|error| reading::hide_absence(backend, access, key, error))? {
+    let result = backend.commit(access_request, key, &build_command).await;
+    match result.map_err(|error| reading::hide_absence(backend, access_request, key, error))? {
         IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
         _ => Err(OpError::unexpected("ChangeAttributes")),
     }

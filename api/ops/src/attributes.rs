@@ -1,41 +1,50 @@
 //! The mutable attributes of an object version: tags, retention, legal hold and storage class.
-//! Clients send attributes as headers, and they stay in that form until the object is stored.
+//! Clients send attributes as headers, and the gateway keeps them as headers until it stores the
+//! object.
 
 use crate::dates::{iso_date, parse_iso_date};
 use crate::rejection::Rejection;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use tenfour_types::level::OBJECT_VERSIONING;
+use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::{Attributes, Encryption, Headers, Level, Retention, RetentionMode, VersionId};
 use thiserror::Error;
 
 /// Header with the object's tags, encoded as a URL query.
-pub const TAGGING: &str = "x-amz-tagging";
+pub const TAGGING_HEADER: &str = "x-amz-tagging";
 /// Header with the retention mode: `GOVERNANCE` or `COMPLIANCE`.
-pub const LOCK_MODE: &str = "x-amz-object-lock-mode";
+pub const LOCK_MODE_HEADER: &str = "x-amz-object-lock-mode";
 /// Header with the retain-until date.
-pub const LOCK_UNTIL: &str = "x-amz-object-lock-retain-until-date";
+pub const RETAIN_UNTIL_HEADER: &str = "x-amz-object-lock-retain-until-date";
 /// Header with the legal hold status: `ON` or `OFF`.
-pub const LEGAL_HOLD: &str = "x-amz-object-lock-legal-hold";
-pub const STORAGE_CLASS: &str = "x-amz-storage-class";
-const VERSION_ID: &str = "x-amz-version-id";
-const TAGGING_COUNT: &str = "x-amz-tagging-count";
+pub const LEGAL_HOLD_HEADER: &str = "x-amz-object-lock-legal-hold";
+pub const STORAGE_CLASS_HEADER: &str = "x-amz-storage-class";
+const VERSION_ID_HEADER: &str = "x-amz-version-id";
+const TAGGING_COUNT_HEADER: &str = "x-amz-tagging-count";
 /// Internal header with the object's owner and ACL. Clients cannot set it, because it is not in the
 /// list of request headers that are stored with an object.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Internal header with the encryption parameters and wrapped key. Clients cannot send it.
 const ENCRYPTION_HEADER: &str = "x-tenfour-encryption";
-/// Internal header with the SSE-KMS key name that the client specified, used to check the parts of
-/// a multipart upload. The header is not stored with the object, and clients cannot send it.
+/// Internal header with the SSE-KMS key name exactly as the client specified it. The parts of a
+/// multipart upload are checked against this name. The header is not stored with the object, and
+/// clients cannot send it.
 const KEY_NAME_HEADER: &str = "x-tenfour-encryption-key-name";
-const ATTRIBUTE_HEADERS: [&str; 5] = [TAGGING, LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD, STORAGE_CLASS];
+const ATTRIBUTE_HEADERS: [&str; 5] = [
+    TAGGING_HEADER,
+    LOCK_MODE_HEADER,
+    RETAIN_UNTIL_HEADER,
+    LEGAL_HOLD_HEADER,
+    STORAGE_CLASS_HEADER,
+];
 
 /// The default storage class.
-pub const STANDARD: &str = "STANDARD";
-/// Accepted storage classes. Objects of all classes are stored and served the same way. Archive
-/// classes are rejected, because clients expect to restore such objects before reading them.
+pub const STANDARD_STORAGE_CLASS: &str = "STANDARD";
+/// Accepted storage classes. Objects of all classes are stored and served in the same way. Archive
+/// classes are rejected, because clients would expect to have to restore such objects before
+/// reading them.
 const STORAGE_CLASSES: [&str; 7] = [
-    STANDARD,
+    STANDARD_STORAGE_CLASS,
     "REDUCED_REDUNDANCY",
     "STANDARD_IA",
     "ONEZONE_IA",
@@ -52,20 +61,23 @@ const TAG_NAME_CHARS_MAX: usize = 128;
 const TAG_VALUE_CHARS_MAX: usize = 256;
 
 /// Whether the lower-case header `name` carries an attribute.
-pub fn is_attribute(name: &str) -> bool {
+pub fn is_attribute_header(name: &str) -> bool {
     ATTRIBUTE_HEADERS.contains(&name)
 }
 
-/// Separates the attributes from the headers that an object stores. Invalid attributes are dropped,
-/// since client headers have already been validated by `parse_attributes`. The encryption
-/// parameters are always kept, because the object is unreadable without them.
+/// Splits `headers` into the headers to store with the object and the parsed attributes.
+///
+/// Parsing should not fail, because `parse_attributes` has already validated the client's headers.
+/// If it does fail, all attributes are dropped except the encryption parameters, without which the
+/// object would be unreadable.
 pub fn split(mut headers: Headers) -> (Headers, Attributes) {
     let attributes = parse_attributes(&headers).unwrap_or_else(|_| Attributes {
         encryption: encryption(&headers).map(Box::new),
         ..Attributes::default()
     });
     let is_stored_header = |name: &str| {
-        !is_attribute(name) && ![ACL_HEADER, ENCRYPTION_HEADER, KEY_NAME_HEADER].contains(&name)
+        !is_attribute_header(name)
+            && ![ACL_HEADER, ENCRYPTION_HEADER, KEY_NAME_HEADER].contains(&name)
     };
     headers.0.retain(|(name, _)| is_stored_header(name));
     (headers, attributes)
@@ -126,17 +138,17 @@ pub fn key_name(headers: &Headers) -> Option<&str> {
     headers.get(KEY_NAME_HEADER)
 }
 
-/// Rejects attributes if the cluster feature level is too low, because older processes would treat
-/// them as ordinary headers.
+/// Rejects attribute headers if the cluster's feature level is too low. Processes of older releases
+/// would store the attributes as ordinary headers.
 pub fn check_feature_level(headers: &Headers, feature_level: Level) -> Result<(), LevelTooLow> {
     let has_attributes = || split(headers.clone()).1 != Attributes::default();
-    let needs_feature_level = |name: &str| is_attribute(name) || name == ENCRYPTION_HEADER;
-    if feature_level < OBJECT_VERSIONING
+    let needs_feature_level = |name: &str| is_attribute_header(name) || name == ENCRYPTION_HEADER;
+    if feature_level < OBJECT_VERSIONING_LEVEL
         && headers.0.iter().any(|(name, _)| needs_feature_level(name))
         && has_attributes()
     {
         return Err(LevelTooLow {
-            required_level: OBJECT_VERSIONING,
+            required_level: OBJECT_VERSIONING_LEVEL,
             level: feature_level,
         });
     }
@@ -158,20 +170,20 @@ pub struct LevelTooLow {
 pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
     let mut add_header = |name: &str, value: String| headers.0.push((name.to_owned(), value));
     if !attributes.tags.is_empty() {
-        add_header(TAGGING, encode_tags(&attributes.tags));
+        add_header(TAGGING_HEADER, encode_tags(&attributes.tags));
     }
     if let Some(Retention { mode, until_ms }) = attributes.retention {
-        add_header(LOCK_MODE, mode_name(mode).to_owned());
-        add_header(LOCK_UNTIL, iso_date(until_ms));
+        add_header(LOCK_MODE_HEADER, retention_mode_name(mode).to_owned());
+        add_header(RETAIN_UNTIL_HEADER, iso_date(until_ms));
     }
     if attributes.legal_hold || attributes.hold_was_set {
         add_header(
-            LEGAL_HOLD,
+            LEGAL_HOLD_HEADER,
             legal_hold_status(attributes.legal_hold).to_owned(),
         );
     }
     if let Some(class) = &attributes.storage_class {
-        add_header(STORAGE_CLASS, class.clone());
+        add_header(STORAGE_CLASS_HEADER, class.clone());
     }
     if let Some(owner) = attributes.owner() {
         put_acl(
@@ -201,16 +213,18 @@ pub fn response_headers(
     } = attributes;
     let retention_headers = retention.map(|Retention { mode, until_ms }| {
         [
-            (LOCK_MODE, mode_name(mode).to_owned()),
-            (LOCK_UNTIL, iso_date(until_ms)),
+            (LOCK_MODE_HEADER, retention_mode_name(mode).to_owned()),
+            (RETAIN_UNTIL_HEADER, iso_date(until_ms)),
         ]
     });
     let other_headers = [
-        version_id.map(|id| (VERSION_ID, id.to_string())),
-        (!tags.is_empty()).then(|| (TAGGING_COUNT, tags.len().to_string())),
-        storage_class.clone().map(|class| (STORAGE_CLASS, class)),
+        version_id.map(|id| (VERSION_ID_HEADER, id.to_string())),
+        (!tags.is_empty()).then(|| (TAGGING_COUNT_HEADER, tags.len().to_string())),
+        storage_class
+            .clone()
+            .map(|class| (STORAGE_CLASS_HEADER, class)),
         (*legal_hold || *hold_was_set)
-            .then(|| (LEGAL_HOLD, legal_hold_status(*legal_hold).to_owned())),
+            .then(|| (LEGAL_HOLD_HEADER, legal_hold_status(*legal_hold).to_owned())),
     ];
     other_headers
         .into_iter()
@@ -221,22 +235,29 @@ pub fn response_headers(
 
 /// Parses and validates the attributes in `headers`.
 pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
-    let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
+    let retention = match (
+        headers.get(LOCK_MODE_HEADER),
+        headers.get(RETAIN_UNTIL_HEADER),
+    ) {
         (None, None) => None,
         (Some(mode), Some(retain_until)) => Some(Retention {
-            mode: parse_mode(mode)?,
-            until_ms: parse_date(retain_until)?,
+            mode: parse_retention_mode(mode)?,
+            until_ms: parse_retain_until_date(retain_until)?,
         }),
         _ => {
-            let message = format!("{LOCK_UNTIL} and {LOCK_MODE} must both be supplied");
+            let message =
+                format!("{RETAIN_UNTIL_HEADER} and {LOCK_MODE_HEADER} must both be supplied");
             return Err(Rejection::new("InvalidArgument", message));
         }
     };
-    let legal_hold = headers.get(LEGAL_HOLD).map(parse_legal_hold).transpose()?;
-    let class = headers
-        .get(STORAGE_CLASS)
-        .filter(|class| *class != STANDARD);
-    if class.is_some_and(|class| !STORAGE_CLASSES.contains(&class)) {
+    let legal_hold = headers
+        .get(LEGAL_HOLD_HEADER)
+        .map(parse_legal_hold)
+        .transpose()?;
+    let requested_class = headers
+        .get(STORAGE_CLASS_HEADER)
+        .filter(|class| *class != STANDARD_STORAGE_CLASS);
+    if requested_class.is_some_and(|class| !STORAGE_CLASSES.contains(&class)) {
         let message = format!(
             "The storage class you specified is not valid: choose one of {}.",
             STORAGE_CLASSES.join(", ")
@@ -244,11 +265,11 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
         return Err(Rejection::new("InvalidStorageClass", message));
     }
     let tags = headers
-        .get(TAGGING)
+        .get(TAGGING_HEADER)
         .map(parse_tags)
         .transpose()?
         .unwrap_or_default();
-    let storage_class = class.map(str::to_owned);
+    let storage_class = requested_class.map(str::to_owned);
     let acl = headers
         .get(ACL_HEADER)
         .and_then(|text| serde_json::from_str(text).ok());
@@ -267,20 +288,20 @@ pub fn parse_attributes(headers: &Headers) -> Result<Attributes, Rejection> {
 }
 
 /// Whether the headers request a retention or legal hold.
-pub fn requests_lock(headers: &Headers) -> bool {
-    [LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]
+pub fn requests_object_lock(headers: &Headers) -> bool {
+    [LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, LEGAL_HOLD_HEADER]
         .iter()
         .any(|name| headers.get(name).is_some())
 }
 
-pub fn mode_name(mode: RetentionMode) -> &'static str {
+pub fn retention_mode_name(mode: RetentionMode) -> &'static str {
     match mode {
         RetentionMode::Governance => "GOVERNANCE",
         RetentionMode::Compliance => "COMPLIANCE",
     }
 }
 
-pub fn parse_mode(name: &str) -> Result<RetentionMode, Rejection> {
+pub fn parse_retention_mode(name: &str) -> Result<RetentionMode, Rejection> {
     match name {
         "GOVERNANCE" => Ok(RetentionMode::Governance),
         "COMPLIANCE" => Ok(RetentionMode::Compliance),
@@ -308,7 +329,7 @@ pub fn parse_legal_hold(status: &str) -> Result<bool, Rejection> {
     }
 }
 
-fn parse_date(text: &str) -> Result<u64, Rejection> {
+fn parse_retain_until_date(text: &str) -> Result<u64, Rejection> {
     let time_ms = parse_iso_date(text);
     let message = "The retain until date must be provided in ISO 8601 format";
     time_ms.ok_or_else(|| Rejection::new("InvalidArgument", message))
@@ -352,18 +373,20 @@ pub fn check_tags(tags: &[(String, String)], max_tags: usize) -> Result<(), Reje
             || name.chars().count() > TAG_NAME_CHARS_MAX
             || !name.chars().all(is_allowed)
         {
-            return Err(invalid_tag("The TagKey you have provided is invalid"));
+            return Err(invalid_tag_error("The TagKey you have provided is invalid"));
         }
         if value.chars().count() > TAG_VALUE_CHARS_MAX || !value.chars().all(is_allowed) {
-            return Err(invalid_tag("The TagValue you have provided is invalid"));
+            return Err(invalid_tag_error(
+                "The TagValue you have provided is invalid",
+            ));
         }
         if name.starts_with("aws:") {
-            return Err(invalid_tag(
+            return Err(invalid_tag_error(
                 "System tags cannot be added/updated by requester",
             ));
         }
         if is_duplicate_tag(tags, index) {
-            return Err(invalid_tag(
+            return Err(invalid_tag_error(
                 "Cannot provide multiple Tags with the same key",
             ));
         }
@@ -379,7 +402,7 @@ fn is_duplicate_tag(tags: &[(String, String)], index: usize) -> bool {
         .any(|(earlier_name, _)| Some(earlier_name) == name)
 }
 
-fn invalid_tag(message: &'static str) -> Rejection {
+fn invalid_tag_error(message: &'static str) -> Rejection {
     Rejection::new("InvalidTag", message).with_status(400)
 }
 
@@ -387,9 +410,9 @@ fn invalid_tag(message: &'static str) -> Rejection {
 mod tests {
     use super::*;
 
-    fn headers(input: &[(&str, &str)]) -> Headers {
+    fn headers(pairs: &[(&str, &str)]) -> Headers {
         Headers(
-            input
+            pairs
                 .iter()
                 .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
                 .collect(),
@@ -400,11 +423,11 @@ mod tests {
     fn attributes_round_trip_through_headers() {
         let input = headers(&[
             ("content-type", "text/plain"),
-            (TAGGING, "a=1&b+c=%C3%A4"),
-            (LOCK_MODE, "GOVERNANCE"),
-            (LOCK_UNTIL, "2030-01-02T03:04:05Z"),
-            (LEGAL_HOLD, "ON"),
-            (STORAGE_CLASS, "STANDARD_IA"),
+            (TAGGING_HEADER, "a=1&b+c=%C3%A4"),
+            (LOCK_MODE_HEADER, "GOVERNANCE"),
+            (RETAIN_UNTIL_HEADER, "2030-01-02T03:04:05Z"),
+            (LEGAL_HOLD_HEADER, "ON"),
+            (STORAGE_CLASS_HEADER, "STANDARD_IA"),
         ]);
         let (stored_headers, attributes) = split(input);
         assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
@@ -420,7 +443,7 @@ mod tests {
             (stored_headers, attributes)
         );
         assert_eq!(
-            split(headers(&[(STORAGE_CLASS, STANDARD)])).1,
+            split(headers(&[(STORAGE_CLASS_HEADER, STANDARD_STORAGE_CLASS)])).1,
             Attributes::default()
         );
 
@@ -453,7 +476,7 @@ mod tests {
         assert_eq!(key_name(&input), Some("alias/a key"));
         assert!(
             check_feature_level(&input, Level(2)).is_err()
-                && check_feature_level(&input, OBJECT_VERSIONING).is_ok()
+                && check_feature_level(&input, OBJECT_VERSIONING_LEVEL).is_ok()
         );
         let (stored_headers, attributes) = split(input);
         assert_eq!(stored_headers, headers(&[("content-type", "text/plain")]));
@@ -464,7 +487,7 @@ mod tests {
         );
         assert!(!crate::headers::is_stored(ENCRYPTION_HEADER));
 
-        let mut invalid_headers = headers(&[(TAGGING, "aws:a=1")]);
+        let mut invalid_headers = headers(&[(TAGGING_HEADER, "aws:a=1")]);
         put_encryption(&mut invalid_headers, &encryption);
         assert_eq!(
             split(invalid_headers).1.encryption.as_deref(),
@@ -480,20 +503,26 @@ mod tests {
                 .code()
                 .to_owned()
         };
-        assert_eq!(error_code(LOCK_MODE, "GOVERNANCE"), "InvalidArgument");
-        assert_eq!(error_code(LEGAL_HOLD, "on"), "InvalidArgument");
         assert_eq!(
-            error_code(STORAGE_CLASS, "DEEP_ARCHIVE"),
+            error_code(LOCK_MODE_HEADER, "GOVERNANCE"),
+            "InvalidArgument"
+        );
+        assert_eq!(error_code(LEGAL_HOLD_HEADER, "on"), "InvalidArgument");
+        assert_eq!(
+            error_code(STORAGE_CLASS_HEADER, "DEEP_ARCHIVE"),
             "InvalidStorageClass"
         );
-        assert_eq!(error_code(TAGGING, "a=1&a=2"), "InvalidArgument");
-        assert_eq!(error_code(TAGGING, "aws:a=1"), "InvalidTag");
-        assert_eq!(error_code(TAGGING, "a=%3C"), "InvalidTag");
+        assert_eq!(error_code(TAGGING_HEADER, "a=1&a=2"), "InvalidArgument");
+        assert_eq!(error_code(TAGGING_HEADER, "aws:a=1"), "InvalidTag");
+        assert_eq!(error_code(TAGGING_HEADER, "a=%3C"), "InvalidTag");
         assert_eq!(
-            error_code(TAGGING, &format!("{}=1", "x".repeat(129))),
+            error_code(TAGGING_HEADER, &format!("{}=1", "x".repeat(129))),
             "InvalidTag"
         );
         let too_many_tags: Vec<String> = (0..11).map(|number| format!("k{number}=v")).collect();
-        assert_eq!(error_code(TAGGING, &too_many_tags.join("&")), "InvalidTag");
+        assert_eq!(
+            error_code(TAGGING_HEADER, &too_many_tags.join("&")),
+            "InvalidTag"
+        );
     }
 }

@@ -3,7 +3,7 @@
 use crate::requester::{AccessRequest, Requester, root_user};
 use crate::transfer::{AccessError, Authorize as _, AuthorizedBucket};
 use crate::upload_listing::{self, UploadsRequest};
-use crate::{Backend, IndexGroup, OpError, listing, now_ms, upload};
+use crate::{Backend, GroupSelector, OpError, listing, now_ms, upload};
 use futures::future::join_all;
 use std::sync::Arc;
 use tenfour_access::Identity;
@@ -14,12 +14,12 @@ use tenfour_metadata_client::api::{
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketId, BucketName, ObjectKey, Versioning};
 
-/// Number of uploads aborted concurrently. The metadata service batches commands that arrive
-/// together.
+/// Maximum number of uploads to abort concurrently. Concurrency helps because the metadata service
+/// batches commands that arrive together.
 const CONCURRENT_ABORTS_MAX: usize = 64;
 
-/// Returns the user that owns an identity's buckets: the identity itself, or root if it has no
-/// owner id.
+/// Returns the user that owns an identity's buckets: the identity's own user if the identity has an
+/// owner id, and otherwise root. IAM users, for example, have no owner id.
 pub(super) fn bucket_owner(config: &Config, identity: &Identity) -> Result<User, AccessError> {
     let owner_user = identity
         .owner
@@ -64,8 +64,8 @@ pub async fn create(
     settings: BucketSettings,
 ) -> Result<Bucket, OpError> {
     let config = backend.refresh_config().await?;
-    let resource = format!("arn:aws:s3:::{name}");
-    let identity = requester.authorize(&config, "s3:CreateBucket", &resource)?;
+    let bucket_arn = format!("arn:aws:s3:::{name}");
+    let identity = requester.authorize(&config, "s3:CreateBucket", &bucket_arn)?;
     let object_lock_actions = [
         "s3:PutBucketVersioning",
         "s3:PutBucketObjectLockConfiguration",
@@ -74,11 +74,12 @@ pub async fn create(
         .iter()
         .filter(|_| settings.object_lock.is_some())
     {
-        requester.authorize(&config, action, &resource)?;
+        requester.authorize(&config, action, &bucket_arn)?;
     }
     let owner = bucket_owner(&config, &identity)?.access_key;
     let created_ms = now_ms();
-    // Prefer `CreateBucket`, which every cluster feature level supports.
+    // Use `CreateBucket` when there are no settings, because every cluster feature level supports
+    // it.
     let command = if settings == BucketSettings::default() {
         ClusterCommand::CreateBucket {
             name,
@@ -100,26 +101,29 @@ pub async fn create(
 }
 
 /// Looks up the bucket in the latest configuration.
-pub async fn find(backend: &dyn Backend, access: &AccessRequest) -> Result<Bucket, OpError> {
-    Ok(access.check(&*backend.refresh_config().await?)?)
+pub async fn find(
+    backend: &dyn Backend,
+    access_request: &AccessRequest,
+) -> Result<Bucket, OpError> {
+    Ok(access_request.check(&*backend.refresh_config().await?)?)
 }
 
 /// Returns the bucket's latest settings.
 pub async fn settings(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
 ) -> Result<Arc<BucketSettings>, OpError> {
     let config = backend.refresh_config().await?;
-    Ok(config.bucket_settings(access.check(&config)?.id))
+    Ok(config.bucket_settings(access_request.check(&config)?.id))
 }
 
 /// Changes the bucket's settings. The change is in effect on every gateway when this returns.
 pub async fn change_settings(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     change: BucketChange,
 ) -> Result<(), OpError> {
-    let bucket_id = find(backend, access).await?.id;
+    let bucket_id = find(backend, access_request).await?.id;
     backend
         .commit_cluster_command(ClusterCommand::ChangeBucket {
             bucket: bucket_id,
@@ -129,52 +133,60 @@ pub async fn change_settings(
         .map(drop)
 }
 
-/// Deletes a bucket that has no objects, and aborts its uploads in progress, as S3 does. First
-/// closes the bucket, which blocks further commits to it. Then checks that it is empty in every
-/// metadata group, and removes or reopens it. If this gateway crashes in between, the bucket stays
-/// closed until the next DeleteBucket.
-pub async fn remove(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
+/// Deletes a bucket that has no objects, and aborts its multipart uploads, as S3 does.
+///
+/// The bucket is first closed, which blocks further writes to it. Every metadata group is then
+/// checked for the bucket's objects. The bucket is removed if there are none, and reopened
+/// otherwise. If this gateway crashes after closing the bucket, the bucket stays closed until the
+/// next DeleteBucket.
+pub async fn remove(backend: &dyn Backend, access_request: &AccessRequest) -> Result<(), OpError> {
     let Bucket {
-        id: bucket, state, ..
-    } = find(backend, access).await?;
-    // A bucket that is already closed accepts no commands, so it must first be removed or reopened.
-    if state == BucketState::Open && !is_empty(backend, access, bucket).await? {
-        ensure_no_objects(backend, access).await?;
-        abort_uploads(backend, access).await?;
+        id: bucket_id,
+        state,
+        ..
+    } = find(backend, access_request).await?;
+    // Abort the uploads, unless an earlier attempt left the bucket closed. A closed bucket rejects
+    // commands until it is removed or reopened below.
+    if state == BucketState::Open && !is_empty(backend, access_request, bucket_id).await? {
+        ensure_no_objects(backend, access_request).await?;
+        abort_uploads(backend, access_request).await?;
     }
     let ClusterSuccess::Closing { round, .. } = backend
-        .commit_cluster_command(ClusterCommand::CloseBucket { bucket })
+        .commit_cluster_command(ClusterCommand::CloseBucket { bucket: bucket_id })
         .await?
     else {
         return Err(OpError::unexpected("CloseBucket"));
     };
-    let empty_check = is_empty(backend, access, bucket).await;
-    let found_empty = matches!(empty_check, Ok(true));
+    let is_empty_result = is_empty(backend, access_request, bucket_id).await;
+    let was_found_empty = matches!(is_empty_result, Ok(true));
     backend
         .commit_cluster_command(ClusterCommand::FinishCloseBucket {
-            bucket,
+            bucket: bucket_id,
             round,
-            is_empty: found_empty,
+            is_empty: was_found_empty,
         })
         .await?;
-    if empty_check? {
+    if is_empty_result? {
         Ok(())
     } else {
         Err(OpError::BucketNotEmpty)
     }
 }
 
-async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
+async fn ensure_no_objects(
+    backend: &dyn Backend,
+    access_request: &AccessRequest,
+) -> Result<(), OpError> {
     let first_entry_request = listing::PageRequest {
         limit: 1,
         ..listing::PageRequest::default()
     };
-    let is_empty = match settings(backend, access).await?.versioning {
-        Versioning::Off => listing::list_page(backend, access, &first_entry_request)
+    let is_empty = match settings(backend, access_request).await?.versioning {
+        Versioning::Off => listing::list_page(backend, access_request, &first_entry_request)
             .await?
             .entries
             .is_empty(),
-        _ => listing::list_versions(backend, access, &first_entry_request, None)
+        _ => listing::list_versions(backend, access_request, &first_entry_request, None)
             .await?
             .entries
             .is_empty(),
@@ -186,22 +198,27 @@ async fn ensure_no_objects(backend: &dyn Backend, access: &AccessRequest) -> Res
     }
 }
 
-/// Aborts all uploads, stopping as soon as the bucket contains an object. If an upload completes
-/// concurrently, the bucket is not deleted, but the uploads already aborted are lost. Closing the
-/// bucket first would prevent this race, but a closed bucket also rejects aborts.
-async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
+/// Aborts all multipart uploads. Fails as soon as the bucket is found to contain an object.
+///
+/// If an upload completes concurrently, the bucket is not deleted, but the uploads already aborted
+/// stay aborted. Closing the bucket first would prevent this race, but a closed bucket also rejects
+/// aborts.
+async fn abort_uploads(
+    backend: &dyn Backend,
+    access_request: &AccessRequest,
+) -> Result<(), OpError> {
     let mut request = UploadsRequest {
         limit: LIST_KEYS_MAX as u32,
         ..UploadsRequest::default()
     };
     loop {
-        let listing = upload_listing::list(backend, access, &request).await?;
+        let listing = upload_listing::list(backend, access_request, &request).await?;
         for batch in listing.uploads.chunks(CONCURRENT_ABORTS_MAX) {
-            ensure_no_objects(backend, access).await?;
+            ensure_no_objects(backend, access_request).await?;
             let aborts = batch.iter().map(async |upload| {
                 let key = ObjectKey::new(&upload.key)
                     .map_err(|error| OpError::Invalid(error.to_string()))?;
-                upload::abort(backend, access, &key, upload.upload).await
+                upload::abort(backend, access_request, &key, upload.upload).await
             });
             for result in join_all(aborts).await {
                 match result {
@@ -211,7 +228,7 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
             }
         }
         match listing.next_marker {
-            Some(next) => request.start_after = Some(next),
+            Some(next_marker) => request.start_after = Some(next_marker),
             None => return Ok(()),
         }
     }
@@ -219,15 +236,15 @@ async fn abort_uploads(backend: &dyn Backend, access: &AccessRequest) -> Result<
 
 async fn is_empty(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     bucket_id: BucketId,
 ) -> Result<bool, OpError> {
     loop {
         let groups = backend.index_groups();
         for group in &groups {
-            let query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket: bucket_id };
+            let build_query = |_: &AuthorizedBucket| IndexQuery::IsEmpty { bucket: bucket_id };
             match backend
-                .query(access, IndexGroup::Id(*group), &query)
+                .query(access_request, GroupSelector::Id(*group), &build_query)
                 .await?
             {
                 IndexResponse::IsEmpty(true) => {}
@@ -235,7 +252,8 @@ async fn is_empty(
                 _ => return Err(OpError::unexpected("IsEmpty")),
             }
         }
-        // If a group split meanwhile, only one half may have been checked, so start again.
+        // If a metadata group was split during the scan, the scan may have missed the new group, so
+        // start again.
         if backend.index_groups() == groups {
             return Ok(true);
         }

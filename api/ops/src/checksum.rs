@@ -1,8 +1,8 @@
-//! S3's five kinds of object checksum, computed while the data is in the CPU cache, and multipart
-//! ETags.
+//! S3's five kinds of object checksum, and multipart ETags.
 //!
-//! This module is independent of the data's source. Each checksum costs one pass, and only those
-//! that were requested or must be stored are computed.
+//! Checksums are computed while the data is still in the CPU cache, for every kind of data source.
+//! Each checksum costs one pass over the data, so only those that were requested or must be stored
+//! are computed.
 
 use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
@@ -117,8 +117,8 @@ impl Hasher {
     }
 }
 
-/// Computes all required checksums of an object or part. CRC-64/NVME needs no pass here, because
-/// the erasure encoder provides it.
+/// Computes all required checksums of an object or part. CRC-64/NVME is not computed here, because
+/// the erasure encoder already provides it.
 pub struct Hashers {
     hashers: Vec<(ChecksumKind, Option<Hasher>)>,
 }
@@ -149,7 +149,7 @@ impl Hashers {
             .for_each(|hasher| hasher.update(bytes));
     }
 
-    /// Returns the checksums. `digests` holds the encoder's digests of the same data.
+    /// Returns the checksums. `digests` holds the erasure encoder's digests of the same data.
     pub fn finish(self, digests: &ComputedDigests) -> Vec<Checksum> {
         let finish_checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),
@@ -167,28 +167,30 @@ impl Hashers {
 }
 
 /// Returns the ETag of a multipart object: the MD5 of its parts' MD5s, with the part count.
-pub fn multipart_etag(parts: impl IntoIterator<Item = ETag>) -> ETag {
+pub fn multipart_etag(part_etags: impl IntoIterator<Item = ETag>) -> ETag {
     let mut md5 = Md5::new();
-    let mut count = 0;
-    for part in parts {
+    let mut part_count = 0;
+    for part in part_etags {
         md5.update(&part.md5);
-        count += 1;
+        part_count += 1;
     }
     ETag {
         md5: md5.finish(),
-        parts: Some(count),
+        parts: Some(part_count),
     }
 }
 
-/// Computes a multipart object's checksum from the length and checksum of each part, or returns
-/// `None` if a part has no checksum. With `full_object`, the result is the checksum of the object's
-/// data (CRCs only); otherwise it is a checksum of the part checksums.
+/// Computes a multipart object's checksum from the length and checksum of each part. Returns `None`
+/// if a part has no checksum.
+///
+/// If `is_full_object` is set, the result is the checksum of the object's data, which is possible
+/// only for CRCs. Otherwise, it is a checksum of the part checksums.
 pub fn from_parts(
     kind: ChecksumKind,
-    full_object: bool,
+    is_full_object: bool,
     parts: &[(u64, Option<&Checksum>)],
 ) -> Option<Checksum> {
-    if full_object {
+    if is_full_object {
         return combine_crcs(kind, parts);
     }
     let mut hasher = Hasher::new(kind);
@@ -239,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn known_test_vectors() {
+    fn checksums_match_known_test_vectors() {
         let bytes = b"123456789";
         assert_eq!(
             hex::encode(compute_checksum(ChecksumKind::Crc32, bytes).value),
@@ -305,11 +307,11 @@ mod tests {
     #[test]
     fn missing_part_checksum_returns_none() {
         let checksum = compute_checksum(ChecksumKind::Crc32, b"a");
-        for full_object in [true, false] {
+        for is_full_object in [true, false] {
             assert_eq!(
                 from_parts(
                     ChecksumKind::Crc32,
-                    full_object,
+                    is_full_object,
                     &[(1, Some(&checksum)), (1, None)]
                 ),
                 None

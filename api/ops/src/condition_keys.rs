@@ -1,7 +1,8 @@
 //! Derives policy condition keys from a request's headers and tags, independently of the protocol.
 
 use crate::attributes::{
-    LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING,
+    LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, OBJECT_TAGS_MAX, RETAIN_UNTIL_HEADER,
+    STORAGE_CLASS_HEADER, TAGGING_HEADER,
 };
 use crate::now_ms;
 use tenfour_access::policy::COPY_SOURCE;
@@ -10,7 +11,7 @@ use tenfour_outbound::percent::percent_decode;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-/// Maps headers to the condition keys that take their values.
+/// Pairs of a header and the condition key that takes the header's value.
 const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
     ("user-agent", "aws:UserAgent"),
     ("referer", "aws:Referer"),
@@ -37,46 +38,49 @@ const HEADER_CONDITION_KEYS: [(&str, &str); 21] = [
         "x-amz-server-side-encryption-customer-algorithm",
         "s3:x-amz-server-side-encryption-customer-algorithm",
     ),
-    (STORAGE_CLASS, "s3:x-amz-storage-class"),
+    (STORAGE_CLASS_HEADER, "s3:x-amz-storage-class"),
     (
         "x-amz-website-redirect-location",
         "s3:x-amz-website-redirect-location",
     ),
-    (LOCK_MODE, "s3:object-lock-mode"),
-    (LOCK_UNTIL, "s3:object-lock-retain-until-date"),
-    (LEGAL_HOLD, "s3:object-lock-legal-hold"),
+    (LOCK_MODE_HEADER, "s3:object-lock-mode"),
+    (RETAIN_UNTIL_HEADER, "s3:object-lock-retain-until-date"),
+    (LEGAL_HOLD_HEADER, "s3:object-lock-legal-hold"),
 ];
 const DAY_MS: i128 = 86_400_000;
 
 /// A condition key and a value.
 pub type ConditionValue = (String, String);
 
-/// Returns the condition keys for a request's headers. `header` looks up a lower-case name, or
-/// another protocol's equivalent.
-pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
-    let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
-    let to_condition_value = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
+/// Returns the condition keys for a request's headers. `get_header` returns the value of a header,
+/// given its lower-case name. For protocols other than HTTP, it returns the equivalent request
+/// field.
+pub fn from_headers<T: AsRef<str>>(get_header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
+    let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
+    let to_condition_value = |(header_name, condition_key): &(&str, &str)| {
+        Some(((*condition_key).to_owned(), header_value(header_name)?))
+    };
     let mut values: Vec<_> = HEADER_CONDITION_KEYS
         .iter()
         .filter_map(to_condition_value)
         .collect();
     values.extend(
-        header("x-amz-copy-source")
+        header_value("x-amz-copy-source")
             .map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
     );
-    if let Some(retain_until) = header(LOCK_UNTIL)
+    if let Some(retain_until) = header_value(RETAIN_UNTIL_HEADER)
         .and_then(|retain_until| OffsetDateTime::parse(&retain_until, &Rfc3339).ok())
     {
         let remaining_ms = retain_until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
         // Round up to whole days.
-        let days = (remaining_ms + DAY_MS - 1).div_euclid(DAY_MS);
+        let remaining_days = (remaining_ms + DAY_MS - 1).div_euclid(DAY_MS);
         values.push((
             "s3:object-lock-remaining-retention-days".to_owned(),
-            days.to_string(),
+            remaining_days.to_string(),
         ));
     }
-    let tags = header(TAGGING).unwrap_or_default();
-    // Parse at most one tag beyond the limit, to bound the work that any client can cause.
+    let tags = header_value(TAGGING_HEADER).unwrap_or_default();
+    // Parse at most one tag more than the limit, to bound the work that a client can cause.
     let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
     values.extend(from_tags(
         tags.map(|(name, value)| (name.into_owned(), value.into_owned())),
@@ -84,13 +88,13 @@ pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<Co
     values
 }
 
-/// Normalizes the source to `bucket/key`, without encoding or version id. Otherwise a client could
-/// choose a spelling that no `Deny` matches.
-fn canonical_copy_source(header: &str) -> String {
-    let path = header
+/// Normalizes a copy source to `bucket/key`, without percent-encoding or version id. Otherwise, a
+/// client could evade a `Deny` by spelling the source differently.
+fn canonical_copy_source(header_value: &str) -> String {
+    let path = header_value
         .split_once("?versionId=")
-        .map_or(header, |(path, _)| path);
-    // A copy with an undecodable source fails anyway.
+        .map_or(header_value, |(path, _)| path);
+    // If the source cannot be decoded, keep it as it is. The copy will fail anyway.
     let path = percent_decode(path, true).unwrap_or_else(|| path.to_owned());
     path.strip_prefix('/').unwrap_or(&path).to_owned()
 }
@@ -107,7 +111,7 @@ pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionV
 }
 
 /// Returns the condition keys for the bucket tags in a request.
-pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
+pub fn from_bucket_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
     let to_condition_values = |(name, value): (String, String)| {
         [
             (format!("aws:RequestTag/{name}"), value),
@@ -118,29 +122,31 @@ pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<C
 }
 
 /// Returns `s3:VersionId` if the request names a version.
-pub fn from_version(id: Option<&str>) -> Vec<ConditionValue> {
-    id.map(|id| ("s3:VersionId".to_owned(), id.to_owned()))
+pub fn from_version(version_id: Option<&str>) -> Vec<ConditionValue> {
+    version_id
+        .map(|id| ("s3:VersionId".to_owned(), id.to_owned()))
         .into_iter()
         .collect()
 }
 
-/// Returns the condition keys for a write's precondition, with values as in the HTTP headers.
+/// Returns the condition keys for a write's precondition. The values are formatted as in the HTTP
+/// headers.
 pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
     let (key, value) = match precondition {
-        // Version preconditions are internal only.
+        // Version preconditions are only used internally, so they have no condition key.
         Precondition::None | Precondition::Version(_) => return Vec::new(),
         Precondition::Absent => ("s3:if-none-match", "*".to_owned()),
         Precondition::Present => ("s3:if-match", "*".to_owned()),
         Precondition::Match(etags) => {
-            let quoted_etags: Vec<_> = etags.iter().map(|tag| format!("\"{tag}\"")).collect();
+            let quoted_etags: Vec<_> = etags.iter().map(|etag| format!("\"{etag}\"")).collect();
             ("s3:if-match", quoted_etags.join(", "))
         }
     };
     vec![(key.to_owned(), value)]
 }
 
-/// Returns `s3:ObjectCreationOperation`, which lets policies that require conditional writes exempt
-/// the multipart operations that take no condition.
+/// Returns `s3:ObjectCreationOperation`. A policy that requires conditional writes uses this key to
+/// exempt the multipart operations that cannot carry a precondition.
 pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
     let creates_object = match operation {
         "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,
@@ -162,7 +168,8 @@ mod tests {
     fn remaining_retention_days_are_computed() {
         let remaining_days = |retention_ms: u64| {
             let retain_until = iso_date(now_ms() + retention_ms);
-            let values = from_headers(|name| (name == LOCK_UNTIL).then_some(retain_until.as_str()));
+            let values =
+                from_headers(|name| (name == RETAIN_UNTIL_HEADER).then_some(retain_until.as_str()));
             values.last().unwrap().1.clone()
         };
         assert_eq!(
@@ -192,7 +199,7 @@ mod tests {
     #[test]
     fn tag_parsing_stops_past_the_limit() {
         let tags = "a&".repeat(30_000);
-        let values = from_headers(|name| (name == TAGGING).then_some(&tags));
+        let values = from_headers(|name| (name == TAGGING_HEADER).then_some(&tags));
         assert_eq!(values.len(), 2 * (OBJECT_TAGS_MAX + 1));
     }
 }

@@ -7,7 +7,8 @@ use tenfour_types::{ETag, Manifest};
 pub enum ETagMatch {
     /// `*`
     Any,
-    /// Matches any of these ETags. Values that are not in this store's ETag format are omitted.
+    /// Matches any of these ETags. Header values that are not in this store's ETag format can never
+    /// match, and are left out.
     OneOf(Vec<ETag>),
 }
 
@@ -29,13 +30,16 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
             .ok()
             .filter(|_| !parts.starts_with(['0', '+']))
     };
-    let (digits, parts) = match text.split_once('-') {
+    let (md5_hex, part_count) = match text.split_once('-') {
         Some((digits, parts)) => (digits, Some(parse_part_count(parts)?)),
         None => (text, None),
     };
     let mut md5 = [0; 16];
-    hex::decode_to_slice(digits, &mut md5).ok()?;
-    Some(ETag { md5, parts })
+    hex::decode_to_slice(md5_hex, &mut md5).ok()?;
+    Some(ETag {
+        md5,
+        parts: part_count,
+    })
 }
 
 /// The preconditions of a read.
@@ -46,12 +50,13 @@ pub struct Conditions {
     /// `If-None-Match`
     pub if_none_match: Option<ETagMatch>,
     /// `If-Modified-Since`, in seconds since the Unix epoch.
-    pub modified_since: Option<i64>,
+    pub modified_since_s: Option<i64>,
     /// `If-Unmodified-Since`, in seconds since the Unix epoch.
-    pub unmodified_since: Option<i64>,
+    pub unmodified_since_s: Option<i64>,
 }
 
-/// The `If-Range` validator. If it does not match, the whole object is returned.
+/// The value of an `If-Range` header. If it does not match, the whole object is returned instead of
+/// the range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IfRange {
     ETag(ETag),
@@ -66,7 +71,7 @@ impl IfRange {
         match self {
             Self::ETag(etag) => *etag == manifest.etag,
             Self::Date(seconds) => {
-                u64::try_from(*seconds).is_ok_and(|date| date == manifest.modified_ms / 1000)
+                u64::try_from(*seconds).is_ok_and(|date_s| date_s == manifest.modified_ms / 1000)
             }
             Self::Never => false,
         }
@@ -86,20 +91,23 @@ pub enum PreconditionOutcome {
 impl Conditions {
     pub fn evaluate(&self, manifest: &Manifest) -> PreconditionOutcome {
         let modified_s = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
-        let if_match_hit = self
+        let matches_if_match = self
             .if_match
             .as_ref()
             .map(|condition| condition.matches(manifest.etag));
-        let if_none_match_hit = self
+        let matches_if_none_match = self
             .if_none_match
             .as_ref()
             .map(|condition| condition.matches(manifest.etag));
-        let changed_after = |since: Option<i64>| since.map(|since| modified_s > since);
-        match (if_match_hit, changed_after(self.unmodified_since)) {
+        let is_modified_after = |time_s: Option<i64>| time_s.map(|time_s| modified_s > time_s);
+        match (matches_if_match, is_modified_after(self.unmodified_since_s)) {
             (Some(false), _) | (None, Some(true)) => return PreconditionOutcome::Failed,
             _ => {}
         }
-        match (if_none_match_hit, changed_after(self.modified_since)) {
+        match (
+            matches_if_none_match,
+            is_modified_after(self.modified_since_s),
+        ) {
             (Some(true), _) | (None, Some(false)) => PreconditionOutcome::NotModified,
             _ => PreconditionOutcome::Satisfied,
         }
@@ -130,9 +138,9 @@ mod tests {
     }
 
     fn evaluate(
-        if_match_hit: Option<bool>,
+        matches_if_match: Option<bool>,
         unmodified_since: Option<i64>,
-        if_none_match_hit: Option<bool>,
+        matches_if_none_match: Option<bool>,
         modified_since: Option<i64>,
     ) -> PreconditionOutcome {
         let etag_condition = |is_match: bool| {
@@ -142,10 +150,10 @@ mod tests {
             }])
         };
         Conditions {
-            if_match: if_match_hit.map(etag_condition),
-            if_none_match: if_none_match_hit.map(etag_condition),
-            modified_since,
-            unmodified_since,
+            if_match: matches_if_match.map(etag_condition),
+            if_none_match: matches_if_none_match.map(etag_condition),
+            modified_since_s: modified_since,
+            unmodified_since_s: unmodified_since,
         }
         .evaluate(&manifest())
     }

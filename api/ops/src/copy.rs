@@ -1,13 +1,14 @@
 //! Server-side copies: the GET pipeline reads an object or range, and the PUT pipeline writes it,
 //! stripe by stripe.
 //!
-//! A copy rewrites the data, because the destination may be in another metadata group, and groups
-//! do not share stripes. The data is verified on reading and hashed again on writing, so the copy's
-//! ETag and checksums are always recomputed.
+//! A copy rewrites the data, because the destination may be in another metadata group, and metadata
+//! groups do not share stripes. The data is verified when it is read and hashed again when it is
+//! written, so the copy's ETag and checksums are always recomputed.
 //!
-//! A copy is the only request that holds memory in one pipeline while waiting for memory in the
-//! other. To avoid deadlock, the number of concurrent copies is limited by the pipeline memory, and
-//! the first stripe is copied out of the GET pipeline's buffers before the PUT pipeline allocates.
+//! A copy is the only request that holds memory in one pipeline while it waits for memory in the
+//! other, which could deadlock. Two measures prevent the deadlock. First, the number of concurrent
+//! copies is limited to what fits in the pipelines' memory. Second, the first stripe is moved out
+//! of the GET pipeline's buffers before the PUT pipeline allocates.
 
 use crate::checksum::Hashers;
 use crate::condition_keys;
@@ -34,13 +35,13 @@ use tokio::time::timeout;
 const COPIES_MAX: usize = 4;
 /// Pipeline memory needed per copy: one stripe being read and two being written, plus a margin.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
-/// Maximum time that a copy waits for a permit.
+/// Maximum time that a copy waits for its turn while the limit on concurrent copies is reached.
 const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The source of a copy.
 #[derive(Clone)]
-pub struct CopyOrigin {
-    /// The requester and the source bucket.
+pub struct CopySourceSpec {
+    /// The request to authorize for reading the source: the requester and the source bucket.
     pub access: AccessRequest,
     pub key: ObjectKey,
     /// `None` for the current version.
@@ -52,10 +53,10 @@ pub struct CopyOrigin {
     pub customer_key: Option<CustomerKey>,
 }
 
-impl CopyOrigin {
-    /// Returns the source's current tags. If the source cannot be read, returns an empty list and
-    /// leaves the error for the copy to report.
-    pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
+impl CopySourceSpec {
+    /// Returns the source's current tags. If the source cannot be read, returns an empty list; the
+    /// copy itself will then report the error.
+    pub async fn fetch_tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
         let source = open(
             backend,
             &self.access,
@@ -70,10 +71,13 @@ impl CopyOrigin {
     }
 }
 
-/// Returns the access request for a copy that inherits `tags` from its source. Policy conditions
-/// are evaluated against these tags instead of the ignored `x-amz-tagging` header.
-pub fn with_source_tags(access: &AccessRequest, tags: &[(String, String)]) -> AccessRequest {
-    access.replacing_condition_keys(
+/// Returns the access request for a copy that inherits `tags` from its source. Such a copy ignores
+/// the `x-amz-tagging` header, so policy conditions are evaluated against `tags` instead.
+pub fn with_source_tags(
+    access_request: &AccessRequest,
+    tags: &[(String, String)],
+) -> AccessRequest {
+    access_request.replacing_condition_keys(
         &["s3:requestobjecttag"],
         condition_keys::from_tags(tags.iter().cloned()),
     )
@@ -111,28 +115,35 @@ impl CopyLimiter {
     }
 
     /// Runs a copy. `make_target` derives the destination from the source's manifest and
-    /// attributes. Also returns the source's version id, if it has one.
+    /// attributes. Returns the result of the write, and the source's version id if it has one.
     pub async fn run<F>(
         &self,
         backend: &dyn Backend,
-        origin: &CopyOrigin,
-        access: &AccessRequest,
+        copy_source: &CopySourceSpec,
+        access_request: &AccessRequest,
         encryption: &WriteEncryption,
         make_target: F,
     ) -> Result<(PutResult, Option<VersionId>), OpError>
     where
         F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
-        access.resolve_bucket(backend).await?;
+        access_request.resolve_bucket(backend).await?;
         let _permit = self.acquire().await?;
-        run_copy(backend, origin, access, encryption, make_target).await
+        run_copy(
+            backend,
+            copy_source,
+            access_request,
+            encryption,
+            make_target,
+        )
+        .await
     }
 }
 
 async fn run_copy<F>(
     backend: &dyn Backend,
-    origin: &CopyOrigin,
-    access: &AccessRequest,
+    copy_source: &CopySourceSpec,
+    access_request: &AccessRequest,
     encryption: &WriteEncryption,
     make_target: F,
 ) -> Result<(PutResult, Option<VersionId>), OpError>
@@ -141,10 +152,10 @@ where
 {
     let open_result = open(
         backend,
-        &origin.access,
-        &origin.key,
-        origin.version,
-        origin.range,
+        &copy_source.access,
+        &copy_source.key,
+        copy_source.version,
+        copy_source.range,
     )
     .await;
     let mut object = open_result.map_err(|error| match error {
@@ -158,13 +169,13 @@ where
     })?;
     unlock(
         backend,
-        &origin.access,
+        &copy_source.access,
         &mut object,
-        origin.customer_key.as_ref(),
+        copy_source.customer_key.as_ref(),
         ReadScope::Bytes,
     )
     .await?;
-    if origin.conditions.evaluate(&object.manifest) != PreconditionOutcome::Satisfied {
+    if copy_source.conditions.evaluate(&object.manifest) != PreconditionOutcome::Satisfied {
         return Err(OpError::PreconditionFailed);
     }
     let (start, end) = object.range;
@@ -178,7 +189,7 @@ where
     let target = make_target(&object.manifest, &object.attributes)?;
     let mut source = RelaySource::new(object.body, end - start, target.checksum_kinds);
     source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
-    let authorizer = access.with_event_kind(EventKind::Copy);
+    let authorizer = access_request.with_event_kind(EventKind::Copy);
     match encryption
         .store(backend, &authorizer, target.destination, &mut source)
         .await
@@ -214,18 +225,20 @@ impl RelaySource {
         }
     }
 
-    /// Returns the read error if one caused the write to fail, and otherwise `error`.
+    /// Returns the cause of a failed write: the read error if reading the source failed, and
+    /// otherwise `error`.
     pub fn root_cause(self, error: WriteError) -> OpError {
         self.read_error.map_or(error.into(), OpError::Read)
     }
 
-    /// Copies the first `max_bytes`, or all data if shorter, out of pipeline memory.
-    async fn prefetch(&mut self, max_bytes: usize) -> Result<(), ReadError> {
-        let max_bytes = usize::try_from(self.size)
+    /// Copies at least the first `prefetch_bytes` (or all data, if there is less) into a heap
+    /// buffer, which releases the GET pipeline's memory.
+    async fn prefetch(&mut self, prefetch_bytes: usize) -> Result<(), ReadError> {
+        let prefetch_bytes = usize::try_from(self.size)
             .unwrap_or(usize::MAX)
-            .min(max_bytes);
-        let mut prefix = Vec::with_capacity(max_bytes);
-        while prefix.len() < max_bytes {
+            .min(prefetch_bytes);
+        let mut prefix = Vec::with_capacity(prefetch_bytes);
+        while prefix.len() < prefetch_bytes {
             let Some(bytes) = self.stream.next().await else {
                 break;
             };
@@ -359,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn copies_queue_with_a_timeout() {
+    async fn queued_copy_times_out_while_limit_is_reached() {
         let limiter = CopyLimiter {
             queue_timeout: Duration::from_millis(50),
             ..CopyLimiter::new(COPY_MEMORY_BYTES)

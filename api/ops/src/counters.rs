@@ -25,30 +25,32 @@ use std::time::Instant;
 pub struct Counters {
     /// Requests by operation and status.
     pub requests: Arc<RequestCounters>,
-    /// Copying request bodies into registered memory, including the client's checksums.
+    /// Time spent copying request bodies into RDMA-registered memory, and computing the checksums
+    /// that the client requested.
     pub receive: Stage,
-    /// Encoding and checksums.
+    /// Time spent on erasure coding and checksum computation.
     pub encode: Stage,
-    /// MD5 hashing, mostly on dedicated threads. Each step hashes several streams in parallel and
-    /// counts once.
+    /// Time spent on MD5 hashing, mostly on dedicated threads. One hashing step processes several
+    /// streams in parallel, and counts as one execution of the stage.
     pub hash: Stage,
     /// Bytes processed by the `hash` stage.
     pub hash_bytes: AtomicU64,
-    /// Bytes that each step hashed per stream, summed over all steps. `hash_bytes` divided by this
-    /// is the average number of parallel streams.
+    /// Bytes hashed per stream, summed over all steps of the `hash` stage. `hash_bytes` divided by
+    /// this value is the average number of streams hashed in parallel.
     pub hash_step_bytes: AtomicU64,
-    /// Time from the end of encoding until 14 shards are durable and the MD5 is computed. For a
-    /// small object, time until it is durable, including the wait for the previous stripe.
+    /// Time from the end of encoding until all 14 shards are durable and the MD5 is computed. For a
+    /// small object that shares a stripe, this is the time until the object is durable, including
+    /// any wait for the previous shared stripe to be written.
     pub fanout: Stage,
-    /// Writing stripes that are shared by small objects.
+    /// Time spent writing stripes that are shared by small objects.
     pub pack: Stage,
-    /// Commits to the metadata service.
+    /// Time spent on commits to the metadata service.
     pub commit: Stage,
-    /// Manifest reads.
+    /// Time spent reading manifests.
     pub lookup: Stage,
-    /// Manifest reads that shared a concurrent identical lookup.
+    /// Manifest reads that reused the result of an identical concurrent lookup.
     pub shared_lookups: AtomicU64,
-    /// Fetching and verifying a stripe's data after the manifest lookup.
+    /// Time spent fetching and verifying a stripe's data, after the manifest lookup.
     pub gather: Stage,
     /// Objects and parts stored.
     pub puts: AtomicU64,
@@ -66,7 +68,8 @@ pub struct Counters {
     pub repacked_objects: AtomicU64,
     /// Shards written to a second disk because the first was slow.
     pub write_hedges: AtomicU64,
-    /// Shards written to a substitute for an absent, failed or slow disk.
+    /// Shards written to a substitute disk, because their assigned disk was unavailable, failed the
+    /// write or was slow.
     pub substitute_writes: AtomicU64,
     /// Extra shard reads issued because a shard read was slow.
     pub read_hedges: AtomicU64,
@@ -81,29 +84,29 @@ pub struct Counters {
     /// Reads that missed the cache and went to the nodes.
     pub cache_misses: AtomicU64,
     /// Cache entries that were found corrupted in memory, and not served.
-    pub cache_damaged: AtomicU64,
-    /// Current size of the cache. This is the only gauge here.
+    pub corrupt_cache_entries: AtomicU64,
+    /// Current size of the cache in bytes. This is the only gauge among these counters.
     pub cache_bytes: AtomicU64,
     /// Object bytes encrypted.
     pub encrypted_bytes: AtomicU64,
     /// Object bytes decrypted.
     pub decrypted_bytes: AtomicU64,
-    /// Encrypted chunks that failed to decrypt, because of corruption or a wrong key. None of their
-    /// data was served.
+    /// Encrypted chunks that failed to decrypt because of corruption or a wrong key. No data from
+    /// these chunks was served.
     pub decryption_failures: AtomicU64,
     /// Requests that nodes rejected because this gateway's cluster map was stale. Each was retried
     /// with a newer map.
     pub stale_map_rejections: AtomicU64,
     /// Requests that timed out waiting for memory.
     pub memory_timeouts: AtomicU64,
-    /// Events accepted by their targets.
+    /// Event notifications that their targets accepted.
     pub events_delivered: AtomicU64,
     /// Failed attempts to deliver an event. Each is retried.
     pub events_failed: AtomicU64,
     /// Shards and bytes by transport.
     pub traffic: TrafficByTransport,
-    /// Requests with an RDMA token in their HTTP headers.
-    pub tokens: Arc<TokenCounters>,
+    /// Counters for HTTP requests whose headers carry an RDMA token.
+    pub tokens: Arc<RdmaTokenCounters>,
     /// Versions and uploads examined by lifecycle scans.
     pub lifecycle_rows: AtomicU64,
     /// Objects that expired.
@@ -145,7 +148,7 @@ impl Counters {
             ("cache_hits", &self.cache_hits),
             ("cache_hit_bytes", &self.cache_hit_bytes),
             ("cache_misses", &self.cache_misses),
-            ("cache_damaged", &self.cache_damaged),
+            ("cache_damaged", &self.corrupt_cache_entries),
             ("cache_bytes", &self.cache_bytes),
             ("encrypted_bytes", &self.encrypted_bytes),
             ("decrypted_bytes", &self.decrypted_bytes),
@@ -157,7 +160,7 @@ impl Counters {
             ("rdma_token_puts", &self.tokens.puts),
             ("rdma_token_gets", &self.tokens.gets),
             ("rdma_token_bytes", &self.tokens.bytes),
-            ("rdma_token_declined", &self.tokens.declined),
+            ("rdma_token_declined", &self.tokens.declined_requests),
             ("rdma_token_failed", &self.tokens.failed),
             ("lifecycle_rows", &self.lifecycle_rows),
             ("lifecycle_objects", &self.lifecycle_objects),
@@ -180,7 +183,7 @@ impl Counters {
         values
     }
 
-    /// Returns the stages in the order of a PUT, followed by those of a GET.
+    /// Returns the PUT stages in pipeline order, followed by the GET stages.
     pub fn stages(&self) -> [(&'static str, &Stage); 7] {
         [
             ("receive", &self.receive),
@@ -196,15 +199,15 @@ impl Counters {
 
 /// Counters for HTTP requests that ask for their body to be transferred by RDMA.
 #[derive(Debug, Default)]
-pub struct TokenCounters {
+pub struct RdmaTokenCounters {
     /// Objects and parts received by RDMA.
     pub puts: AtomicU64,
     /// Objects and ranges sent by RDMA.
     pub gets: AtomicU64,
     /// Bytes transferred in either direction.
     pub bytes: AtomicU64,
-    /// Requests that got a 501, or fell back to an HTTP body.
-    pub declined: AtomicU64,
+    /// Requests that were not served by RDMA: they got a 501, or fell back to an HTTP body.
+    pub declined_requests: AtomicU64,
     /// Transfers that failed.
     pub failed: AtomicU64,
 }
@@ -223,9 +226,9 @@ pub struct Stage {
 impl Stage {
     /// Runs and times synchronous work.
     pub fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        let start = Instant::now();
+        let started_at = Instant::now();
         let result = work();
-        let nanos = start.elapsed().as_nanos() as u64;
+        let nanos = started_at.elapsed().as_nanos() as u64;
         self.add(nanos, nanos);
         result
     }
@@ -248,7 +251,8 @@ impl Stage {
     }
 }
 
-/// A timed future. It is counted only if it completes.
+/// A future whose execution time is added to a stage. Nothing is recorded unless the future
+/// completes.
 pub struct TimedFuture<'a, F> {
     stage: &'a Stage,
     started_at: Option<Instant>,

@@ -5,10 +5,10 @@ use time::format_description::BorrowedFormatItem;
 use time::format_description::well_known::Rfc3339;
 use time::macros::{datetime, format_description};
 
-const HTTP_DATE: &[BorrowedFormatItem<'_>] = format_description!(
+const HTTP_DATE_FORMAT: &[BorrowedFormatItem<'_>] = format_description!(
     "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
 );
-const ISO_DATE: &[BorrowedFormatItem<'_>] =
+const ISO_DATE_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
 /// The latest date with a four-digit year.
 const MAX_DATE: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
@@ -16,14 +16,14 @@ const MAX_DATE: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
 /// Formats milliseconds since the Unix epoch as an HTTP date.
 pub fn http_date(time_ms: u64) -> String {
     datetime_from_ms(time_ms)
-        .format(HTTP_DATE)
+        .format(HTTP_DATE_FORMAT)
         .unwrap_or_default()
 }
 
 /// Formats milliseconds since the Unix epoch as ISO 8601.
 pub fn iso_date(time_ms: u64) -> String {
     datetime_from_ms(time_ms)
-        .format(ISO_DATE)
+        .format(ISO_DATE_FORMAT)
         .unwrap_or_default()
 }
 

@@ -11,16 +11,16 @@ use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{DeleteConditions, EventKind, IndexDone, NewVersion};
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
-/// Maximum number of commands in flight per DeleteObjects request. The metadata service batches
-/// commands that arrive together.
+/// Maximum number of commands in flight per DeleteObjects request. Concurrency helps because the
+/// metadata service batches commands that arrive together.
 const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// An object or version to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
     pub key: ObjectKey,
-    /// The version to delete permanently. `None` deletes the current object; a versioned bucket
-    /// keeps its versions.
+    /// The version to delete permanently. `None` deletes the current object; in a versioned bucket,
+    /// that adds a delete marker and keeps all versions.
     pub version: Option<VersionRef>,
     pub conditions: DeleteConditions,
     /// Whether to bypass governance-mode retention.
@@ -28,7 +28,7 @@ pub struct Deletion {
 }
 
 impl Deletion {
-    /// Deletes the current object without preconditions.
+    /// Returns a deletion of the current object without preconditions.
     pub fn unconditional(key: ObjectKey) -> Self {
         Self {
             key,
@@ -38,7 +38,7 @@ impl Deletion {
         }
     }
 
-    fn to_command(&self, bucket: &AuthorizedBucket, deleted_ms: u64) -> IndexCommand {
+    fn to_command(&self, bucket: &AuthorizedBucket, deleted_at_ms: u64) -> IndexCommand {
         let Self {
             key,
             version,
@@ -56,9 +56,9 @@ impl Deletion {
         } else {
             EventKind::Deleted
         };
-        let notification = bucket.notification(event_kind, &key, deleted_ms);
-        // `DeleteObject` suffices in unversioned buckets, and every cluster feature level supports
-        // it.
+        let notification = bucket.notification(event_kind, &key, deleted_at_ms);
+        // Prefer the simpler `DeleteObject` command, because every cluster feature level supports
+        // it. It suffices only for a plain deletion in an unversioned bucket.
         if notification.is_none()
             && !bucket.has_versions()
             && has_only_object_precondition
@@ -83,7 +83,7 @@ impl Deletion {
             version,
             conditions,
             marker,
-            deleted_ms,
+            deleted_ms: deleted_at_ms,
             bypass_governance,
         }
     }
@@ -103,34 +103,38 @@ pub struct DeleteOutcome {
 /// it to exist.
 pub async fn delete_one(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     deletion: &Deletion,
 ) -> Result<DeleteOutcome, OpError> {
-    let deleted_ms = now_ms();
-    let access = reading::with_conditional_access(
+    let deleted_at_ms = now_ms();
+    let access_request = reading::with_conditional_access(
         backend,
-        access,
+        access_request,
         &deletion.key,
         &deletion.conditions.object,
     )
     .await?;
-    let (access, bypass_governance) =
-        with_governance_bypass(backend, &access, deletion.bypass_governance);
+    let (access_request, bypass_governance) =
+        with_governance_bypass(backend, &access_request, deletion.bypass_governance);
     let deletion = Deletion {
         bypass_governance,
         ..deletion.clone()
     };
-    // Taken from the bucket state against which the command was last authorized.
+    // Records whether the bucket had versions when the command was last built and authorized.
     let has_versions = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
-        deletion.to_command(bucket, deleted_ms)
+        deletion.to_command(bucket, deleted_at_ms)
     };
-    let mut result = backend.commit(&access, &deletion.key, &build_command).await;
+    let mut result = backend
+        .commit(&access_request, &deletion.key, &build_command)
+        .await;
     if matches!(result, Err(OpError::Locked))
-        && wait_if_just_expired(backend, &access, &deletion.key, deletion.version).await
+        && wait_if_just_expired(backend, &access_request, &deletion.key, deletion.version).await
     {
-        result = backend.commit(&access, &deletion.key, &build_command).await;
+        result = backend
+            .commit(&access_request, &deletion.key, &build_command)
+            .await;
     }
     match result? {
         IndexDone::VersionDeleted { id, is_marker } => Ok(DeleteOutcome {
@@ -144,28 +148,29 @@ pub async fn delete_one(
 /// Runs several deletions and returns their results in order. Each is authorized separately.
 pub async fn delete_many(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     deletions: Vec<Deletion>,
 ) -> Vec<Result<DeleteOutcome, OpError>> {
     let delete_futures = deletions.into_iter().map(|deletion| {
         let actions =
             actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
-        let version = deletion.version.map(|version| match version {
+        let version_id = deletion.version.map(|version| match version {
             VersionRef::Null => "null".to_owned(),
             VersionRef::Id(id) => id.to_string(),
         });
-        let access = access
-            .with_separate_audit_entry(version.as_deref())
+        let access_request = access_request
+            .with_separate_audit_entry(version_id.as_deref())
             .for_actions(actions, Some(deletion.key.as_str()));
         let condition_values = [
-            condition_keys::from_version(version.as_deref()),
+            condition_keys::from_version(version_id.as_deref()),
             condition_keys::from_precondition(&deletion.conditions.object),
         ];
-        let access = access.replacing_condition_keys(&["s3:if-match"], condition_values.concat());
+        let access_request =
+            access_request.replacing_condition_keys(&["s3:if-match"], condition_values.concat());
         async move {
-            let outcome = delete_one(backend, &access, &deletion).await;
+            let outcome = delete_one(backend, &access_request, &deletion).await;
             if let (Err(error), Some(request_context)) =
-                (&outcome, access.requester().request_context())
+                (&outcome, access_request.requester().request_context())
             {
                 request_context
                     .trail()

@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
 
-const SOURCE_IP: &str = "aws:SourceIp";
+const SOURCE_IP_KEY: &str = "aws:SourceIp";
 /// Condition keys that only the gateway may set.
 const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
 /// Maximum number of interned action names. A few hundred actions exist.
@@ -28,8 +28,8 @@ pub struct ExplainQuery {
     pub action: String,
     /// Such as `arn:aws:s3:::bucket/key`; `*` if the action has no specific resource.
     pub resource: String,
-    /// The request's condition keys. The time is always the current one, and the source address
-    /// defaults to 127.0.0.1.
+    /// The request's condition keys. The time cannot be set, and is always the current time. The
+    /// source address defaults to 127.0.0.1.
     pub context: Vec<(String, String)>,
 }
 
@@ -38,7 +38,7 @@ pub struct ExplainQuery {
 #[error("{0}")]
 pub struct ExplainError(String);
 
-fn invalid_query(message: impl Into<String>) -> ExplainError {
+fn invalid_query_error(message: impl Into<String>) -> ExplainError {
     ExplainError(message.into())
 }
 
@@ -48,15 +48,15 @@ pub fn validate_condition_key(key: &str) -> Result<(), ExplainError> {
         .iter()
         .any(|reserved_key| reserved_key.eq_ignore_ascii_case(key))
     {
-        return Err(invalid_query(
+        return Err(invalid_query_error(
             "the time cannot be set; the current time is always used",
         ));
     }
     if key.contains(':') {
         return Ok(());
     }
-    Err(invalid_query(format!(
-        "expected a condition key and a value, such as {SOURCE_IP}=10.0.0.1"
+    Err(invalid_query_error(format!(
+        "expected a condition key and a value, such as {SOURCE_IP_KEY}=10.0.0.1"
     )))
 }
 
@@ -71,15 +71,15 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     if !query.action.to_ascii_lowercase().starts_with("s3:") {
         return explain_without_bucket(config, &requester, query);
     }
-    let (addresses, condition_values): (Vec<_>, Vec<_>) = query
+    let (source_ip_values, condition_values): (Vec<_>, Vec<_>) = query
         .context
         .iter()
         .cloned()
-        .partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP));
-    let address = match addresses.last() {
+        .partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP_KEY));
+    let address = match source_ip_values.last() {
         Some((_, address)) => address
             .parse()
-            .map_err(|_| invalid_query(format!("invalid IP address {address}")))?,
+            .map_err(|_| invalid_query_error(format!("invalid IP address {address}")))?,
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
     let request_context = RequestContext::new(Some(address), "explain");
@@ -93,15 +93,17 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
             let (bucket, key) = path
                 .split_once('/')
                 .map_or((path, None), |(bucket, key)| (bucket, Some(key)));
-            let bucket = BucketName::new(bucket)
-                .map_err(|error| invalid_query(format!("invalid bucket name {bucket}: {error}")))?;
-            let action = intern_action(&query.action)
-                .ok_or_else(|| invalid_query(format!("invalid action name {}", query.action)))?;
-            let access = requester
+            let bucket = BucketName::new(bucket).map_err(|error| {
+                invalid_query_error(format!("invalid bucket name {bucket}: {error}"))
+            })?;
+            let action = intern_action(&query.action).ok_or_else(|| {
+                invalid_query_error(format!("invalid action name {}", query.action))
+            })?;
+            let access_request = requester
                 .access_request(bucket, None)
                 .for_actions(&[action], key)
                 .with_condition_keys(condition_values);
-            access
+            access_request
                 .with_object(Some(Attributes::default()))
                 .check(config)
                 .map(drop)
@@ -112,21 +114,22 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     };
     match (request_context.verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
-        (None, Err(AccessError::NoSuchBucket)) => {
-            Err(invalid_query(format!("no such bucket: {}", query.resource)))
-        }
-        (None, _) => Err(invalid_query(format!(
-            "{} is denied everything: its policies cannot be parsed",
+        (None, Err(AccessError::NoSuchBucket)) => Err(invalid_query_error(format!(
+            "the bucket of the resource {} does not exist",
+            query.resource
+        ))),
+        (None, _) => Err(invalid_query_error(format!(
+            "all requests of user {} are denied, because the user's policies cannot be parsed",
             query.user
         ))),
     }
 }
 
-/// Interns an action name, since authorization needs a `&'static str`. Each name is leaked once,
-/// and their number and length are bounded.
+/// Interns an action name, because authorization needs a `&'static str`. Each distinct name is
+/// leaked once. Returns `None` if the name is too long or too many names have been interned.
 fn intern_action(action: &str) -> Option<&'static str> {
-    static INTERNED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut names = INTERNED.lock();
+    static INTERNED_ACTIONS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut names = INTERNED_ACTIONS.lock();
     if let Some(name) = names.get(action) {
         return Some(name);
     }
@@ -146,8 +149,12 @@ fn explain_without_bucket(
     query: &ExplainQuery,
 ) -> Result<Verdict, ExplainError> {
     let identity = requester.identity(config);
-    let identity = identity
-        .map_err(|_| invalid_query(format!("the policies of {} cannot be parsed", query.user)))?;
+    let identity = identity.map_err(|_| {
+        invalid_query_error(format!(
+            "the policies of user {} cannot be parsed",
+            query.user
+        ))
+    })?;
     let mut context = Context::default();
     query
         .context
@@ -179,17 +186,18 @@ fn explain_without_bucket(
     })
 }
 
-/// Returns the enabled access key `name`, or an enabled key of the user with that name.
+/// Returns the record of an enabled access key. `name` is either the access key itself or the name
+/// of a user.
 fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainError> {
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {
         let enabled_user = Some(user).filter(is_enabled);
         return enabled_user
-            .ok_or_else(|| invalid_query(format!("the access key {name} is disabled")));
+            .ok_or_else(|| invalid_query_error(format!("the access key {name} is disabled")));
     }
     let directory = directory(config);
     let Ok(user) = directory.user(name) else {
-        return Err(invalid_query(format!(
+        return Err(invalid_query_error(format!(
             "no user has the name or access key {name}"
         )));
     };
@@ -197,8 +205,8 @@ fn find_enabled_access_key<'a>(config: &'a Config, name: &str) -> Result<&'a Use
         .user_keys(user)
         .filter_map(|key| config.users.get(key.access_key));
     keys.find(is_enabled).ok_or_else(|| {
-        invalid_query(format!(
-            "{name} has no enabled access key, so it cannot make requests"
+        invalid_query_error(format!(
+            "user {name} has no enabled access key, and so cannot make requests"
         ))
     })
 }

@@ -1,6 +1,6 @@
 //! The headers that are stored with an object, and their size limits.
 
-use crate::attributes::{self, is_attribute};
+use crate::attributes::{self, is_attribute_header};
 use crate::rejection::Rejection;
 use tenfour_types::Headers;
 use tenfour_types::limits::HEADERS_BYTES_MAX;
@@ -16,13 +16,16 @@ const STANDARD_HEADERS: [&str; 6] = [
 ];
 /// Prefix of user metadata headers.
 pub const USER_METADATA_PREFIX: &str = "x-amz-meta-";
-/// Maximum total size of user metadata in bytes, counting values and names without the prefix (the
-/// S3 limit).
+/// Maximum total size of user metadata in bytes (the S3 limit). Counts the values, and the names
+/// without their prefix.
 const USER_METADATA_BYTES_MAX: usize = 2 << 10;
 
-/// Whether the lower-case header `name` is stored, as a header or as an attribute.
+/// Whether the header with this lower-case name is stored with an object, either as a header or as
+/// an attribute.
 pub fn is_stored(name: &str) -> bool {
-    name.starts_with(USER_METADATA_PREFIX) || STANDARD_HEADERS.contains(&name) || is_attribute(name)
+    name.starts_with(USER_METADATA_PREFIX)
+        || STANDARD_HEADERS.contains(&name)
+        || is_attribute_header(name)
 }
 
 /// Rejects oversized headers and invalid attributes.
@@ -31,10 +34,10 @@ pub fn validate(headers: &Headers) -> Result<(), Rejection> {
         .0
         .iter()
         .filter_map(|(name, value)| Some((name.strip_prefix(USER_METADATA_PREFIX)?, value)));
-    let user_bytes: usize = user_metadata
+    let user_metadata_bytes: usize = user_metadata
         .map(|(name, value)| name.len() + value.len())
         .sum();
-    if user_bytes > USER_METADATA_BYTES_MAX {
+    if user_metadata_bytes > USER_METADATA_BYTES_MAX {
         let message = format!(
             "Your metadata headers exceed the maximum allowed metadata size of {USER_METADATA_BYTES_MAX} \
              bytes."

@@ -1,13 +1,13 @@
 //! Records when each access key was last used, and for which service.
 //!
-//! A gateway records a key at most every 15 minutes, which limits the precision. The record is an
-//! empty object named after the key, in a bucket that clients cannot address. It is stored in a
-//! metadata group like any other object, which avoids writes to the cluster configuration group
-//! (group 0), whose changes propagate to every gateway.
+//! A gateway records each key's use at most every 15 minutes, which limits the precision. A record
+//! is an empty object named after the key, in a bucket that clients cannot address. As ordinary
+//! objects, the records stay out of metadata group 0, where every change would be sent to every
+//! gateway.
 
 use crate::requester::Requester;
 use crate::transfer::{AccessError, Authorize, AuthorizedBucket};
-use crate::{Backend, IndexGroup, OpError, now_ms};
+use crate::{Backend, GroupSelector, OpError, now_ms};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,14 +22,14 @@ use tokio::sync::Semaphore;
 
 /// The internal bucket for usage records. Ids of client buckets start at 1.
 pub const USAGE_BUCKET: BucketId = BucketId(0);
-/// Minimum interval between records of one key.
+/// Minimum interval between two records of the same key.
 const RECORD_INTERVAL: Duration = Duration::from_mins(15);
 /// Delay before retrying a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent writes.
 const CONCURRENT_WRITES_MAX: usize = 4;
-/// Maximum number of keys tracked. The map is cleared when it is full, so all keys are recorded
-/// again.
+/// Maximum number of keys in `next_write_times`. The map is cleared when it is full, after which
+/// each key is recorded again on its next use.
 const TRACKED_KEYS_MAX: usize = 100_000;
 /// The MD5 of an empty body.
 const EMPTY_ETAG: ETag = ETag {
@@ -58,9 +58,9 @@ pub struct LastUse {
 pub struct KeyUsageRecorder {
     backend: Arc<dyn Backend>,
     region: Arc<str>,
-    /// Earliest time of each key's next write.
+    /// For each access key, the earliest time at which its use may be recorded again.
     next_write_times: Arc<RwLock<HashMap<String, Instant>>>,
-    permits: Arc<Semaphore>,
+    write_permits: Arc<Semaphore>,
 }
 
 impl KeyUsageRecorder {
@@ -70,7 +70,7 @@ impl KeyUsageRecorder {
             backend,
             region: region.into(),
             next_write_times: Arc::default(),
-            permits,
+            write_permits: permits,
         }
     }
 
@@ -108,10 +108,10 @@ impl KeyUsageRecorder {
 
     async fn persist(&self, access_key: String, service: &str) {
         let used_at_ms = now_ms();
-        let Ok(_permit) = self.permits.acquire().await else {
+        let Ok(_permit) = self.write_permits.acquire().await else {
             return;
         };
-        let Ok(key) = ObjectKey::new(&access_key) else {
+        let Ok(object_key) = ObjectKey::new(&access_key) else {
             return;
         };
         let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
@@ -126,7 +126,7 @@ impl KeyUsageRecorder {
                 headers: Headers(headers.into()),
                 body: Body::Extents(Vec::new()),
             };
-            let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+            let (bucket, key, precondition) = (bucket.id, object_key.clone(), Precondition::None);
             IndexCommand::PutObject {
                 bucket,
                 key,
@@ -137,7 +137,7 @@ impl KeyUsageRecorder {
         };
         if let Err(error) = self
             .backend
-            .commit(&KeyUsageAuthorizer, &key, &build_command)
+            .commit(&KeyUsageAuthorizer, &object_key, &build_command)
             .await
         {
             tracing::debug!(%error, "failed to record the last use of an access key; will retry");
@@ -149,14 +149,19 @@ impl KeyUsageRecorder {
 }
 
 /// Returns the last recorded use of a key, or `None` if there is none.
-pub async fn last_use(backend: &dyn Backend, access_key: &str) -> Result<Option<LastUse>, OpError> {
-    let Ok(key) = ObjectKey::new(access_key) else {
+pub async fn fetch_last_use(
+    backend: &dyn Backend,
+    access_key: &str,
+) -> Result<Option<LastUse>, OpError> {
+    let Ok(object_key) = ObjectKey::new(access_key) else {
         return Ok(None);
     };
     let response = backend
-        .query(&KeyUsageAuthorizer, IndexGroup::ForKey(&key), &|_| {
-            last_use_query(&key)
-        })
+        .query(
+            &KeyUsageAuthorizer,
+            GroupSelector::ForKey(&object_key),
+            &|_| last_use_query(&object_key),
+        )
         .await?;
     Ok(parse_last_use(response))
 }
@@ -175,7 +180,7 @@ pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
     let IndexResponse::Object(Some(object)) = response else {
         return None;
     };
-    let header = |name| {
+    let header_value = |name| {
         object
             .manifest
             .headers
@@ -185,8 +190,8 @@ pub fn parse_last_use(response: IndexResponse) -> Option<LastUse> {
     };
     Some(LastUse {
         used_at_ms: object.manifest.modified_ms,
-        service: header(SERVICE_HEADER),
-        region: header(REGION_HEADER),
+        service: header_value(SERVICE_HEADER),
+        region: header_value(REGION_HEADER),
     })
 }
 

@@ -1,13 +1,14 @@
 //! S3 operations, independent of the protocol that carries them: authorization, buckets, listings,
-//! copies and multipart uploads, and the [`audit`] log, [`counters`] and [`trace`]s that all front
-//! ends share.
+//! copies and multipart uploads. The crate also has the [`audit`] log, [`counters`] and [`trace`]s
+//! that all front ends share.
 //!
 //! Start with [`Backend`], the interface between the front ends and the data path, and with
 //! [`transfer`], the types used in that interface. [`requester`] authorizes requests.
 //!
-//! Invariant: the configuration (buckets and users) that authorizes a request is at least as new as
-//! the configuration that its result reflects. Every command and query is reauthorized when a newer
-//! version is seen; [`Backend`] does this for requests to the metadata groups that hold objects.
+//! Invariant: a request is authorized against a configuration (buckets and users) that is at least
+//! as new as the configuration that its result reflects. Every command and query is therefore
+//! authorized again when a newer configuration is seen. [`Backend`] performs this reauthorization
+//! for requests to the metadata groups that hold objects.
 
 pub mod acls;
 pub mod actions;
@@ -71,7 +72,8 @@ use thiserror::Error;
 /// by `tenfour_gateway::Gateway`, and by a reference model in the tests.
 #[async_trait::async_trait]
 pub trait Backend: Send + Sync + 'static {
-    /// Free pipeline memory in bytes. It is queried at startup, when all of it is free.
+    /// Returns the free pipeline memory in bytes. Called at startup, when all of that memory is
+    /// free.
     fn memory_bytes(&self) -> usize {
         usize::MAX
     }
@@ -79,7 +81,7 @@ pub trait Backend: Send + Sync + 'static {
     async fn readiness(&self) -> Result<(), NotReady> {
         Ok(())
     }
-    /// Whether the gateway is shutting down, so that connections should not be kept alive.
+    /// Whether the gateway is shutting down, in which case connections should not be kept alive.
     fn is_draining(&self) -> bool {
         false
     }
@@ -99,7 +101,7 @@ pub trait Backend: Send + Sync + 'static {
     fn encryption_settings(&self) -> EncryptionSettings {
         EncryptionSettings::default()
     }
-    /// Returns the cluster feature level, which all processes of the cluster support.
+    /// Returns the cluster's feature level: the level that all of its processes support.
     fn feature_level(&self) -> Level {
         Level::NEWEST
     }
@@ -107,22 +109,22 @@ pub trait Backend: Send + Sync + 'static {
     fn config(&self) -> Arc<Config>;
     /// Fetches the latest configuration with a linearizable read.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
-    /// Rejects completing an upload to `key` if the new object would exceed an object quota. The
-    /// upload's bytes were already counted with its parts.
-    async fn admit_completion(
+    /// Fails if completing a multipart upload to `key` would exceed a quota on the number of
+    /// objects. Byte quotas are not checked here, because the parts were already counted.
+    async fn check_quota_for_completion(
         &self,
         _authorizer: &dyn Authorize,
         _key: &ObjectKey,
     ) -> Result<(), WriteError> {
         Ok(())
     }
-    /// Waits briefly for the cluster time in the metadata group of `key` to reach the given time.
-    /// Returns whether it did.
+    /// Waits briefly until the cluster time, as seen by the metadata group of `key`, reaches the
+    /// given time. Returns `false` if that time is not reached.
     async fn wait_for_time(
         &self,
         _authorizer: &dyn Authorize,
         _key: &ObjectKey,
-        _at_ms: u64,
+        _time_ms: u64,
     ) -> bool {
         false
     }
@@ -141,39 +143,39 @@ pub trait Backend: Send + Sync + 'static {
         version: Option<VersionRef>,
         range: ReadRange,
     ) -> Result<OpenObject, ReadError>;
-    /// Commits one command to a key's metadata group. If the authorization turns out to be stale,
-    /// `command` is called again with a new id.
+    /// Commits one command to the metadata group of `key`. If the authorization turns out to be
+    /// stale, the command is built again with a new id.
     async fn commit(
         &self,
         authorizer: &dyn Authorize,
         key: &ObjectKey,
-        command: &MakeCommand<'_>,
+        build_command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError>;
-    /// Queries a metadata group. The request is authorized by a configuration at least as new as
-    /// the group's.
+    /// Queries a metadata group. The request is authorized against a configuration that is at least
+    /// as new as the one that the group has seen.
     async fn query(
         &self,
         authorizer: &dyn Authorize,
-        group: IndexGroup<'_>,
-        query: &MakeQuery<'_>,
+        group: GroupSelector<'_>,
+        build_query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError>;
-    /// Returns one page of a listing across all groups, and the newest configuration version seen
-    /// by those groups.
+    /// Returns the newest configuration version that any metadata group has seen, and one page of a
+    /// listing across all those groups.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// Like `list`, for object versions.
     async fn list_versions(
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError>;
-    /// Commits a command to the cluster configuration group (group 0). Returns once every other
-    /// metadata group has committed the resulting fences, which make it reject requests authorized
-    /// against an older configuration.
+    /// Commits a command to metadata group 0, which holds the cluster configuration. Returns once
+    /// every other metadata group has committed the change too, as a fence. From then on, those
+    /// groups reject requests that were authorized against an older configuration.
     async fn commit_cluster_command(
         &self,
         command: ClusterCommand,
     ) -> Result<tenfour_metadata_client::api::cluster::ClusterSuccess, OpError>;
     fn index_groups(&self) -> Vec<MetaGroupId>;
-    /// Returns the length of a day in lifecycle rules.
+    /// Returns the length of a day in lifecycle rules, which tests can shorten.
     fn lifecycle_day(&self) -> Duration {
         lifecycle::DEFAULT_DAY_LENGTH
     }
@@ -195,7 +197,7 @@ pub struct AdminHandles<'a> {
 
 /// Selects the metadata group for a query.
 #[derive(Debug, Clone, Copy)]
-pub enum IndexGroup<'a> {
+pub enum GroupSelector<'a> {
     /// The group that holds this key of the authorized bucket.
     ForKey(&'a ObjectKey),
     Id(MetaGroupId),
@@ -211,7 +213,7 @@ pub enum OpError {
     Read(#[from] ReadError),
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// The cluster configuration group rejected the command.
+    /// Metadata group 0, which holds the cluster configuration, rejected the command.
     #[error(transparent)]
     Cluster(#[from] ClusterRejection),
     /// An object cannot be encrypted or decrypted.
@@ -225,9 +227,10 @@ pub enum OpError {
     #[error("no such key")]
     NoSuchKey,
     /// A retention or legal hold prevents deleting the version or shortening its retention.
-    #[error("the version is locked")]
+    #[error("the object version is locked by a retention period or legal hold")]
     Locked,
-    /// A delete marker has no attributes.
+    /// The operation needs an object's attributes, but the version is a delete marker, which has
+    /// none.
     #[error("the version is a delete marker")]
     IsDeleteMarker,
     #[error("no such upload")]
@@ -256,7 +259,7 @@ pub enum OpError {
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// No response arrived. The operation was applied either completely or not at all.
-    #[error("the outcome is unknown")]
+    #[error("no response from the metadata service; the outcome is unknown")]
     OutcomeUnknown,
 }
 
@@ -282,9 +285,11 @@ impl From<IndexRejection> for OpError {
             IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
             IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
             IndexRejection::PartTooSmall(number) => Self::PartTooSmall(number),
-            // The bucket may reopen, if it turns out not to be empty.
+            // Report a closed bucket as a temporary error, because the bucket is reopened if it
+            // turns out not to be empty.
             IndexRejection::BucketClosed => Self::BucketClosing,
-            // The group has discarded its reply to this command.
+            // The metadata group no longer remembers its reply to this command, so the command may
+            // or may not have been applied.
             IndexRejection::BelowWatermark => Self::OutcomeUnknown,
             other => Self::Metadata(other.to_string()),
         }

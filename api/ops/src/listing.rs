@@ -28,10 +28,10 @@ pub struct PageRequest {
     pub limit: u32,
 }
 
-/// Lists one page. It reflects every PUT that was acknowledged before the call.
+/// Lists one page of keys. The page reflects every PUT that was acknowledged before the call.
 pub async fn list_page(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     page_request: &PageRequest,
 ) -> Result<ListPage, OpError> {
     let limit = page_request
@@ -41,24 +41,24 @@ pub async fn list_page(
         let PageRequest {
             prefix,
             delimiter,
-            start_after: after,
+            start_after,
             ..
         } = page_request.clone();
         backend.list(ListRequest {
             bucket,
             prefix,
             delimiter,
-            after,
+            after: start_after,
             limit,
         })
     };
-    list_authorized(backend, access, limit, fetch_page).await
+    list_authorized(backend, access_request, limit, fetch_page).await
 }
 
 /// Lists one page of versions, starting after `start_after`. `page_request.start_after` is ignored.
 pub async fn list_versions(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     page_request: &PageRequest,
     start_after: Option<(String, Option<VersionRef>)>,
 ) -> Result<VersionPage, OpError> {
@@ -69,23 +69,23 @@ pub async fn list_versions(
         let PageRequest {
             prefix, delimiter, ..
         } = page_request.clone();
-        let after = start_after.clone();
+        let start_after_marker = start_after.clone();
         let request = VersionsRequest {
             bucket,
             prefix,
             delimiter,
-            after,
+            after: start_after_marker,
             limit,
             with_tags: false,
         };
         backend.list_versions(request)
     };
-    list_authorized(backend, access, limit, fetch_page).await
+    list_authorized(backend, access_request, limit, fetch_page).await
 }
 
 async fn list_authorized<P, F>(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     limit: u32,
     fetch_page: impl Fn(BucketId) -> F,
 ) -> Result<P, OpError>
@@ -94,19 +94,20 @@ where
     F: Future<Output = Result<(ConfigVersion, P), OpError>> + Send,
 {
     if limit == 0 {
-        access.check(&*backend.refresh_config().await?)?;
+        access_request.check(&*backend.refresh_config().await?)?;
         return Ok(P::default());
     }
-    access.resolve_bucket(backend).await?;
+    access_request.resolve_bucket(backend).await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.config();
-        let bucket = access.check(&config)?;
+        let bucket = access_request.check(&config)?;
         let (config_version, page) = fetch_page(bucket.id).await?;
         if config_version <= config.version {
             return Ok(page);
         }
         let latest_config = backend.refresh_config().await?;
-        if access.check(&latest_config)?.id == bucket.id && config_version <= latest_config.version
+        if access_request.check(&latest_config)?.id == bucket.id
+            && config_version <= latest_config.version
         {
             return Ok(page);
         }
@@ -116,10 +117,10 @@ where
     ))
 }
 
-/// Encodes a continuation token for the page after `after`.
-pub fn encode_token(after: &str) -> String {
+/// Encodes a continuation token for the page that follows `last_key`.
+pub fn encode_token(last_key: &str) -> String {
     let mut bytes = vec![TOKEN_VERSION];
-    bytes.extend_from_slice(after.as_bytes());
+    bytes.extend_from_slice(last_key.as_bytes());
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
@@ -127,7 +128,7 @@ pub fn encode_token(after: &str) -> String {
 pub fn parse_token(token: &str) -> Option<String> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {
-        Some((&TOKEN_VERSION, after)) => String::from_utf8(after.to_vec()).ok(),
+        Some((&TOKEN_VERSION, key_bytes)) => String::from_utf8(key_bytes.to_vec()).ok(),
         _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! The reasons that a gateway reports at `/-/ready`.
+//! The reasons that a gateway reports at `/-/ready` when it is not ready.
 
 use tenfour_types::MetaGroupId;
 
@@ -11,7 +11,7 @@ pub enum NotReady {
     /// A metadata group is unavailable.
     #[error("metadata group {0} is not responding")]
     Metadata(MetaGroupId),
-    /// The cluster has no placement groups yet.
+    /// The cluster's placement groups have not been created yet.
     #[error("no placement groups exist yet: run `tenfour admin lay-groups` once")]
     NoPlacementGroups,
     /// No placement group is readable.
@@ -22,7 +22,7 @@ pub enum NotReady {
         /// Nodes in the cluster map.
         total: usize,
     },
-    /// The audit log cannot be written, and requests must be logged.
+    /// Audit logging is mandatory, and the audit log cannot be written.
     #[error("{}", crate::audit::UNAVAILABLE_MESSAGE)]
     AuditLog,
 }

@@ -1,5 +1,5 @@
-//! S3 bucket notification configuration: selects the changes that produce events, and their event
-//! targets.
+//! S3 bucket notification configuration: which object changes produce events, and where the events
+//! are sent.
 //!
 //! Invariant: no two rules of a bucket match the same change.
 
@@ -12,7 +12,7 @@ use tenfour_outbound::percent::percent_decode;
 use tenfour_types::ObjectKey;
 use thiserror::Error;
 
-/// Name of the configuration among a bucket's documents.
+/// Key under which the notification configuration is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "notification";
 /// Maximum number of rules per bucket.
 const RULES_MAX: usize = 100;
@@ -77,7 +77,7 @@ pub struct NotificationRules(pub Vec<Rule>);
 pub struct Rule {
     /// Unique within the bucket.
     pub id: String,
-    /// The target's ARN, as built by [`arn`].
+    /// The event target's ARN, as built by [`arn`].
     pub arn: String,
     /// Event names; a trailing `*` matches a whole category.
     pub events: Vec<String>,
@@ -109,16 +109,16 @@ pub enum RuleError {
     TooManyRules,
 }
 
-/// Returns an event target's ARN. It has the form of an SQS queue ARN, because S3 accepts any name
-/// for a queue.
-pub fn arn(target: &str, kind: &str) -> String {
-    format!("arn:tenfour:sqs::{target}:{kind}")
+/// Returns an event target's ARN. The ARN has the form of an SQS queue's, because that form allows
+/// any name.
+pub fn arn(target_name: &str, kind: &str) -> String {
+    format!("arn:tenfour:sqs::{target_name}:{kind}")
 }
 
 /// Returns the target name and kind in an ARN, ignoring the region.
 pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
-    let (_region, target) = arn.strip_prefix("arn:tenfour:sqs:")?.split_once(':')?;
-    target.split_once(':')
+    let (_region, name_and_kind) = arn.strip_prefix("arn:tenfour:sqs:")?.split_once(':')?;
+    name_and_kind.split_once(':')
 }
 
 impl NotificationRules {
@@ -128,9 +128,9 @@ impl NotificationRules {
         Some(settings.memo.get_or_init(|| Self::from_text(text)))
     }
 
-    /// Parses the stored form.
+    /// Parses rules as they are stored in a bucket's settings.
     pub fn from_text(text: &str) -> Self {
-        // Only `to_text` writes this document.
+        // Parsing cannot fail, because only `to_text` writes this document.
         serde_json::from_str(text).unwrap_or_default()
     }
 
@@ -139,11 +139,11 @@ impl NotificationRules {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Returns the rule that matches a change. If no decoded filter matches, filters are compared
-    /// literally, so that rules such as `c++/` that were written without encoding do not lose their
-    /// events.
+    /// Returns the rule that matches a change. The key is first compared with the URL-decoded
+    /// prefixes and suffixes. If no rule matches, the key is compared with their literal text, so
+    /// that a filter written without encoding, such as `c++/`, still produces events.
     pub fn find(&self, kind: EventKind, key: &ObjectKey) -> Option<&Rule> {
-        let matches = |prefix: &str, suffix: &str| {
+        let key_matches = |prefix: &str, suffix: &str| {
             key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix)
         };
         let mut rules = self.0.iter().filter(|rule| {
@@ -153,11 +153,11 @@ impl NotificationRules {
         });
         let decoded_match = rules
             .clone()
-            .find(|rule| matches(&decode_filter(rule.prefix()), &decode_filter(rule.suffix())));
-        decoded_match.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
+            .find(|rule| key_matches(&decode_filter(rule.prefix()), &decode_filter(rule.suffix())));
+        decoded_match.or_else(|| rules.find(|rule| key_matches(rule.prefix(), rule.suffix())))
     }
 
-    /// Performs all of S3's checks, except whether the targets exist.
+    /// Validates the rules as S3 does, but does not check that the targets exist.
     pub fn check(&self) -> Result<(), RuleError> {
         if self.0.len() > RULES_MAX {
             return Err(RuleError::TooManyRules);
@@ -233,7 +233,7 @@ fn decode_filter(filter: &str) -> Cow<'_, str> {
         .map_or(Cow::Borrowed(filter), Cow::Owned)
 }
 
-/// Whether some event matches both names.
+/// Whether two event names, which may end in `*`, match a common event.
 fn events_overlap(first: &str, second: &str) -> bool {
     let covers = |pattern: &str, name: &str| {
         pattern

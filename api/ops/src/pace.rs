@@ -1,5 +1,6 @@
-//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction during a
-//! shortage (while other requests are stalled waiting for memory or connections).
+//! Protection against slow clients: an idle timeout, a minimum transfer rate, and eviction of slow
+//! request bodies during a shortage. A shortage lasts while other requests are stalled waiting for
+//! memory or connections.
 //!
 //! Only time spent waiting for the client counts, not time spent waiting for storage.
 
@@ -12,26 +13,27 @@ use tokio::time::{Instant, timeout};
 
 /// Maximum idle time within a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Waiting time over which the rate is measured. The first window is a grace period.
+/// The transfer rate is measured over windows, each of which ends after this much time spent
+/// waiting for the client. The first window is a grace period.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
-/// Minimum average rate in a window, in bytes per second of waiting.
-const RATE_MIN: u64 = 64 << 10;
+/// Minimum average rate in a window, in bytes per second spent waiting for the client.
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
 /// More lenient limits for object data, which may share a slow link with other transfers.
 const OBJECT_RATE_WINDOW: Duration = Duration::from_secs(60);
-const OBJECT_RATE_MIN: u64 = 1 << 10;
-/// During a shortage, this is both the idle timeout and the waiting time after which the minimum
-/// rate applies.
-const SHORTAGE_GRACE: Duration = Duration::from_secs(2);
+const OBJECT_MIN_BYTES_PER_SECOND: u64 = 1 << 10;
+/// During a shortage, a body is evicted if it is idle for this long, or if it is below the minimum
+/// rate after this much waiting time.
+const SHORTAGE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Interval between eviction checks.
 const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Enforces the limits on one body.
+/// Enforces the idle timeout and the minimum rate on one body.
 pub struct SlowClientGuard {
     idle_timeout: Duration,
-    window: Duration,
-    rate_min: u64,
+    rate_window: Duration,
+    min_bytes_per_second: u64,
     in_grace_period: bool,
-    wait_time: Duration,
+    window_wait_time: Duration,
     window_bytes: u64,
     /// Signals a shortage of the resource that this body holds.
     shortage: Option<Shortage>,
@@ -44,13 +46,13 @@ impl Default for SlowClientGuard {
 }
 
 impl SlowClientGuard {
-    pub fn new(idle_timeout: Duration, window: Duration) -> Self {
+    pub fn new(idle_timeout: Duration, rate_window: Duration) -> Self {
         Self {
             idle_timeout,
-            window,
-            rate_min: RATE_MIN,
+            rate_window,
+            min_bytes_per_second: MIN_BYTES_PER_SECOND,
             in_grace_period: true,
-            wait_time: Duration::ZERO,
+            window_wait_time: Duration::ZERO,
             window_bytes: 0,
             shortage: None,
         }
@@ -68,7 +70,7 @@ impl SlowClientGuard {
     /// Returns a guard with the limits for object data.
     pub fn for_object() -> Self {
         Self {
-            rate_min: OBJECT_RATE_MIN,
+            min_bytes_per_second: OBJECT_MIN_BYTES_PER_SECOND,
             ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_RATE_WINDOW.scaled())
         }
     }
@@ -87,7 +89,7 @@ impl SlowClientGuard {
             ready = timeout(self.idle_timeout, next_data) => ready.ok(),
             () = self.wait_for_eviction(started_at) => None,
         };
-        self.wait_time += started_at.elapsed();
+        self.window_wait_time += started_at.elapsed();
         output
     }
 
@@ -102,25 +104,31 @@ impl SlowClientGuard {
 
     /// Whether there is a shortage, and this body is too slow or has been idle for too long.
     fn should_evict(&self, idle_time: Duration) -> bool {
-        let (total_wait, grace) = (self.wait_time + idle_time, SHORTAGE_GRACE.scaled());
+        let (total_wait, grace_period) = (
+            self.window_wait_time + idle_time,
+            SHORTAGE_GRACE_PERIOD.scaled(),
+        );
         self.shortage.as_ref().is_some_and(Shortage::is_active)
-            && total_wait >= grace
-            && (idle_time >= grace || self.window_bytes < bytes_at_rate(total_wait, self.rate_min))
+            && total_wait >= grace_period
+            && (idle_time >= grace_period
+                || self.window_bytes < bytes_at_rate(total_wait, self.min_bytes_per_second))
     }
 
     /// Records received bytes.
-    pub fn record_received(&mut self, bytes: usize) {
-        self.window_bytes += bytes as u64;
+    pub fn record_received(&mut self, byte_count: usize) {
+        self.window_bytes += byte_count as u64;
     }
 
-    /// Checks the rate at the end of a window, and starts the next one.
+    /// Returns `true` if a window has just ended and its rate was below the minimum, unless that
+    /// window was the grace period. Starts the next window when one ends.
     fn is_too_slow(&mut self) -> bool {
-        if self.wait_time < self.window {
+        if self.window_wait_time < self.rate_window {
             return false;
         }
-        let is_slow = self.window_bytes < bytes_at_rate(self.wait_time, self.rate_min);
+        let is_slow =
+            self.window_bytes < bytes_at_rate(self.window_wait_time, self.min_bytes_per_second);
         let in_grace_period = std::mem::replace(&mut self.in_grace_period, false);
-        (self.wait_time, self.window_bytes) = (Duration::ZERO, 0);
+        (self.window_wait_time, self.window_bytes) = (Duration::ZERO, 0);
         is_slow && !in_grace_period
     }
 }
@@ -145,7 +153,8 @@ impl Shortage {
         self.stalled_waiters.load(Ordering::Relaxed) > 0
     }
 
-    /// Awaits `acquire`, and signals a shortage once that has taken longer than `max_wait`.
+    /// Awaits `acquire`. If that takes longer than `max_wait`, signals a shortage until `acquire`
+    /// completes.
     pub async fn track_wait<T>(&self, max_wait: Duration, acquire: impl Future<Output = T>) -> T {
         let mut acquire = pin!(acquire);
         if let Ok(output) = timeout(max_wait, acquire.as_mut()).await {
@@ -196,36 +205,40 @@ mod tests {
 
     #[test]
     fn shortage_evicts_slow_and_idle_bodies() {
-        let guard_after = |wait_time, bytes, shortage| SlowClientGuard {
-            wait_time,
+        let make_guard = |wait_time, bytes, shortage| SlowClientGuard {
+            window_wait_time: wait_time,
             window_bytes: bytes,
             ..SlowClientGuard::default().with_shortage(shortage)
         };
         let active_shortage = Shortage {
             stalled_waiters: Arc::new(AtomicUsize::new(1)),
         };
-        let grace = SHORTAGE_GRACE.scaled();
-        let typical_link_bytes = bytes_at_rate(grace, 100 << 10);
-        assert!(guard_after(grace, 100_000, active_shortage.clone()).should_evict(Duration::ZERO));
-        assert!(!guard_after(grace / 2, 0, active_shortage.clone()).should_evict(Duration::ZERO));
+        let grace_period = SHORTAGE_GRACE_PERIOD.scaled();
+        let typical_link_bytes = bytes_at_rate(grace_period, 100 << 10);
         assert!(
-            !guard_after(grace, typical_link_bytes, active_shortage.clone())
+            make_guard(grace_period, 100_000, active_shortage.clone()).should_evict(Duration::ZERO)
+        );
+        assert!(
+            !make_guard(grace_period / 2, 0, active_shortage.clone()).should_evict(Duration::ZERO)
+        );
+        assert!(
+            !make_guard(grace_period, typical_link_bytes, active_shortage.clone())
                 .should_evict(Duration::ZERO)
         );
-        assert!(guard_after(Duration::ZERO, 1 << 30, active_shortage).should_evict(grace));
-        assert!(!guard_after(grace, 100_000, Shortage::default()).should_evict(grace));
+        assert!(make_guard(Duration::ZERO, 1 << 30, active_shortage).should_evict(grace_period));
+        assert!(!make_guard(grace_period, 100_000, Shortage::default()).should_evict(grace_period));
     }
 
     #[test]
     fn object_upload_tolerates_slow_link() {
-        let guard_after = |bytes| SlowClientGuard {
-            wait_time: OBJECT_RATE_WINDOW * 2,
+        let make_guard = |bytes| SlowClientGuard {
+            window_wait_time: OBJECT_RATE_WINDOW * 2,
             window_bytes: bytes,
             in_grace_period: false,
             ..SlowClientGuard::for_object()
         };
-        assert!(!guard_after(8 * 120 * 1024).is_too_slow());
-        assert!(guard_after(100_000).is_too_slow());
+        assert!(!make_guard(8 * 120 * 1024).is_too_slow());
+        assert!(make_guard(100_000).is_too_slow());
     }
 
     #[tokio::test]
@@ -247,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn fast_start_does_not_excuse_later_slowness() {
+    async fn client_that_slows_down_after_fast_start_is_dropped() {
         let mut guard = SlowClientGuard::new(Duration::from_secs(9), TICK * 4);
         guard.record_received(1 << 40);
         let mut wait_count = 0;

@@ -1,12 +1,13 @@
-//! Scans all stored policies for statements that can never apply, or that a rename would disable.
+//! Scans all stored policies for statements that can never apply, or that would stop applying if a
+//! principal were renamed.
 
 use crate::requester::{StoredPolicy, directory};
 use tenfour_access::policy::Finding;
 use tenfour_access::{Policy, PolicyError};
 use tenfour_metadata_client::api::Config;
 
-/// Returns the findings in bucket, inline, managed and trust policies, each with a description of
-/// its policy.
+/// Returns the problems found in bucket, inline, managed and trust policies, each with a label that
+/// identifies the policy.
 pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     let directory = directory(config);
     let mut policy_findings = Vec::new();
@@ -23,20 +24,20 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
                 .map(|finding| (policy_label.clone(), finding)),
         );
     }
-    policy_findings.extend(directory.all_findings());
+    policy_findings.extend(directory.lint_all_policies());
     policy_findings
 }
 
-/// Returns a description of a policy whose `Deny` matches `arn` by name only, not by the
-/// principal's unique id, if there is such a policy.
+/// Finds a policy whose `Deny` matches `arn` by name only, not by the principal's unique id.
+/// Returns a label that identifies the policy.
 pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
-    let denies = |policy: Result<Policy, PolicyError>| {
+    let has_unbound_deny = |policy: Result<Policy, PolicyError>| {
         policy.is_ok_and(|policy| policy.has_unbound_deny(arn))
     };
     let bucket = config.buckets.values().find(|bucket| {
         let settings = config.bucket_settings(bucket.id);
         StoredPolicy::from_settings(&settings).is_some_and(|stored_policy| {
-            stored_policy.ids.is_empty() && denies(stored_policy.parse())
+            stored_policy.ids.is_empty() && has_unbound_deny(stored_policy.parse())
         })
     });
     bucket
@@ -45,7 +46,7 @@ pub fn find_unbound_deny(config: &Config, arn: &str) -> Option<String> {
             let directory = directory(config);
             let role = directory
                 .roles()
-                .find(|role| role.trust_ids.is_empty() && denies(role.trust_policy()))?;
+                .find(|role| role.trust_ids.is_empty() && has_unbound_deny(role.trust_policy()))?;
             Some(format!("trust policy of role {}", role.entity.name))
         })
 }

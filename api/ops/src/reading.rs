@@ -6,11 +6,11 @@
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, PreconditionOutcome};
 use crate::encryption::{ReadScope, unlock};
-use crate::requester::{AccessRequest, LookupAccess};
+use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{
     AccessError, Authorize as _, AuthorizedBucket, OpenObject, ReadError, ReadRange,
 };
-use crate::{Backend, IndexGroup, OpError};
+use crate::{Backend, GroupSelector, OpError};
 use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_kms::CustomerKey;
@@ -49,9 +49,9 @@ pub struct ObjectMetadata {
 
 impl ObjectMetadata {
     /// Removes the attributes that the requester may not see.
-    pub fn visible_to(self, access: &AccessRequest, config: &Config) -> Self {
+    pub fn filter_for_requester(self, access_request: &AccessRequest, config: &Config) -> Self {
         Self {
-            attributes: access
+            attributes: access_request
                 .visible_attributes(config, &self.attributes)
                 .into_owned(),
             ..self
@@ -80,18 +80,19 @@ impl ReadRequest {
     pub async fn get(
         &self,
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
-        self.open(backend, access, key, (self.range, ReadRange::All))
+        self.open(backend, access_request, key, (self.range, ReadRange::All))
             .await
     }
 
-    /// Opens an object for its metadata. A range is passed to the pipeline only to locate a part.
+    /// Opens an object to read only its metadata. The requested range is ignored unless it is a
+    /// part number.
     pub async fn head(
         &self,
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
     ) -> Result<ReadOutcome, OpError> {
         let range = if matches!(self.range, ReadRange::Part(_)) {
@@ -99,15 +100,16 @@ impl ReadRequest {
         } else {
             ReadRange::Head
         };
-        self.open(backend, access, key, (range, ReadRange::Head))
+        self.open(backend, access_request, key, (range, ReadRange::Head))
             .await
     }
 
-    /// Opens the first of the two ranges, or the second if `If-Range` does not match.
+    /// Opens the object with the range `ranges.0`, or with the fallback range `ranges.1` if
+    /// `If-Range` does not match.
     async fn open(
         &self,
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
         ranges: (ReadRange, ReadRange),
     ) -> Result<ReadOutcome, OpError> {
@@ -117,16 +119,17 @@ impl ReadRequest {
             _ => ReadScope::Bytes,
         };
         let customer_key = self.customer_key.as_ref();
-        let not_modified = |object| {
+        let not_modified_outcome = |object| {
             ReadOutcome::NotModified(
-                ObjectMetadata::from_open_object(object).visible_to(access, &backend.config()),
+                ObjectMetadata::from_open_object(object)
+                    .filter_for_requester(access_request, &backend.config()),
             )
         };
-        match open(backend, access, key, self.version, ranges.0).await {
+        match open(backend, access_request, key, self.version, ranges.0).await {
             Ok(mut object) => {
-                unlock(backend, access, &mut object, customer_key, scope).await?;
+                unlock(backend, access_request, &mut object, customer_key, scope).await?;
                 if self.is_not_modified(&object.manifest)? {
-                    return Ok(not_modified(object));
+                    return Ok(not_modified_outcome(object));
                 }
                 if self.range_applies(&object.manifest) {
                     return Ok(ReadOutcome::Open(self.range, object));
@@ -134,17 +137,17 @@ impl ReadRequest {
             }
             Err(error @ (ReadError::InvalidRange { .. } | ReadError::NoSuchPart)) => {
                 let mut head_object =
-                    open(backend, access, key, self.version, ReadRange::Head).await?;
+                    open(backend, access_request, key, self.version, ReadRange::Head).await?;
                 unlock(
                     backend,
-                    access,
+                    access_request,
                     &mut head_object,
                     customer_key,
                     ReadScope::Metadata,
                 )
                 .await?;
                 if self.is_not_modified(&head_object.manifest)? {
-                    return Ok(not_modified(head_object));
+                    return Ok(not_modified_outcome(head_object));
                 }
                 if self.range_applies(&head_object.manifest) {
                     return Err(error.into());
@@ -152,10 +155,10 @@ impl ReadRequest {
             }
             Err(error) => return Err(error.into()),
         }
-        let mut object = open(backend, access, key, self.version, ranges.1).await?;
-        unlock(backend, access, &mut object, customer_key, scope).await?;
+        let mut object = open(backend, access_request, key, self.version, ranges.1).await?;
+        unlock(backend, access_request, &mut object, customer_key, scope).await?;
         if self.is_not_modified(&object.manifest)? {
-            return Ok(not_modified(object));
+            return Ok(not_modified_outcome(object));
         }
         Ok(ReadOutcome::Open(ReadRange::All, object))
     }
@@ -176,109 +179,116 @@ impl ReadRequest {
     }
 }
 
-/// Authorizes a read and opens the object. A requester that may not list the bucket gets access
-/// denied for missing keys.
+/// Authorizes a read and opens the object. If the key is missing and the requester may not list the
+/// bucket, the error is `AccessDenied`.
 pub async fn open(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
     range: ReadRange,
 ) -> Result<OpenObject, ReadError> {
-    let mut access = with_object_state(backend, access, key, version).await?;
-    let mut result = backend.get(&*access, key, version, range).await;
-    // A newer policy depends on the object's attributes, so look them up and retry.
-    if result.is_err() && access.depends_on_object(&backend.config()) {
-        access = Cow::Owned(
-            with_object_state(backend, &access, key, version)
+    let mut access_request = with_object_state(backend, access_request, key, version).await?;
+    let mut result = backend.get(&*access_request, key, version, range).await;
+    // The policies may have changed during the read. If they now depend on the object's attributes,
+    // look up the attributes and retry.
+    if result.is_err() && access_request.depends_on_object(&backend.config()) {
+        access_request = Cow::Owned(
+            with_object_state(backend, &access_request, key, version)
                 .await?
                 .into_owned(),
         );
-        result = backend.get(&*access, key, version, range).await;
+        result = backend.get(&*access_request, key, version, range).await;
     }
     let object = result.map_err(|error| {
-        if must_hide_absence(backend, &access, key, &error) {
-            access_denied()
+        if must_hide_absence(backend, &access_request, key, &error) {
+            access_denied_error()
         } else {
             error
         }
     })?;
     // The object may have been replaced since its attributes were looked up.
-    if access.is_stale_for(&object.attributes) {
-        access
+    if access_request.is_stale_for(&object.attributes) {
+        access_request
             .with_object(Some(object.attributes.clone()))
             .check(&backend.config())?;
     }
     Ok(object)
 }
 
-/// Authorizes a request before its body is read, looking up the object if the decision depends on
-/// it. The returned request includes that object state.
-pub async fn authorize_early(
+/// Authorizes a request before its body is read. If the decision depends on the object's
+/// attributes, looks them up and attaches them to the returned request.
+pub async fn authorize_before_body(
     backend: &dyn Backend,
-    access: AccessRequest,
+    access_request: AccessRequest,
     key: Option<&ObjectKey>,
     version: Option<VersionRef>,
 ) -> Result<AccessRequest, OpError> {
     let Some(key) = key else {
-        access.resolve_bucket(backend).await?;
-        return Ok(access);
+        access_request.resolve_bucket(backend).await?;
+        return Ok(access_request);
     };
-    let mut access = with_object_state(backend, &access, key, version)
+    let mut access_request = with_object_state(backend, &access_request, key, version)
         .await?
         .into_owned();
-    let mut result = access.resolve_bucket(backend).await;
-    if result.is_err() && access.depends_on_object(&backend.config()) {
-        access = with_object_state(backend, &access, key, version)
+    let mut result = access_request.resolve_bucket(backend).await;
+    if result.is_err() && access_request.depends_on_object(&backend.config()) {
+        access_request = with_object_state(backend, &access_request, key, version)
             .await?
             .into_owned();
-        result = access.resolve_bucket(backend).await;
+        result = access_request.resolve_bucket(backend).await;
     }
-    result.map(|_| access)
+    result.map(|_| access_request)
 }
 
 /// Adds the permission that a conditional write or delete needs. `If-Match` reveals the object's
 /// ETag, so it requires `s3:GetObject`.
 pub async fn with_conditional_access(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     precondition: &Precondition,
 ) -> Result<AccessRequest, OpError> {
     if !matches!(precondition, Precondition::Match(_)) {
-        return Ok(access.clone());
+        return Ok(access_request.clone());
     }
     // Authorize the write first, because the audit log records a request under the first action
-    // that was authorized.
-    access.resolve_bucket(backend).await?;
-    let read_access = authorize_early(
+    // that is checked.
+    access_request.resolve_bucket(backend).await?;
+    let read_request = authorize_before_body(
         backend,
-        access.for_actions(&[GET_OBJECT], Some(key.as_str())),
+        access_request.for_actions(&[GET_OBJECT], Some(key.as_str())),
         Some(key),
         None,
     )
     .await?;
-    // Attach the attributes now: the commit is reauthorized, and cannot look up the object if a
-    // newer policy depends on its tags.
-    Ok(access.with_prerequisite(read_access.with_object(read_access.object_attributes().cloned())))
+    // The request is authorized again at commit, when the object cannot be looked up. A new policy
+    // may depend on the object's tags by then, so attach the object's attributes now.
+    Ok(access_request
+        .with_prerequisite(read_request.with_object(read_request.object_attributes().cloned())))
 }
 
-fn access_denied() -> ReadError {
+fn access_denied_error() -> ReadError {
     AccessError::Denied.into()
 }
 
 /// Attaches the object's attributes to the request if the decision depends on them.
 pub(super) async fn with_object_state<'a>(
     backend: &dyn Backend,
-    access: &'a AccessRequest,
+    access_request: &'a AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> Result<Cow<'a, AccessRequest>, ReadError> {
-    if !access.depends_on_object(&backend.config()) {
-        return Ok(Cow::Borrowed(access));
+    if !access_request.depends_on_object(&backend.config()) {
+        return Ok(Cow::Borrowed(access_request));
     }
     let attributes = match backend
-        .get(&LookupAccess(access), key, version, ReadRange::Head)
+        .get(
+            &LookupAuthorizer(access_request),
+            key,
+            version,
+            ReadRange::Head,
+        )
         .await
     {
         Ok(object) => Some(object.attributes),
@@ -287,13 +297,14 @@ pub(super) async fn with_object_state<'a>(
         }
         Err(error) => return Err(error),
     };
-    Ok(Cow::Owned(access.with_object(attributes)))
+    Ok(Cow::Owned(access_request.with_object(attributes)))
 }
 
-/// Whether `error` would reveal a missing key or version to a requester that may not list them.
+/// Whether `error` would reveal that a key or version is missing to a requester that may not list
+/// the bucket's keys or versions.
 fn must_hide_absence(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     error: &ReadError,
 ) -> bool {
@@ -310,21 +321,22 @@ fn must_hide_absence(
         } => LIST_VERSIONS,
         _ => return false,
     };
-    // Either kind of listing would reveal the absence: one with the key as its prefix, or one of
-    // the whole bucket.
-    let bucket_listing = access
+    // The requester may learn that the key is missing if it may list either the whole bucket, or
+    // the key as a prefix.
+    let bucket_list_request = access_request
         .for_actions(&[action], None)
         .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
-    let prefix_listing =
-        bucket_listing.with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
+    let prefix_list_request = bucket_list_request
+        .with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
     let config = backend.config();
-    !prefix_listing.is_allowed(&config) && bucket_listing.check(&config).is_err()
+    !prefix_list_request.is_allowed(&config) && bucket_list_request.check(&config).is_err()
 }
 
-/// Applies `must_hide_absence` to the error of an operation that changes an object.
+/// For an operation that modifies an object, replaces a not-found error with `AccessDenied` if the
+/// requester must not learn that the object is missing.
 pub(super) fn hide_absence(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     error: OpError,
 ) -> OpError {
@@ -333,21 +345,21 @@ pub(super) fn hide_absence(
         OpError::Read(ReadError::NoSuchVersion) => ReadError::NoSuchVersion,
         _ => return error,
     };
-    if must_hide_absence(backend, access, key, &read_error) {
-        access_denied().into()
+    if must_hide_absence(backend, access_request, key, &read_error) {
+        access_denied_error().into()
     } else {
         error
     }
 }
 
-/// Lists the parts of a previously opened version, starting after part `after`. Fails with
-/// `NoSuchKey` if the version is gone.
+/// Lists the parts of a previously opened version, starting after `part_number_marker`. Fails with
+/// `NoSuchKey` if the version no longer exists.
 pub async fn list_parts(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     (version, version_id): (CommandId, VersionId),
-    after_part: u32,
+    part_number_marker: u32,
     limit: u32,
 ) -> Result<PartPage, OpError> {
     let build_query = |bucket: &AuthorizedBucket| {
@@ -357,12 +369,12 @@ pub async fn list_parts(
             key,
             version,
             id: version_id,
-            after: after_part,
+            after: part_number_marker,
             limit,
         }
     };
     match backend
-        .query(access, IndexGroup::ForKey(key), &build_query)
+        .query(access_request, GroupSelector::ForKey(key), &build_query)
         .await?
     {
         IndexResponse::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),

@@ -2,8 +2,8 @@
 //! this mapping.
 //!
 //! An unknown outcome is `InternalError` (HTTP 500), not `ServiceUnavailable`: S3 clients retry
-//! both, but 503 would wrongly claim that nothing was done. Errors with `retry-after` had no
-//! effect.
+//! both, but 503 would wrongly claim that nothing was done. An error with a `retry-after` header
+//! means that the request had no effect.
 
 use crate::OpError;
 use crate::dates::http_date;
@@ -32,7 +32,8 @@ impl Rejection {
     /// Creates an error with S3's standard HTTP status for `code`.
     pub fn new(code: impl Into<Cow<'static, str>>, message: impl Into<Cow<'static, str>>) -> Self {
         let (code, mut message) = (code.into(), message.into());
-        // Messages quote the request, and clients cannot parse XML with these characters.
+        // A message may quote the request. Escape the characters that would make the XML response
+        // unparsable.
         if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {
             message = Cow::Owned(escape_unprintable(&message).into_owned());
         }
@@ -82,10 +83,10 @@ impl Rejection {
 impl From<Rejection> for native::Refusal {
     fn from(error: Rejection) -> Self {
         let mut message = error.message.into_owned();
-        let end = (0..=MESSAGE_BYTES_MAX.min(message.len()))
+        let truncated_len = (0..=MESSAGE_BYTES_MAX.min(message.len()))
             .rev()
             .find(|offset| message.is_char_boundary(*offset));
-        message.truncate(end.unwrap_or(0));
+        message.truncate(truncated_len.unwrap_or(0));
         Self {
             code: error.code.into_owned(),
             message,
@@ -106,7 +107,7 @@ fn rejection_with_status(
     Rejection::new(code, message).with_status(status)
 }
 
-fn unavailable(reason: &str) -> Rejection {
+fn service_unavailable_error(reason: &str) -> Rejection {
     let message = format!("{reason}. Nothing was changed; try again shortly.");
     rejection("ServiceUnavailable", message)
         .with_header("retry-after", "1")
@@ -117,7 +118,7 @@ fn unavailable(reason: &str) -> Rejection {
 pub fn slow_down() -> Rejection {
     rejection(
         "SlowDown",
-        "Too many requests are waiting for memory. Please reduce your request rate.",
+        "The gateway is overloaded: too many requests are waiting for memory. Please reduce your request rate.",
     )
     .with_header("retry-after", "1")
     .with_retry(Retry::Later)
@@ -173,20 +174,23 @@ fn outcome_unknown() -> Rejection {
 impl From<KeyError> for Rejection {
     fn from(error: KeyError) -> Self {
         match error {
-            // Operators see this error in the gateway's log and in `tenfour status`.
+            // No need to log here: the gateway's log and `tenfour status` already report this
+            // problem to operators.
             KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
                 rejection("NotImplemented", error.to_string())
             }
-            KeyError::NoSuchKey(id) => rejection_with_status(
+            KeyError::NoSuchKey(key_id) => rejection_with_status(
                 "KMS.NotFoundException",
                 400,
-                format!("Key '{id}' does not exist"),
+                format!("Key '{key_id}' does not exist"),
             ),
-            KeyError::Disabled(id) => {
-                rejection_with_status("KMS.DisabledException", 400, format!("{id} is disabled."))
-            }
+            KeyError::Disabled(key_id) => rejection_with_status(
+                "KMS.DisabledException",
+                400,
+                format!("Key '{key_id}' is disabled."),
+            ),
             KeyError::Denied(_) => rejection("AccessDenied", format!("Access Denied: {error}")),
-            KeyError::Unavailable(_) => unavailable(&error.to_string()),
+            KeyError::Unavailable(_) => service_unavailable_error(&error.to_string()),
             KeyError::WrongCustomerKey => {
                 let message = "Access Denied: Requests specifying Server Side Encryption with Customer \
                      provided keys must provide the correct secret key.";
@@ -276,7 +280,7 @@ impl From<WriteError> for Rejection {
             WriteError::Overloaded => slow_down(),
             WriteError::Unavailable(_)
             | WriteError::Metadata(_)
-            | WriteError::EncryptionChanged => unavailable(&error.to_string()),
+            | WriteError::EncryptionChanged => service_unavailable_error(&error.to_string()),
             WriteError::OutcomeUnknown => outcome_unknown(),
         }
     }
@@ -303,7 +307,9 @@ impl From<ReadError> for Rejection {
                 "The requested partnumber is not satisfiable",
             ),
             ReadError::Overloaded => slow_down(),
-            ReadError::Unavailable(_) | ReadError::Metadata(_) => unavailable(&error.to_string()),
+            ReadError::Unavailable(_) | ReadError::Metadata(_) => {
+                service_unavailable_error(&error.to_string())
+            }
             ReadError::Undecryptable(_) => rejection("InternalError", error.to_string()),
         }
     }
@@ -380,9 +386,9 @@ impl From<OpError> for Rejection {
                     .with_header("x-amz-delete-marker", "true")
             }
             OpError::PreconditionFailed => precondition_failed(),
-            OpError::InvalidPart(number) => {
+            OpError::InvalidPart(part_number) => {
                 let message = format!(
-                    "Part {number} could not be found. It may not have been uploaded, or its \
+                    "Part {part_number} could not be found. It may not have been uploaded, or its \
                      entity tag or checksum does not match."
                 );
                 rejection("InvalidPart", message)
@@ -392,9 +398,9 @@ impl From<OpError> for Rejection {
                      specified in order by part number.";
                 rejection("InvalidPartOrder", message)
             }
-            OpError::PartTooSmall(number) => {
+            OpError::PartTooSmall(part_number) => {
                 let message = format!(
-                    "Your proposed upload is smaller than the minimum allowed size: part {number}."
+                    "Your proposed upload is smaller than the minimum allowed size: part {part_number}."
                 );
                 rejection("EntityTooSmall", message)
             }
@@ -406,7 +412,7 @@ impl From<OpError> for Rejection {
             OpError::Invalid(reason) => rejection("InvalidRequest", reason),
             OpError::LevelTooLow(reason) => rejection("NotImplemented", reason),
             OpError::Metadata(reason) => {
-                unavailable(&format!("The metadata service is unavailable: {reason}"))
+                service_unavailable_error(&format!("The metadata service is unavailable: {reason}"))
             }
             OpError::OutcomeUnknown => outcome_unknown(),
         }

@@ -2,8 +2,8 @@
 //!
 //! `tenfour_access` evaluates the requester's policies, the bucket policy and the ACLs. Users own
 //! the buckets that they create, and may perform any action on those buckets that is not explicitly
-//! denied; root may do everything. The decision is bound to the secret that signed the request, so
-//! a request signed with a replaced secret is denied as soon as the newer configuration is seen.
+//! denied. Root may do everything. Authorization also compares the secret that signed the request
+//! with the gateway's configuration, so a request is denied once that secret has been replaced.
 
 mod access_request;
 mod bucket_policies;
@@ -12,9 +12,9 @@ mod probe;
 mod stored_policy;
 mod trail;
 
-pub use access_request::{AccessRequest, LookupAccess};
-pub use bucket_policies::{PUBLIC_ACCESS_DOCUMENT, PublicAccess};
-pub use log_delivery::LogDelivery;
+pub use access_request::{AccessRequest, LookupAuthorizer};
+pub use bucket_policies::{PUBLIC_ACCESS_DOCUMENT, PublicAccessBlock};
+pub use log_delivery::LogDeliveryDecision;
 pub use probe::Probe;
 pub use stored_policy::{POLICY_DOCUMENT, StoredPolicy};
 pub use trail::{AuditTrail, Entry, Verdict};
@@ -35,7 +35,7 @@ use tenfour_types::BucketName;
 
 /// Supplies a request's condition keys. Called only if policies apply.
 pub trait ConditionSource: Send + Sync {
-    fn add_to(&self, context: &mut Context);
+    fn add_to_context(&self, context: &mut Context);
 }
 
 /// An authenticated or anonymous requester.
@@ -46,8 +46,8 @@ pub struct Requester {
     secret_key: Arc<str>,
     request_context: Option<RequestContext>,
     session: Option<Arc<Session>>,
-    /// Condition keys for all of this requester's decisions, overriding keys derived from the
-    /// request's headers.
+    /// Condition keys that apply to all of this requester's authorization decisions. These override
+    /// keys derived from the request's headers.
     condition_values: Vec<Arc<[ConditionValue]>>,
 }
 
@@ -69,10 +69,10 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
-    pub fn new(address: Option<IpAddr>, id: &str) -> Self {
+    pub fn new(client_ip: Option<IpAddr>, id: &str) -> Self {
         let id = id.into();
         Self {
-            address,
+            address: client_ip,
             is_tls: false,
             tls_version: None,
             region: None,
@@ -103,17 +103,17 @@ impl RequestContext {
         let _ = self.condition_source.set(Box::new(condition_source));
     }
 
-    /// Records a decision for the audit log.
+    /// Records an authorization decision for the audit log.
     pub fn record_verdict(&self, verdict: Verdict) {
         self.trail.record(verdict);
     }
 
-    /// Returns the first decision, if any.
+    /// Returns the request's first authorization decision, if any.
     pub fn verdict(&self) -> Option<Verdict> {
         self.trail.first().map(|entry| entry.verdict)
     }
 
-    /// Returns all decisions so far.
+    /// Returns all authorization decisions made for the request so far.
     pub fn trail(&self) -> &AuditTrail {
         &self.trail
     }
@@ -126,16 +126,17 @@ impl RequestContext {
         }
     }
 
-    /// Whether the audit trail already has this decision. Used to skip duplicates: a request is
-    /// reauthorized for each newer configuration, usually with the same result.
+    /// Whether the audit trail already has this decision. Duplicates are common, because a request
+    /// is authorized again whenever the configuration changes.
     fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
 }
 
-/// Returns the IAM directory for `config`, derived incrementally from an earlier one.
+/// Returns the IAM directory for `config`. It is built incrementally, by applying the changed users
+/// and documents to the directory of an earlier configuration.
 pub fn directory(config: &Config) -> Arc<Directory> {
-    config.derive(|previous: &Arc<Directory>, previous_config| {
+    config.derive(|previous_directory: &Arc<Directory>, previous_config| {
         let changed_keys = previous_config.users.diff(&config.users);
         let mut changed_keys = changed_keys
             .map(|(access_key, _, user)| (access_key.as_str(), user.map(to_credential)))
@@ -148,9 +149,9 @@ pub fn directory(config: &Config) -> Arc<Directory> {
             .map(|(name, _, text)| (name.as_str(), text.map(String::as_str)))
             .peekable();
         if changed_keys.peek().is_none() && changed_documents.peek().is_none() {
-            return Arc::clone(previous);
+            return Arc::clone(previous_directory);
         }
-        Arc::new(previous.with_updates(changed_keys, changed_documents))
+        Arc::new(previous_directory.with_updates(changed_keys, changed_documents))
     })
 }
 
@@ -224,7 +225,7 @@ impl Requester {
         self
     }
 
-    /// Attaches the session of a verified token, if it belongs to this access key.
+    /// Attaches the session of a verified token, unless the session belongs to another access key.
     pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
         self.session = session
             .filter(|session| session.access_key == self.access_key)
@@ -280,7 +281,7 @@ impl Requester {
         identity.ok_or(AccessError::Denied)
     }
 
-    /// Starts an access request for a bucket.
+    /// Creates this requester's access request for a bucket.
     pub fn access_request(
         &self,
         bucket: BucketName,
@@ -290,8 +291,8 @@ impl Requester {
     }
 
     /// Authorizes an action that no bucket policy governs, such as listing buckets, and returns the
-    /// identity. Users that have an owner id (those that can own buckets) are allowed unless a
-    /// policy denies it.
+    /// identity. Users that can own buckets (those with an owner id) are allowed unless a policy
+    /// denies the action.
     pub fn authorize(
         &self,
         config: &Config,
@@ -318,7 +319,8 @@ impl Requester {
     }
 
     /// Authorizes the use of an encryption key by policies alone: bucket ownership grants no access
-    /// to keys. Only denials are audited, since the request's own action is the read or write.
+    /// to keys. Only denials are audited, so that an allowed request is logged under its S3 action
+    /// rather than under the KMS action.
     pub fn authorize_key_use(
         &self,
         config: &Config,
@@ -405,7 +407,7 @@ impl Requester {
     }
 
     /// Builds the condition keys that do not depend on the action. Keys that describe the principal
-    /// are supplied during evaluation.
+    /// are added later, during policy evaluation.
     fn condition_context(&self, config: &Config, identity: &Identity) -> Context {
         let mut context = base_context();
         if let Some(session) = &self.session {
@@ -436,7 +438,7 @@ impl Requester {
                 context.add("aws:RequestedRegion", &**region);
             }
             if let Some(condition_source) = request_context.condition_source.get() {
-                condition_source.add_to(&mut context);
+                condition_source.add_to_context(&mut context);
             }
         }
         self.condition_values

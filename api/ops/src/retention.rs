@@ -2,7 +2,7 @@
 
 use crate::actions::BYPASS_GOVERNANCE;
 use crate::rejection::Rejection;
-use crate::requester::{AccessRequest, LookupAccess};
+use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{AccessError, Authorize as _, ReadRange};
 use crate::{Backend, OpError, amend, attributes, now_ms, reading};
 use tenfour_metadata_client::api::Config;
@@ -12,13 +12,13 @@ use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 /// Rejects object lock headers that are invalid for the new version.
 pub async fn validate_lock_headers(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     headers: &Headers,
 ) -> Result<(), Rejection> {
-    if !attributes::requests_lock(headers) {
+    if !attributes::requests_object_lock(headers) {
         return Ok(());
     }
-    require_object_lock(backend, access).await?;
+    require_object_lock(backend, access_request).await?;
     attributes::parse_attributes(headers)?
         .retention
         .map_or(Ok(()), require_future_date)
@@ -27,11 +27,11 @@ pub async fn validate_lock_headers(
 /// Fails if the bucket does not have object lock enabled.
 pub async fn require_object_lock(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
 ) -> Result<(), OpError> {
     let has_lock = |config: &Config| -> Result<bool, AccessError> {
         Ok(config
-            .bucket_settings(access.check(config)?.id)
+            .bucket_settings(access_request.check(config)?.id)
             .object_lock
             .is_some())
     };
@@ -44,37 +44,41 @@ pub async fn require_object_lock(
     ))
 }
 
-/// Returns the request to authorize, and whether it bypasses governance retention. If the requester
-/// lacks the bypass permission, the request proceeds without the bypass. Otherwise the permission
-/// becomes required, so revoking it mid-request fails the request.
+/// Adds the governance bypass permission to the required actions, if the bypass was requested and
+/// the requester has that permission. The request then fails if the permission is revoked before it
+/// commits. A requester without the permission proceeds without the bypass.
+///
+/// Returns the request to authorize, and whether the bypass applies.
 pub fn with_governance_bypass(
     backend: &dyn Backend,
-    access: &AccessRequest,
-    is_requested: bool,
+    access_request: &AccessRequest,
+    is_bypass_requested: bool,
 ) -> (AccessRequest, bool) {
-    if is_requested && access.also_allows(&backend.config(), BYPASS_GOVERNANCE) {
-        return (access.with_required_action(BYPASS_GOVERNANCE), true);
+    if is_bypass_requested && access_request.also_allows(&backend.config(), BYPASS_GOVERNANCE) {
+        return (access_request.with_required_action(BYPASS_GOVERNANCE), true);
     }
-    (access.clone(), false)
+    (access_request.clone(), false)
 }
 
 /// Sets or removes the retention of a version. `is_bypass_requested` is the request's
 /// `x-amz-bypass-governance-retention`.
 pub async fn set_retention(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     mut version: Option<VersionRef>,
     retention: Option<Retention>,
     is_bypass_requested: bool,
 ) -> Result<(), OpError> {
-    let (access, bypass_governance) = with_governance_bypass(backend, access, is_bypass_requested);
-    // The metadata service accepts any stricter retention. But changing GOVERNANCE to COMPLIANCE
-    // rules out any later bypass, so S3 requires the bypass permission for that change.
+    let (access_request, bypass_governance) =
+        with_governance_bypass(backend, access_request, is_bypass_requested);
+    // S3 requires the bypass permission to change GOVERNANCE to COMPLIANCE, because that change
+    // rules out any later bypass. Check this here, because the metadata service accepts any
+    // stricter retention.
     if !bypass_governance
         && retention.is_some_and(|new_retention| new_retention.mode == RetentionMode::Compliance)
     {
-        let object = reading::open(backend, &access, key, version, ReadRange::Head).await?;
+        let object = reading::open(backend, &access_request, key, version, ReadRange::Head).await?;
         let is_active_governance = |old_retention: Retention| {
             old_retention.mode == RetentionMode::Governance && old_retention.until_ms > now_ms()
         };
@@ -92,38 +96,44 @@ pub async fn set_retention(
         retention,
         bypass_governance,
     };
-    let attempt = || amend::change_attributes(backend, &access, key, version, change.clone());
-    match attempt().await {
-        Err(OpError::Locked) if wait_if_just_expired(backend, &access, key, version).await => {
-            attempt().await.map(drop)
+    let try_change =
+        || amend::change_attributes(backend, &access_request, key, version, change.clone());
+    match try_change().await {
+        Err(OpError::Locked)
+            if wait_if_just_expired(backend, &access_request, key, version).await =>
+        {
+            try_change().await.map(drop)
         }
         result => result.map(drop),
     }
 }
 
-/// Whether a request that was rejected as locked should be retried: the retention has expired by
-/// the local clock, and the cluster time, which lags behind, has now caught up.
+/// Returns whether a request that was rejected as locked should be retried. The cluster time, which
+/// enforces locks, lags behind the local clock. If the version's retention has expired by the local
+/// clock, this waits for the cluster time to catch up.
 pub(super) async fn wait_if_just_expired(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> bool {
-    let lookup = LookupAccess(access);
-    let object = backend.get(&lookup, key, version, ReadRange::Head).await;
+    let lookup_authorizer = LookupAuthorizer(access_request);
+    let object = backend
+        .get(&lookup_authorizer, key, version, ReadRange::Head)
+        .await;
     let retention = object.ok().and_then(|object| object.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
         Some(retention) => {
             backend
-                .wait_for_time(&lookup, key, retention.until_ms)
+                .wait_for_time(&lookup_authorizer, key, retention.until_ms)
                 .await
         }
         None => false,
     }
 }
 
-/// Rejects a retention date in the past. A wrong local clock cannot unlock anything here, since
-/// locks are enforced by cluster time.
+/// Rejects a retention date in the past. Using the local clock here is safe, since locks are
+/// enforced by cluster time.
 pub fn require_future_date(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());

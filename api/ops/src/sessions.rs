@@ -27,40 +27,42 @@ use zeroize::Zeroizing;
 pub const KEY_DOCUMENT: &str = "sts/key";
 /// Prefix of session access keys.
 pub const ACCESS_KEY_PREFIX: &str = "ASIA";
-/// Maximum token length, chosen so that request headers pass common proxies, and an RDMA login fits
-/// in one message.
+/// Maximum token length. This limit keeps request headers within the limits of common proxies, and
+/// lets an RDMA login fit in one message.
 pub const TOKEN_BYTES_MAX: usize = 7168;
 
-/// A gateway's configuration never lags by this many versions, so a token that is further ahead is
-/// invalid.
-const VERSIONS_AHEAD_MAX: u64 = 10_000;
+/// A token whose configuration version is at least this far ahead of the gateway's is invalid,
+/// since no gateway lags that much.
+const CONFIG_VERSIONS_AHEAD_MAX: u64 = 10_000;
 const TOKEN_FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 9;
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
-const TOKEN_CONTEXT: &str = "tenfour 2026 session tokens v1";
-const SECRET_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
-const DIGEST_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
+const TOKEN_KEY_KDF_CONTEXT: &str = "tenfour 2026 session tokens v1";
+const SECRET_KEY_KDF_CONTEXT: &str = "tenfour 2026 secret keys of sessions v1";
+const DIGEST_KEY_KDF_CONTEXT: &str = "tenfour 2026 digests of secret keys in sessions v1";
 /// Length of the digest of a user's secret key; 24 characters when encoded.
 const DIGEST_BYTES: usize = 18;
-/// Encodes to 40 characters, like Amazon's secret keys.
+/// Length of a session's secret key; 40 characters when encoded, like Amazon's secret keys.
 const SECRET_KEY_BYTES: usize = 30;
 
-/// Reason why a token was rejected.
+/// Why a token was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {
     /// The token was not issued by this cluster or for this access key, or all sessions were
     /// revoked.
-    #[error("the token was not issued by this cluster, or does not belong to the access key")]
+    #[error(
+        "the session token was not issued by this cluster, or does not belong to the access key"
+    )]
     Invalid,
-    #[error("the token has expired")]
+    #[error("the session token has expired")]
     Expired,
     /// The token was issued under a configuration newer than this gateway's copy.
-    #[error("the token is newer than this gateway's copy of the configuration")]
+    #[error("the session token is newer than this gateway's copy of the configuration")]
     NewerThanConfig,
 }
 
-/// Session keys, derived from a secret that only the gateways share.
+/// The keys that protect sessions, derived from a secret that only the gateways share.
 pub struct SessionKeyring {
     token_key: Zeroizing<[u8; 32]>,
     secret_derivation_key: [u8; 32],
@@ -116,9 +118,9 @@ pub fn verify_token(
             .map(u64::from_le_bytes);
         let versions_ahead =
             config_version.and_then(|version| version.checked_sub(config.version.0));
-        let is_newer = versions_ahead
-            .is_some_and(|versions_ahead| (1..VERSIONS_AHEAD_MAX).contains(&versions_ahead));
-        return Err(if is_newer {
+        let is_newer_than_config = versions_ahead
+            .is_some_and(|versions_ahead| (1..CONFIG_VERSIONS_AHEAD_MAX).contains(&versions_ahead));
+        return Err(if is_newer_than_config {
             TokenError::NewerThanConfig
         } else {
             TokenError::Invalid
@@ -134,8 +136,8 @@ pub fn verify_token(
     }
 }
 
-/// Whether a session whose request was signed with `secret_key` is still valid: neither the
-/// cluster's session secret nor the issuing user's secret key has changed.
+/// Whether a session is still valid: neither the cluster's session secret nor the issuing user's
+/// secret key has changed. `secret_key` is the key that signed the request.
 pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keyring) = session_keyring(config)
         .filter(|keyring| keyring.secret_key(&session.access_key) == secret_key)
@@ -163,13 +165,14 @@ impl SessionKeyring {
     fn new(secret: &[u8; 32]) -> Self {
         let derive = |context| blake3::derive_key(context, secret);
         Self {
-            token_key: derive(TOKEN_CONTEXT).into(),
-            secret_derivation_key: derive(SECRET_CONTEXT),
-            digest_key: derive(DIGEST_CONTEXT),
+            token_key: derive(TOKEN_KEY_KDF_CONTEXT).into(),
+            secret_derivation_key: derive(SECRET_KEY_KDF_CONTEXT),
+            digest_key: derive(DIGEST_KEY_KDF_CONTEXT),
         }
     }
 
-    /// Returns the digest that represents a user's secret key in its sessions.
+    /// Returns a keyed digest of a user's secret key. Sessions store the digest, so that changing
+    /// the secret key revokes them.
     pub fn digest(&self, secret_key: &str) -> String {
         let hash = blake3::keyed_hash(&self.digest_key, secret_key.as_bytes());
         URL_SAFE_NO_PAD.encode(&hash.as_bytes()[..DIGEST_BYTES])
@@ -218,8 +221,8 @@ impl SessionKeyring {
     }
 }
 
-/// Reduces XChaCha20-Poly1305, which aws-lc-rs lacks, to a ChaCha20-Poly1305 key and nonce
-/// (draft-irtf-cfrg-xchacha, section 2).
+/// Implements XChaCha20-Poly1305, which aws-lc-rs lacks, by deriving the equivalent
+/// ChaCha20-Poly1305 key and nonce (draft-irtf-cfrg-xchacha, section 2).
 fn xchacha20_poly1305(key: &[u8; 32], nonce: &[u8; NONCE_BYTES]) -> Option<(LessSafeKey, Nonce)> {
     let subkey = hchacha20(key, nonce.first_chunk()?);
     let mut short_nonce = [0; 12];
@@ -231,7 +234,7 @@ fn xchacha20_poly1305(key: &[u8; 32], nonce: &[u8; NONCE_BYTES]) -> Option<(Less
     ))
 }
 
-/// The first and last rows of the ChaCha state after 20 rounds.
+/// Derives the subkey: the first and last rows of the ChaCha state after 20 rounds.
 fn hchacha20(key: &[u8; 32], nonce: &[u8; 16]) -> Zeroizing<[u8; 32]> {
     const COLUMNS: [[usize; 4]; 4] = [[0, 4, 8, 12], [1, 5, 9, 13], [2, 6, 10, 14], [3, 7, 11, 15]];
     const DIAGONALS: [[usize; 4]; 4] =
@@ -317,7 +320,7 @@ mod tests {
         );
     }
 
-    /// The vector of draft-irtf-cfrg-xchacha, appendix A.3.1.
+    /// Uses the test vector of draft-irtf-cfrg-xchacha, appendix A.3.1.
     #[test]
     fn xchacha20_poly1305_matches_the_specification() {
         let key = std::array::from_fn(|index| 0x80 + index as u8);
@@ -411,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn rotating_user_secret_ends_session() {
+    fn rotating_user_secret_revokes_session() {
         let mut config = config(7, 1);
         let keyring = session_keyring(&config).unwrap();
         let subject = SessionSubject::User {

@@ -8,9 +8,9 @@ use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::Attributes;
 
-/// Name of the bucket document that holds its grants, in the format of [`Acl::to_text`].
+/// Key in a bucket's settings for its grants, which are stored in the format of [`Acl::to_text`].
 pub const ACL_DOCUMENT: &str = "acl";
-/// Name of the bucket document that holds its [`Ownership`] setting.
+/// Key in a bucket's settings for its [`Ownership`] setting.
 pub const OWNERSHIP_DOCUMENT: &str = "ownershipControls";
 
 /// Returns the bucket's object ownership setting. If the ownership controls were deleted, returns
@@ -42,7 +42,8 @@ pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
     let cached_acl = settings.memo.get_or_init(parse_acl);
-    // The cached ACL may name a previous owner: a deleted user's buckets pass to root.
+    // The cached ACL may name a previous owner, because a deleted user's buckets are transferred to
+    // root.
     if cached_acl.owner == bucket.owner {
         cached_acl
     } else {
@@ -90,18 +91,21 @@ pub fn find_grant(
     })
 }
 
-/// Sets the owner of a new version, using the settings in force when it is committed. The owner is
-/// the writer, unless one was already set.
+/// Sets the owner of a new version, according to the bucket's settings at commit time. The owner is
+/// `writer`, unless `attributes` already names an owner.
 pub fn assign_owner(
     attributes: &mut Attributes,
     bucket: &Bucket,
     settings: &BucketSettings,
     writer: Option<&str>,
 ) {
-    let access = attributes.access.take().unwrap_or_default();
+    let stored_acl = attributes.access.take().unwrap_or_default();
     if are_enabled(settings) {
-        let owner = access.owner.or_else(|| writer.map(str::to_owned));
-        attributes.set_access(owner.filter(|owner| *owner != bucket.owner), access.grants);
+        let owner = stored_acl.owner.or_else(|| writer.map(str::to_owned));
+        attributes.set_access(
+            owner.filter(|owner| *owner != bucket.owner),
+            stored_acl.grants,
+        );
     }
 }
 

@@ -36,8 +36,8 @@ pub trait Authorize: Send + Sync {
     fn event_origin(&self) -> EventOrigin {
         EventOrigin::default()
     }
-    /// Returns the owner of objects written by this request, if that is not the bucket's owner.
-    /// Called only for buckets with ACLs enabled.
+    /// Returns the canonical id of the requester, who becomes the owner of the objects that this
+    /// request writes. Called only for buckets with ACLs enabled.
     fn writer(&self, _: &Config) -> Option<String> {
         None
     }
@@ -63,7 +63,8 @@ pub struct AuthorizedBucket {
     pub settings: Arc<BucketSettings>,
     /// Set if the bucket has a notification configuration.
     event_origin: Option<Arc<EventOrigin>>,
-    /// Owner of written objects, if the bucket has ACLs enabled.
+    /// Canonical id of the user who will own the objects that the request writes. Set only if the
+    /// bucket has ACLs enabled.
     pub writer: Option<Arc<str>>,
 }
 
@@ -106,11 +107,11 @@ impl AuthorizedBucket {
         &self,
         kind: EventKind,
         key: &ObjectKey,
-        at_ms: u64,
+        timestamp_ms: u64,
     ) -> Option<EventNotification> {
         let rules = NotificationRules::for_bucket(&self.settings)?;
         let rule = rules.find(kind, key)?;
-        let (target, _) = parse_arn(&rule.arn)?;
+        let (target_name, _) = parse_arn(&rule.arn)?;
         let EventOrigin {
             user,
             address,
@@ -118,13 +119,13 @@ impl AuthorizedBucket {
             ..
         } = self.event_origin.as_deref().cloned().unwrap_or_default();
         let (bucket, owner) = (self.name.to_string(), self.owner.clone());
-        let target = target.to_owned();
+        let target = target_name.to_owned();
         Some(EventNotification {
             kind,
             user,
             address,
             request_id,
-            timestamp_ms: at_ms,
+            timestamp_ms,
             bucket,
             owner,
             rule: rule.id.clone(),
@@ -137,9 +138,9 @@ impl AuthorizedBucket {
         self.settings.versioning != Versioning::Off
     }
 
-    /// Returns the version parameters of a new object. Returns `None` if the bucket is unversioned
-    /// and the object has no attributes and raises no event, which is always the case at cluster
-    /// feature level 2.
+    /// Returns the version parameters of a new object, or `None` if it needs none: the bucket is
+    /// unversioned, and the object has no attributes and raises no event. At cluster feature level
+    /// 2, the result is always `None`.
     pub fn new_version(
         &self,
         key: &ObjectKey,
@@ -182,7 +183,7 @@ impl AuthorizedBucket {
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Reason why a request is not allowed.
+/// Why a request is not allowed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum AccessError {
     /// The user is unknown or disabled, or has no access to the bucket.
@@ -196,19 +197,20 @@ pub enum AccessError {
     QuotaExceeded(String),
 }
 
-/// The body of an incoming object. The source computes the client's checksums while it is read. The
-/// MD5 is left to the consumer, because hashing many objects in parallel is faster.
+/// The body of an incoming object. The source computes the checksums that the client asked for
+/// while the body is read. The consumer of the source computes the MD5, because it can hash many
+/// objects in parallel, which is faster.
 #[async_trait::async_trait]
 pub trait Source: Send {
     /// Returns the total size in bytes.
     fn size(&self) -> u64;
-    /// If false, [`Source::size`] is an upper bound. It shrinks to the real size before the last
-    /// byte is read, or in [`Source::ready`] if there are no bytes.
+    /// Whether [`Source::size`] is exact. If not, the size is an upper bound, and is corrected
+    /// before the last byte is read. For an empty body, [`Source::ready`] corrects it.
     fn is_size_exact(&self) -> bool {
         true
     }
-    /// Waits until the client has sent more data, if that can be detected without a buffer.
-    /// Cancel-safe.
+    /// Waits until the client has sent more data. Returns at once if the source cannot detect new
+    /// data without reading it into a buffer. Cancel-safe.
     async fn ready(&mut self) -> Result<(), SourceError> {
         Ok(())
     }
@@ -226,14 +228,14 @@ pub trait Source: Send {
     fn hides_md5(&self) -> bool {
         false
     }
-    /// Returns the key with which to encrypt the data, if any. Its wrapped form is in the object's
-    /// attributes.
+    /// Returns the key with which to encrypt the data, if any. The wrapped key is stored in the
+    /// object's attributes.
     fn data_key(&self) -> Option<&DataKey> {
         None
     }
-    /// Called once, after exactly [`Source::size`] bytes. Verifies the client's claims (length,
-    /// Content-MD5, `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed if it
-    /// fails.
+    /// Verifies the values that the client declared (length, Content-MD5, `x-amz-checksum-*`,
+    /// signed payload hash, trailers). Called once, after exactly [`Source::size`] bytes. Nothing
+    /// is committed if verification fails.
     async fn finish(&mut self, digests: ComputedDigests) -> Result<BodySummary, SourceError>;
 }
 
@@ -272,7 +274,7 @@ pub enum SourceError {
     SignatureMismatch,
     #[error("malformed body: {0}")]
     Malformed(String),
-    #[error("timed out waiting for data")]
+    #[error("timed out waiting for data from the client")]
     TimedOut,
     #[error("timed out waiting for memory to receive the body")]
     NoMemory,
@@ -344,7 +346,9 @@ impl ReadRange {
                 let end = end.unwrap_or(size).min(size);
                 (start < end).then_some((start, end))
             }
-            Self::Suffix(bytes) => (bytes > 0).then(|| (size.saturating_sub(bytes), size)),
+            Self::Suffix(suffix_len) => {
+                (suffix_len > 0).then(|| (size.saturating_sub(suffix_len), size))
+            }
         }
     }
 }
@@ -359,10 +363,10 @@ pub struct OpenObject<B = Box<dyn BodyStream>> {
     pub part_count: Option<u32>,
     /// The half-open byte range that `body` yields.
     pub range: (u64, u64),
-    /// Transports of the shards that will be fetched first, as known when the object was opened.
-    /// Fetches from other nodes may use other transports.
+    /// The transports to the nodes that the read will try first, as known when the object was
+    /// opened. If the read falls back to other nodes, it may use other transports.
     pub transports: Transports,
-    /// Yields verified bytes in order, or fails; never incorrect data.
+    /// Yields verified bytes in order, or an error. It never yields incorrect data.
     pub body: B,
 }
 
@@ -373,7 +377,7 @@ impl<B: BodyStream + 'static> OpenObject<B> {
             manifest,
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             range,
             transports,
             body,
@@ -382,7 +386,7 @@ impl<B: BodyStream + 'static> OpenObject<B> {
             manifest,
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             range,
             transports,
             body: Box::new(body),
@@ -399,7 +403,7 @@ pub trait BodyStream: Send {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>>;
 }
 
-/// Error of a write. Nothing became visible, unless the outcome is unknown.
+/// Why a write failed. Nothing became visible, except possibly after `OutcomeUnknown`.
 #[derive(Debug, Clone, Error)]
 pub enum WriteError {
     #[error(transparent)]
@@ -414,7 +418,7 @@ pub enum WriteError {
     #[error("no such upload")]
     NoSuchUpload,
     /// The version to be replaced is locked.
-    #[error("the version is locked")]
+    #[error("the object version is protected by object lock")]
     Locked,
     /// The bucket's default encryption changed during the upload, or its key became unusable.
     #[error("the bucket's default encryption or its key changed during the upload")]
@@ -430,14 +434,14 @@ pub enum WriteError {
     /// Too many disks are full. The message lists them.
     #[error("{0}")]
     Full(String),
-    /// Too many requests wait for memory.
-    #[error("overloaded, try again")]
+    /// Too many requests are waiting for memory.
+    #[error("the gateway is overloaded; try again")]
     Overloaded,
     /// The metadata service is unreachable; nothing was committed.
     #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// The commit was sent but got no reply; the object is either complete or absent.
-    #[error("the outcome is unknown: timed out waiting for the metadata service")]
+    #[error("the outcome of the write is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
 
@@ -464,11 +468,11 @@ pub enum ReadError {
     InvalidRange { size: u64 },
     #[error("no such part")]
     NoSuchPart,
-    /// Fewer than 10 good shards can be read now.
-    #[error("fewer than 10 of 14 shards are readable: {0}")]
+    /// A stripe has fewer readable shards than it has data shards.
+    #[error("too few shards are readable: {0}")]
     Unavailable(String),
-    /// Too many requests wait for memory.
-    #[error("overloaded, try again")]
+    /// Too many requests are waiting for memory.
+    #[error("the gateway is overloaded; try again")]
     Overloaded,
     /// The metadata service is unreachable.
     #[error("metadata service unavailable: {0}")]

@@ -1,5 +1,5 @@
-//! Transient checksums: MD5, SHA-512 and three XXHash variants, which newer S3 clients may choose.
-//! They are verified against the client's value, but not stored; stored checksums use the
+//! Transient checksums, which are verified against the client's value but not stored: MD5, SHA-512
+//! and three XXHash variants, which newer S3 clients may choose. Stored checksums use the
 //! algorithms of [`super::checksum`].
 
 use crate::transfer::SourceError;
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn known_test_vectors() {
+    fn checksums_match_test_vectors() {
         for (kind, value) in TEST_VECTORS {
             let value = hex::decode(value).unwrap();
             assert_eq!(

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_rdma::Provider;
 
-/// All providers, in display order.
+/// All fabric providers (transports), in display order.
 pub const PROVIDERS: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
 
 /// Flag for data served from the gateway's cache, without any shard transfer.
@@ -21,7 +21,7 @@ impl Transports {
     }
 
     pub fn insert(&mut self, provider: Provider) {
-        self.0 |= 1 << index_of(provider);
+        self.0 |= 1 << provider_bit_index(provider);
     }
 
     pub fn extend(&mut self, other: Self) {
@@ -49,7 +49,7 @@ impl fmt::Display for Transports {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let providers = PROVIDERS
             .iter()
-            .filter(|provider| self.0 & 1 << index_of(**provider) != 0);
+            .filter(|provider| self.0 & 1 << provider_bit_index(**provider) != 0);
         let cache_name = (self.0 & CACHE_FLAG != 0).then(|| "cache".to_owned());
         let names: Vec<String> = providers
             .map(Provider::to_string)
@@ -62,7 +62,7 @@ impl fmt::Display for Transports {
 /// Traffic counters of one transport.
 #[derive(Debug, Default)]
 pub struct Traffic {
-    /// Shards written to nodes, hedged ones included.
+    /// Shards written to nodes, including hedged writes.
     pub stored_shards: AtomicU64,
     /// Bytes written, including headers.
     pub stored_bytes: AtomicU64,
@@ -103,7 +103,7 @@ impl TrafficByTransport {
     }
 }
 
-fn index_of(provider: Provider) -> u8 {
+fn provider_bit_index(provider: Provider) -> u8 {
     match provider {
         Provider::Verbs => 0,
         Provider::Shm => 1,
@@ -117,9 +117,9 @@ mod tests {
 
     #[test]
     fn transports_display_deduplicated_in_fixed_order() {
-        let empty = Transports::default();
-        assert!(empty.is_empty());
-        assert_eq!(empty.to_string(), "");
+        let empty_set = Transports::default();
+        assert!(empty_set.is_empty());
+        assert_eq!(empty_set.to_string(), "");
         let mut transports: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp]
             .into_iter()
             .collect();

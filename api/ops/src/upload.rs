@@ -3,9 +3,9 @@
 use crate::checksum::{from_parts, multipart_etag, name};
 use crate::encryption::request_headers::KEY_ID_HEADER;
 use crate::encryption::{WriteEncryption, response_headers};
-use crate::requester::{AccessRequest, LookupAccess};
+use crate::requester::{AccessRequest, LookupAuthorizer};
 use crate::transfer::{Authorize, AuthorizedBucket, WriteError};
-use crate::{Backend, IndexGroup, OpError, attributes, condition_keys, now_ms, reading};
+use crate::{Backend, GroupSelector, OpError, attributes, condition_keys, now_ms, reading};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::index::{EventKind, IndexDone};
 use tenfour_metadata_client::api::{
     IndexCommand, IndexQuery, IndexResponse, Part, Precondition, UploadPartsPage, UploadView,
 };
-use tenfour_types::level::OBJECT_VERSIONING;
+use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::limits::{OBJECT_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
     Body, Checksum, ChecksumKind, CommandId, ETag, Encryption, Headers, LeaseId, Manifest,
@@ -29,7 +29,7 @@ const PARTS_PAGE_SIZE: u32 = 1000;
 /// Creates a multipart upload.
 pub async fn create(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
     mut headers: Headers,
     write_encryption: &WriteEncryption,
@@ -40,19 +40,22 @@ pub async fn create(
         .map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let command_id = Mutex::new(None);
     let created_ms = now_ms();
-    // Record the initiator even if the bucket has ACLs disabled; in that case the record is dropped
-    // on completion.
-    let initiator = access
+    // Record the initiator even if the bucket has ACLs disabled. In such a bucket, the recorded
+    // owner is dropped when the upload completes.
+    let initiator = access_request
         .writer(&backend.config())
-        .filter(|_| backend.feature_level() >= OBJECT_VERSIONING);
+        .filter(|_| backend.feature_level() >= OBJECT_VERSIONING_LEVEL);
     let build_command = |bucket: &AuthorizedBucket, id: CommandId| {
         *command_id.lock() = Some(id);
         let mut headers = headers.clone();
         // The object is owned by the upload's initiator, regardless of who completes it.
-        let foreign_initiator = initiator
+        let non_owner_initiator = initiator
             .as_deref()
             .filter(|initiator| *initiator != bucket.owner);
-        attributes::put_owner(&mut headers, bucket.writer.as_deref().or(foreign_initiator));
+        attributes::put_owner(
+            &mut headers,
+            bucket.writer.as_deref().or(non_owner_initiator),
+        );
         IndexCommand::CreateUpload {
             bucket: bucket.id,
             key: key.clone(),
@@ -61,10 +64,10 @@ pub async fn create(
             created_ms,
         }
     };
-    let authorizer = write_encryption.guard(access);
+    let authorizer = write_encryption.guard(access_request);
     let result = backend.commit(&authorizer, key, &build_command).await;
     result.map_err(|error| {
-        if authorizer.has_changed() {
+        if authorizer.has_encryption_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
@@ -80,61 +83,70 @@ pub async fn list_parts(
     backend: &dyn Backend,
     authorizer: &dyn Authorize,
     key: &ObjectKey,
-    upload: UploadId,
-    after_part: u32,
+    upload_id: UploadId,
+    part_number_marker: u32,
     limit: u32,
 ) -> Result<UploadPartsPage, OpError> {
     let build_query = |bucket: &AuthorizedBucket| IndexQuery::Parts {
         bucket: bucket.id,
         key: key.clone(),
-        upload,
-        after: after_part,
+        upload: upload_id,
+        after: part_number_marker,
         limit,
     };
     match backend
-        .query(authorizer, IndexGroup::ForKey(key), &build_query)
+        .query(authorizer, GroupSelector::ForKey(key), &build_query)
         .await?
     {
-        IndexResponse::Parts(view) => view.ok_or(OpError::NoSuchUpload),
+        IndexResponse::Parts(page) => page.ok_or(OpError::NoSuchUpload),
         _ => Err(OpError::unexpected("Parts")),
     }
 }
 
-/// Adds the upload's initiator and encryption settings to `access`. Encryption is specified only at
-/// creation, but policies that require it apply to the parts too.
+/// Adds the upload's initiator and encryption settings to `access_request`, unless the request is
+/// allowed without them. The settings are needed because a policy that requires encryption also
+/// applies to the parts, although only CreateMultipartUpload carries the encryption headers.
 pub async fn with_upload_context(
     backend: &dyn Backend,
-    access: AccessRequest,
+    access_request: AccessRequest,
     key: &str,
     upload_id: &str,
 ) -> AccessRequest {
-    if access.is_allowed(&backend.config()) {
-        return access;
+    if access_request.is_allowed(&backend.config()) {
+        return access_request;
     }
     let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload_id.parse()) else {
-        return access;
+        return access_request;
     };
-    let parts_page = list_parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
+    let parts_page = list_parts(
+        backend,
+        &LookupAuthorizer(&access_request),
+        &key,
+        upload,
+        0,
+        1,
+    )
+    .await;
     let headers = parts_page
-        .map(|view| view.upload.headers)
+        .map(|page| page.upload.headers)
         .unwrap_or_default();
     let encryption_headers =
         response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
-    let header = |name: &str| match attributes::key_name(&headers) {
+    let get_header = |name: &str| match attributes::key_name(&headers) {
         Some(key_name) if name == KEY_ID_HEADER => Some(key_name),
         _ => encryption_headers
             .iter()
             .find(|(header_name, _)| *header_name == name)
             .map(|(_, value)| value.as_str()),
     };
-    access
-        .with_condition_keys(condition_keys::from_headers(header))
-        .with_initiator(initiator(&headers))
+    access_request
+        .with_condition_keys(condition_keys::from_headers(get_header))
+        .with_initiator(initiator_id(&headers))
 }
 
 /// Returns the canonical id of the initiator recorded in an upload's headers. `None` means the
 /// bucket's owner.
-pub fn initiator(headers: &Headers) -> Option<String> {
+pub fn initiator_id(headers: &Headers) -> Option<String> {
     attributes::split(headers.clone())
         .1
         .owner()
@@ -144,10 +156,10 @@ pub fn initiator(headers: &Headers) -> Option<String> {
 /// Returns the checksum algorithm that a part must use, so that the object's checksum can be
 /// derived from its parts.
 pub fn part_checksum_kind(
-    view: &UploadView,
+    upload: &UploadView,
     requested_kind: Option<ChecksumKind>,
 ) -> Result<ChecksumKind, OpError> {
-    match (view.checksum, requested_kind) {
+    match (upload.checksum, requested_kind) {
         (Some((kind, _)), Some(requested_kind)) if requested_kind != kind => {
             let (kind, requested_kind) = (name(kind), name(requested_kind));
             Err(OpError::Invalid(format!(
@@ -162,16 +174,19 @@ pub fn part_checksum_kind(
 /// Aborts an upload, and frees its parts.
 pub async fn abort(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
-    upload: UploadId,
+    upload_id: UploadId,
 ) -> Result<(), OpError> {
     let build_command = |bucket: &AuthorizedBucket, _: CommandId| IndexCommand::AbortUpload {
         bucket: bucket.id,
         key: key.clone(),
-        upload,
+        upload: upload_id,
     };
-    backend.commit(access, key, &build_command).await.map(drop)
+    backend
+        .commit(access_request, key, &build_command)
+        .await
+        .map(drop)
 }
 
 /// A part as listed in CompleteMultipartUpload.
@@ -195,7 +210,7 @@ pub struct Completion {
     /// Expected checksum of the whole object.
     pub checksum: Option<Checksum>,
     /// Whether the checksum is full-object rather than composite.
-    pub full_object: Option<bool>,
+    pub is_full_object_checksum: Option<bool>,
     /// Expected size of the whole object.
     pub size: Option<u64>,
 }
@@ -211,33 +226,37 @@ pub struct CompletedUpload {
     pub encryption: Option<Box<Encryption>>,
 }
 
-/// Completes an upload. Idempotent. If the upload's encryption key is rejected, the upload is left
-/// unchanged.
+/// Completes an upload. This operation is idempotent. If the upload's encryption key cannot be
+/// used, the call fails and leaves the upload unchanged.
 pub async fn complete(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
-    upload: UploadId,
+    upload_id: UploadId,
     completion: &Completion,
 ) -> Result<CompletedUpload, OpError> {
-    check_order(&completion.parts)?;
-    let access =
-        reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
-    let access = &access.with_event_kind(EventKind::Complete);
-    let manifest = match fetch_all_parts(backend, access, key, upload).await {
-        Ok((view, stored_parts)) => {
-            let manifest = build_manifest(&view, &stored_parts, completion)?;
-            backend.admit_completion(access, key).await?;
+    check_part_order(&completion.parts)?;
+    let access_request =
+        reading::with_conditional_access(backend, access_request, key, &completion.precondition)
+            .await?;
+    let access_request = &access_request.with_event_kind(EventKind::Complete);
+    let manifest = match fetch_all_parts(backend, access_request, key, upload_id).await {
+        Ok((upload_view, stored_parts)) => {
+            let manifest = build_manifest(&upload_view, &stored_parts, completion)?;
+            backend
+                .check_quota_for_completion(access_request, key)
+                .await?;
             manifest
         }
         // The upload may already be complete; if so, the state machine returns the original result.
-        Err(OpError::NoSuchUpload) => placeholder_manifest(upload, completion),
+        Err(OpError::NoSuchUpload) => placeholder_manifest(upload_id, completion),
         Err(error) => return Err(error),
     };
     let (headers, attributes) = attributes::split(manifest.headers.clone());
     let write_encryption =
-        WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
-    // Taken from the bucket against which the command was last authorized.
+        WriteEncryption::for_completion(backend, access_request, attributes.encryption.as_deref())
+            .await?;
+    // Set by `build_command`, so that it reflects the bucket settings of the last commit attempt.
     let has_versions = AtomicBool::new(false);
     let build_command = |bucket: &AuthorizedBucket, version: CommandId| {
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
@@ -252,35 +271,35 @@ pub async fn complete(
             None => IndexCommand::CompleteUpload {
                 bucket,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
             },
             Some(new_version) => IndexCommand::CompleteVersion {
                 bucket,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
                 new_version,
             },
         }
     };
-    let authorizer = write_encryption.guard(access);
+    let authorizer = write_encryption.guard(access_request);
     let commit_result = backend.commit(&authorizer, key, &build_command).await;
     let commit_outcome = commit_result.map_err(|error| {
-        if authorizer.has_changed() {
+        if authorizer.has_encryption_changed() {
             WriteError::EncryptionChanged.into()
         } else {
             error
         }
     })?;
-    let (etag, id) = match commit_outcome {
+    let (etag, committed_version_id) = match commit_outcome {
         IndexDone::Completed { etag, .. } => (etag, None),
         IndexDone::CompletedVersion { etag, id, .. } => (etag, Some(id)),
         _ => return Err(OpError::unexpected("CompleteUpload")),
     };
-    let version_id = id.filter(|_| has_versions.into_inner());
+    let version_id = committed_version_id.filter(|_| has_versions.into_inner());
     let (checksum, encryption) = (manifest.checksums.into_iter().next(), attributes.encryption);
     Ok(CompletedUpload {
         etag,
@@ -290,7 +309,7 @@ pub async fn complete(
     })
 }
 
-fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
+fn check_part_order(parts: &[ListedPart]) -> Result<(), OpError> {
     if parts.is_empty() || parts.len() > PARTS_MAX as usize {
         return Err(OpError::Invalid(
             "You must specify at least one part, and at most 10,000.".into(),
@@ -308,16 +327,24 @@ fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
 
 async fn fetch_all_parts(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     key: &ObjectKey,
-    upload: UploadId,
+    upload_id: UploadId,
 ) -> Result<(UploadView, BTreeMap<u32, Part>), OpError> {
     let mut parts_by_number = BTreeMap::new();
     loop {
-        let after_part = parts_by_number
+        let part_number_marker = parts_by_number
             .last_key_value()
             .map_or(0, |(&number, _)| number);
-        let page = list_parts(backend, access, key, upload, after_part, PARTS_PAGE_SIZE).await?;
+        let page = list_parts(
+            backend,
+            access_request,
+            key,
+            upload_id,
+            part_number_marker,
+            PARTS_PAGE_SIZE,
+        )
+        .await?;
         let has_more = page.has_more && !page.parts.is_empty();
         parts_by_number.extend(page.parts.into_iter().map(|part| (part.number, part)));
         if !has_more {
@@ -328,7 +355,7 @@ async fn fetch_all_parts(
 
 /// Validates the client's part list, size and checksum, and builds the object's manifest.
 fn build_manifest(
-    view: &UploadView,
+    upload: &UploadView,
     stored_parts: &BTreeMap<u32, Part>,
     completion: &Completion,
 ) -> Result<Manifest, OpError> {
@@ -361,7 +388,7 @@ fn build_manifest(
             "The provided 'x-amz-mp-object-size' header does not match the parts.".into(),
         ));
     }
-    let checksum = derive_object_checksum(view, &parts, completion)?;
+    let checksum = derive_object_checksum(upload, &parts, completion)?;
     let to_part_ref = |part: &&Part| PartRef {
         number: part.number,
         version: part.version,
@@ -373,9 +400,9 @@ fn build_manifest(
         etag: multipart_etag(parts.iter().map(|part| part.etag)),
         modified_ms: now_ms(),
         checksums: checksum.into_iter().collect(),
-        headers: view.headers.clone(),
+        headers: upload.headers.clone(),
         body: Body::Parts {
-            upload: view.upload,
+            upload: upload.upload,
             parts: parts.iter().map(to_part_ref).collect(),
         },
     })
@@ -398,16 +425,17 @@ fn part_matches(listed_part: &ListedPart, part: &Part) -> bool {
     listed_part.etag == Some(part.etag) && listed_part.checksums.iter().all(checksum_matches)
 }
 
-/// Derives the object's checksum from its parts, and verifies it against the client's.
+/// Derives the object's checksum from its parts, and verifies it against the checksum that the
+/// client declared.
 fn derive_object_checksum(
-    view: &UploadView,
+    upload: &UploadView,
     parts: &[&Part],
     completion: &Completion,
 ) -> Result<Option<Checksum>, OpError> {
-    let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
+    let (kind, is_full_object_checksum) = upload.checksum.unwrap_or(DEFAULT_CHECKSUM);
     if completion
-        .full_object
-        .is_some_and(|declared_full_object| declared_full_object != full_object)
+        .is_full_object_checksum
+        .is_some_and(|declared_full_object| declared_full_object != is_full_object_checksum)
     {
         let message = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of \
              CreateMultipartUpload.";
@@ -427,7 +455,7 @@ fn derive_object_checksum(
         .iter()
         .map(|(size, checksum)| (*size, checksum.as_ref()))
         .collect();
-    let object_checksum = from_parts(kind, full_object, &part_checksums);
+    let object_checksum = from_parts(kind, is_full_object_checksum, &part_checksums);
     match (&completion.checksum, &object_checksum) {
         (None, _) => Ok(object_checksum),
         (Some(declared_checksum), Some(object_checksum))
@@ -442,9 +470,9 @@ fn derive_object_checksum(
     }
 }
 
-/// A manifest for an upload that does not exist, or no longer does. The state machine never stores
-/// it.
-fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
+/// Builds a manifest for completing an upload that does not exist, or is already complete. The
+/// state machine never stores this manifest.
+fn placeholder_manifest(upload_id: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
         version: PLACEHOLDER_COMMAND_ID,
@@ -454,7 +482,7 @@ fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
         checksums: Vec::new(),
         headers: Headers::default(),
         body: Body::Parts {
-            upload,
+            upload: upload_id,
             parts: parts
                 .map(|part| PartRef {
                     number: part.number,
@@ -471,7 +499,7 @@ mod tests {
     use super::*;
     use crate::checksum::Hasher;
 
-    const UPLOAD: UploadId = UploadId(CommandId {
+    const UPLOAD_ID: UploadId = UploadId(CommandId {
         lease: LeaseId(1),
         sequence: 7,
     });
@@ -507,7 +535,7 @@ mod tests {
     fn view(checksum: Option<(ChecksumKind, bool)>) -> UploadView {
         UploadView {
             key: "k".into(),
-            upload: UPLOAD,
+            upload: UPLOAD_ID,
             created_ms: 0,
             checksum,
             headers: Headers::default(),
@@ -531,13 +559,13 @@ mod tests {
             .iter()
             .map(|part| (part.number, part.clone()))
             .collect();
-        check_order(&completion.parts)
+        check_part_order(&completion.parts)
             .and_then(|()| build_manifest(&view(checksum), &stored_parts, completion))
             .map_err(|error| error.to_string())
     }
 
     #[test]
-    fn parts_become_one_manifest() {
+    fn manifest_combines_size_etag_and_checksum_of_parts() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
         let completion = Completion {
             parts: parts.iter().map(listed_part).collect(),
@@ -668,7 +696,7 @@ mod tests {
             validate_and_build(
                 &parts,
                 &Completion {
-                    full_object: Some(false),
+                    is_full_object_checksum: Some(false),
                     ..base_completion
                 },
                 None

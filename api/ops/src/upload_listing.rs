@@ -2,7 +2,7 @@
 
 use crate::requester::AccessRequest;
 use crate::transfer::AuthorizedBucket;
-use crate::{Backend, IndexGroup, OpError};
+use crate::{Backend, GroupSelector, OpError};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, UploadView};
@@ -26,7 +26,6 @@ pub struct UploadsRequest {
 pub struct UploadsPage {
     /// Ordered by key and upload id.
     pub uploads: Vec<UploadView>,
-    /// Common prefixes.
     pub prefixes: BTreeSet<String>,
     /// The markers for the next page, if there is one.
     pub next_marker: Option<(String, Option<UploadId>)>,
@@ -35,7 +34,7 @@ pub struct UploadsPage {
 /// Lists uploads in progress, over all metadata groups.
 pub async fn list(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     request: &UploadsRequest,
 ) -> Result<UploadsPage, OpError> {
     let limit = request.limit.min(LIST_KEYS_MAX as u32) as usize;
@@ -51,16 +50,16 @@ pub async fn list(
         .or_else(|| request.start_after.clone());
     let mut last_marker = request.start_after.clone();
     loop {
-        let batch = fetch_batch(backend, access, request, start_after.clone()).await?;
+        let batch = fetch_batch(backend, access_request, request, start_after.clone()).await?;
         if batch.is_empty() {
             return Ok(listing);
         }
         for upload in batch {
             let prefix = common_prefix(&upload.key, request);
-            let is_listed = |prefix: &String| {
+            let is_already_listed = |prefix: &String| {
                 previous_prefix.as_ref() == Some(prefix) || listing.prefixes.contains(prefix)
             };
-            if prefix.as_ref().is_some_and(is_listed) {
+            if prefix.as_ref().is_some_and(is_already_listed) {
                 if start_after
                     .as_ref()
                     .is_none_or(|(key, _)| *key < upload.key)
@@ -89,7 +88,8 @@ pub async fn list(
     }
 }
 
-/// Returns a marker past almost all keys with this prefix; any others are skipped individually.
+/// Returns a marker that sorts after almost all keys with this prefix. The caller skips any
+/// remaining keys one by one.
 fn marker_after_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }
@@ -104,10 +104,10 @@ fn common_prefix(key: &str, request: &UploadsRequest) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Returns up to 1,000 uploads after `start_after`, merged from all groups in order.
+/// Returns up to 1,000 uploads after `start_after`, merged in order from all metadata groups.
 async fn fetch_batch(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     request: &UploadsRequest,
     start_after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
@@ -120,14 +120,14 @@ async fn fetch_batch(
             limit: LIST_KEYS_MAX as u32,
         };
         match backend
-            .query(access, IndexGroup::Id(group), &build_query)
+            .query(access_request, GroupSelector::Id(group), &build_query)
             .await?
         {
             IndexResponse::Uploads(uploads) => merged_uploads.extend(uploads),
             _ => return Err(OpError::unexpected("Uploads")),
         }
     }
-    // If a group was split meanwhile, half of its uploads could be missing.
+    // If a metadata group was split during these queries, the uploads that moved could be missing.
     if backend.index_groups() != groups {
         return Err(MetadataError::GroupSplit.into());
     }

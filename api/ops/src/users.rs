@@ -33,9 +33,9 @@ impl ConfigRefresher {
         }
     }
 
-    /// Returns a configuration that was current at some point after this call started. Callers that
-    /// waited on a failed query share its error instead of retrying, since each query may take
-    /// long.
+    /// Returns a configuration that was current at some point after this call started. If a query
+    /// fails, all callers that waited for it get its error. They do not retry, because each query
+    /// may be slow.
     pub async fn refresh(&self) -> Result<Arc<Config>, OpError> {
         let called_at = Instant::now();
         let mut last_attempt = self.last_attempt.lock().await;

@@ -10,7 +10,7 @@
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
-use crate::memory::{ClientAllocator, Permit};
+use crate::memory::{ClientAllocator, MemoryPermit};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
@@ -30,10 +30,11 @@ use tokio::time::timeout;
 
 /// Total time that a client may keep the gateway waiting before its transfer rate is checked.
 const RATE_CHECK_WINDOW: Duration = Duration::from_secs(10);
-/// Time that a rejected PUT's transfers have to finish, so that the client's connection survives.
+/// How long to wait for a rejected PUT's transfers to finish. Aborting the transfers would break
+/// the client's connection.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Lifetime of a chunk's grant; longer than any idle time that a client is allowed.
+/// Lifetime of a chunk's grant. It exceeds every idle timeout that applies to a client.
 const GRANT_TTL: Duration = Duration::from_secs(600);
 
 /// The digests and checksum that the client declared.
@@ -45,8 +46,11 @@ pub(super) struct ExpectedDigests {
 }
 
 impl ExpectedDigests {
-    /// `kind` is the checksum algorithm to store if the client gives no checksum.
-    pub(super) fn from_content(content: &Content, kind: ChecksumKind) -> Result<Self, Rejection> {
+    /// `default_kind` is the checksum algorithm to store if the client gives no checksum.
+    pub(super) fn from_content(
+        content: &Content,
+        default_kind: ChecksumKind,
+    ) -> Result<Self, Rejection> {
         let checksum = content.checksum.clone();
         if let Some(declared_checksum) = &checksum
             && (declared_checksum.value.len() != declared_checksum.kind.bytes()
@@ -60,7 +64,7 @@ impl ExpectedDigests {
         }
         let kind = checksum
             .as_ref()
-            .map_or(kind, |declared_checksum| declared_checksum.kind);
+            .map_or(default_kind, |declared_checksum| declared_checksum.kind);
         Ok(Self {
             digest: content.digest,
             md5: content.md5,
@@ -86,35 +90,36 @@ pub(super) struct Body<'a> {
 enum Transfer<'a> {
     /// The slot's buffer, and the unread range in it.
     Inline(&'a Buffer, Range<usize>),
-    Push(Push<'a>),
-    Pull(Pull),
+    Push(PushTransfer<'a>),
+    Pull(PullTransfer),
 }
 
-struct Push<'a> {
+struct PushTransfer<'a> {
     request_id: u32,
     follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Granted chunks that the client has not yet reported as written, oldest first.
-    open_grants: VecDeque<(u32, Grant<Open>, Permit)>,
+    open_grants: VecDeque<(u32, Grant<Open>, MemoryPermit)>,
     next_chunk_index: u32,
     granted_bytes: u64,
     current_chunk: Option<ReceivedChunk>,
 }
 
-struct Pull {
-    ranges: VecDeque<Remote>,
-    pending_reads: VecDeque<(Completion<Buffer>, usize, Permit)>,
+struct PullTransfer {
+    remote_ranges: VecDeque<Remote>,
+    pending_reads: VecDeque<(Completion<Buffer>, usize, MemoryPermit)>,
     current_chunk: Option<ReceivedChunk>,
 }
 
 /// A chunk that the client can no longer modify.
 pub(super) struct ReceivedChunk {
     pub(super) buffer: Buffer,
-    pub(super) permit: Permit,
+    pub(super) permit: MemoryPermit,
     pub(super) remaining: Range<usize>,
 }
 
 impl<'a> Body<'a> {
-    /// Nothing is granted or read until the first call to `read`.
+    /// Prepares to receive a body. No buffer is granted and no READ is posted until the first call
+    /// to `read`.
     pub(super) fn open(
         context: &'a SessionContext,
         content: Content,
@@ -137,7 +142,7 @@ impl<'a> Body<'a> {
             TransferMode::Push => {
                 let follow_ups = state.follow_ups.as_mut().ok_or(SourceError::Truncated)?;
                 let open_grants = VecDeque::new();
-                Transfer::Push(Push {
+                Transfer::Push(PushTransfer {
                     request_id: state.id,
                     follow_ups,
                     open_grants,
@@ -152,8 +157,8 @@ impl<'a> Body<'a> {
                     return Err(SourceError::Truncated.into());
                 }
                 let ranges = ranges.into_iter().filter(|range| range.bytes > 0).collect();
-                Transfer::Pull(Pull {
-                    ranges,
+                Transfer::Pull(PullTransfer {
+                    remote_ranges: ranges,
                     pending_reads: VecDeque::new(),
                     current_chunk: None,
                 })
@@ -175,9 +180,10 @@ impl<'a> Body<'a> {
         })
     }
 
-    /// After a rejection, briefly waits for outstanding WRITEs and READs. Revoking a grant during a
-    /// WRITE would break the connection and all its other requests, and the client revokes its own
-    /// grants as soon as it receives the rejection.
+    /// Waits briefly for a rejected PUT's outstanding WRITEs and READs. Call this before sending
+    /// the rejection, because both sides then revoke their grants: the gateway when it drops the
+    /// body, and the client as soon as it receives the rejection. Revoking a grant during a
+    /// transfer would break the connection and all its other requests.
     pub(super) async fn drain(&mut self) {
         let drain_future = async {
             match &mut self.transfer {
@@ -192,9 +198,9 @@ impl<'a> Body<'a> {
     }
 }
 
-impl Push<'_> {
-    /// Grants as many chunks as memory allows. Waits for memory only if the client has no open
-    /// chunk.
+impl PushTransfer<'_> {
+    /// Grants the client as many chunk buffers as memory allows. Waits for memory only if the
+    /// client holds no grant.
     async fn grant_chunks(
         &mut self,
         context: &SessionContext,
@@ -209,25 +215,25 @@ impl Push<'_> {
             else {
                 return Ok(());
             };
-            // Zero the buffer, so that a client that skips the write cannot learn the buffer's
-            // previous contents by guessing digests.
+            // Zero the buffer. Otherwise a client could skip the write, and learn the buffer's
+            // previous contents by guessing their digest.
             buffer.fill(0);
             let to_truncated_error = |_| SourceError::Truncated;
             let grant =
                 context
-                    .outgoing
+                    .sender
                     .connection
                     .grant_write(buffer, 0..chunk_len, GRANT_TTL.scaled());
             let grant = grant.map_err(|_| SourceError::Truncated)?;
-            let (id, chunk_index, remote) =
+            let (request_id, chunk_index, remote) =
                 (self.request_id, self.next_chunk_index, grant.remote());
             self.open_grants.push_back((chunk_index, grant, permit));
             self.next_chunk_index += 1;
             self.granted_bytes += chunk_len as u64;
             context
-                .outgoing
+                .sender
                 .send(&ToClient::WriteHere {
-                    id,
+                    id: request_id,
                     chunk: chunk_index,
                     remote,
                 })
@@ -257,7 +263,7 @@ impl Push<'_> {
             .filter(|(granted_index, ..)| *granted_index == chunk_index);
         let Some((_, grant, permit)) = oldest_grant else {
             return Err(SourceError::Malformed(
-                "chunks must be written in order".to_owned(),
+                "the client reported a written chunk out of order".to_owned(),
             ));
         };
         let sealed_grant = grant.seal().await;
@@ -280,11 +286,11 @@ impl Push<'_> {
     }
 }
 
-impl Pull {
+impl PullTransfer {
     /// Posts as many READs as memory allows. Waits for memory only if no READ is in flight.
     async fn post_reads(&mut self, context: &SessionContext) -> Result<(), SourceError> {
         while self.pending_reads.len() < CHUNKS_OPEN_MAX
-            && let Some(range) = self.ranges.front_mut()
+            && let Some(range) = self.remote_ranges.front_mut()
         {
             let chunk_len = (range.bytes as usize).min(CHUNK_BYTES);
             let Some((buffer, permit)) =
@@ -292,16 +298,18 @@ impl Pull {
             else {
                 return Ok(());
             };
-            let length = chunk_len as u32;
-            let source = range.subrange(0, length).ok_or(SourceError::Truncated)?;
+            let chunk_len_u32 = chunk_len as u32;
+            let source = range
+                .subrange(0, chunk_len_u32)
+                .ok_or(SourceError::Truncated)?;
             match range
-                .subrange(length, range.bytes - length)
+                .subrange(chunk_len_u32, range.bytes - chunk_len_u32)
                 .filter(|remaining| remaining.bytes > 0)
             {
                 Some(remaining) => *range = remaining,
-                None => drop(self.ranges.pop_front()),
+                None => drop(self.remote_ranges.pop_front()),
             }
-            let post_result = context.outgoing.connection.post_read(buffer, source).await;
+            let post_result = context.sender.connection.post_read(buffer, source).await;
             self.pending_reads.push_back((
                 post_result.map_err(|_| SourceError::Truncated)?,
                 chunk_len,
@@ -326,7 +334,7 @@ impl Pull {
             .wait(pending_read)
             .await
             .ok_or(SourceError::TimedOut)?;
-        let (_, bytes, permit) = self
+        let (_, chunk_len, permit) = self
             .pending_reads
             .pop_front()
             .ok_or(SourceError::Truncated)?;
@@ -334,25 +342,25 @@ impl Pull {
         Ok(ReceivedChunk {
             buffer,
             permit,
-            remaining: 0..bytes,
+            remaining: 0..chunk_len,
         })
     }
 
     async fn drain(&mut self) {
-        while let Some((read, ..)) = self.pending_reads.pop_front() {
-            let _ = read.await;
+        while let Some((pending_read, ..)) = self.pending_reads.pop_front() {
+            let _ = pending_read.await;
         }
     }
 }
 
 async fn lease_chunk(
     allocator: &ClientAllocator,
-    bytes: usize,
+    chunk_len: usize,
     should_wait: bool,
-) -> Result<Option<(Buffer, Permit)>, SourceError> {
-    match allocator.try_lease(bytes) {
+) -> Result<Option<(Buffer, MemoryPermit)>, SourceError> {
+    match allocator.try_lease(chunk_len) {
         None if should_wait => allocator
-            .lease(bytes)
+            .lease(chunk_len)
             .await
             .map(Some)
             .map_err(|_| SourceError::NoMemory),
@@ -360,11 +368,12 @@ async fn lease_chunk(
     }
 }
 
-/// Copies as much of `remaining` as fits, and returns the byte count.
+/// Copies as much of `input[remaining]` as fits into `output`, advances `remaining`, and returns
+/// the byte count.
 fn copy_remaining(input: &[u8], remaining: &mut Range<usize>, output: &mut [u8]) -> usize {
-    let bytes = remaining.len().min(output.len());
+    let copy_len = remaining.len().min(output.len());
     let source = input
-        .get(remaining.start..remaining.start + bytes)
+        .get(remaining.start..remaining.start + copy_len)
         .unwrap_or_default();
     if let Some(output) = output.get_mut(..source.len()) {
         output.copy_from_slice(source);
@@ -373,16 +382,16 @@ fn copy_remaining(input: &[u8], remaining: &mut Range<usize>, output: &mut [u8])
     source.len()
 }
 
-/// Like `copy_remaining`, for a chunk, which is released after its last byte.
+/// Like `copy_remaining`, but copies from a chunk, and releases the chunk after its last byte.
 pub(super) fn copy_chunk(current_chunk: &mut Option<ReceivedChunk>, output: &mut [u8]) -> usize {
     let Some(chunk) = current_chunk else { return 0 };
-    let bytes = copy_remaining(&chunk.buffer, &mut chunk.remaining, output);
+    let copied_bytes = copy_remaining(&chunk.buffer, &mut chunk.remaining, output);
     if chunk.remaining.is_empty()
         && let Some(ReceivedChunk { buffer, permit, .. }) = current_chunk.take()
     {
         drop((buffer, permit));
     }
-    bytes
+    copied_bytes
 }
 
 #[async_trait::async_trait]
@@ -395,7 +404,7 @@ impl Source for Body<'_> {
         if self.bytes_read == self.size || output.is_empty() {
             return Ok(0);
         }
-        let bytes = match &mut self.transfer {
+        let copied_bytes = match &mut self.transfer {
             Transfer::Inline(buffer, remaining) => copy_remaining(buffer, remaining, output),
             Transfer::Push(push) => {
                 if push.current_chunk.is_none() {
@@ -420,7 +429,7 @@ impl Source for Body<'_> {
                 copy_chunk(&mut pull.current_chunk, output)
             }
         };
-        let data = output.get(..bytes).unwrap_or_default();
+        let data = output.get(..copied_bytes).unwrap_or_default();
         self.slow_client_guard.record_received(data.len());
         self.bytes_read += data.len() as u64;
         if let Some(hasher) = &mut self.blake3_hasher {

@@ -1,9 +1,9 @@
-//! Bucket operations over RDMA: create, list and delete. They reuse the object operations, with a
-//! suffix on the bucket name (`tenfour_types::native::buckets`).
+//! Bucket operations over RDMA: create, list and delete. The protocol encodes them as object
+//! operations with a suffix on the bucket name (see `tenfour_types::native::buckets`).
 
 use crate::context::{RequestState, SessionContext};
-use crate::listing::{EntryStream, ListingParams, invalid_token};
-use crate::objects::{access_for_operation, access_request};
+use crate::listing::{EntryStream, ListingParams, invalid_continuation_token_error};
+use crate::objects::{access_request, access_request_for_operation};
 use tenfour_access::acl_request::RequestedAcl as Acl;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
@@ -22,7 +22,7 @@ impl SessionContext {
     /// Handles a request for a bucket itself, or for all buckets if the name is empty.
     pub(super) async fn handle_bucket_request(
         &self,
-        (name, expected_owner): (&str, Option<&str>),
+        (bucket_name, expected_owner): (&str, Option<&str>),
         operation: Operation,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
@@ -30,15 +30,15 @@ impl SessionContext {
             Operation::List {
                 prefix,
                 delimiter,
-                start: from,
+                start,
                 limit,
                 window,
-            } if name.is_empty() => {
+            } if bucket_name.is_empty() => {
                 self.list_buckets(
                     ListingParams {
                         prefix,
                         delimiter,
-                        start: from,
+                        start,
                         limit,
                         initial_credit: window,
                     },
@@ -48,17 +48,17 @@ impl SessionContext {
             }
             Operation::Put {
                 headers, content, ..
-            } if headers.0.is_empty() && content.size == 0 => self.create_bucket(name).await,
+            } if headers.0.is_empty() && content.size == 0 => self.create_bucket(bucket_name).await,
             Operation::Delete { .. } => {
-                let access = access_request(self, name, expected_owner)?;
-                let access = access_for_operation(
+                let access = access_request(self, bucket_name, expected_owner)?;
+                let delete_request = access_request_for_operation(
                     &access,
                     "DeleteBucket",
                     None,
                     VersionSelector::None,
                     &Headers::default(),
                 );
-                buckets::remove(&*self.shared.backend, &access).await?;
+                buckets::remove(&*self.shared.backend, &delete_request).await?;
                 Ok(Response::Deleted)
             }
             _ => Err(Rejection::new(
@@ -70,10 +70,10 @@ impl SessionContext {
     }
 
     async fn create_bucket(&self, name: &str) -> Result<Response, Rejection> {
-        let invalid_name = |error: tenfour_types::NameError| {
+        let invalid_name_error = |error: tenfour_types::NameError| {
             Rejection::new("InvalidBucketName", error.to_string())
         };
-        let name = BucketName::new(name).map_err(invalid_name)?;
+        let name = BucketName::new(name).map_err(invalid_name_error)?;
         let (backend, requester) = (&*self.shared.backend, &self.requester);
         let mut settings = BucketSettings::default();
         acls::init_bucket(
@@ -101,7 +101,7 @@ impl SessionContext {
         let start_after = match params.start {
             From::Start => String::new(),
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
-            From::After(_) | From::Token(_) => return Err(invalid_token()),
+            From::After(_) | From::Token(_) => return Err(invalid_continuation_token_error()),
         };
         let (_, all_buckets) = buckets::list(&*self.shared.backend, &self.requester).await?;
         let is_in_range =

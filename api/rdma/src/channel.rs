@@ -1,22 +1,23 @@
-//! Sends a session's messages, which are numbered, sealed and posted in the same order.
+//! Sends a session's messages. Each message is authenticated and has a sequence number, and
+//! messages are posted in that order.
 //!
-//! Invariant: a sequence number is consumed exactly when its message is posted. Posting first waits
-//! for queue space and then happens in one step, so a dropped future has either posted its message
-//! or consumed no number.
+//! Invariant: a sequence number is consumed exactly when its message is posted. A send first waits
+//! for queue space, and then posts in one step. A cancelled send has therefore either posted its
+//! message or consumed no number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};
 use tenfour_types::Wire as _;
-use tenfour_types::native::{BODY_BYTES_MAX, HEADER_BYTES, Sealer, ToClient};
+use tenfour_types::native::{FRAME_BODY_BYTES_MAX, HEADER_BYTES, Sealer, ToClient};
 use tokio::sync::Mutex;
 
 /// The sending side of a client connection.
-pub(super) struct Outgoing {
+pub(super) struct MessageSender {
     pub(super) connection: Connection,
     sealer: Mutex<Sealer>,
 }
 
-impl Outgoing {
+impl MessageSender {
     pub(super) fn new(connection: Connection, key: [u8; 32]) -> Self {
         Self {
             connection,
@@ -54,7 +55,7 @@ impl Outgoing {
 
 fn encode_frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
     let message = message.to_bytes();
-    if message.len() > BODY_BYTES_MAX {
+    if message.len() > FRAME_BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);
     }
     let header = sealer

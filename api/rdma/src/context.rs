@@ -1,11 +1,11 @@
 //! The state that requests use: per server, per session and per request.
 //!
-//! Invariant: each request gets exactly one response, from [`SessionContext::finish`], which frees
-//! its id.
+//! Invariant: each request gets exactly one response, from [`SessionContext::finish`], which also
+//! frees the request's id.
 
-use crate::channel::Outgoing;
+use crate::channel::MessageSender;
 use crate::follow_up::{FollowUp, FollowUpSender};
-use crate::memory::{ClientAllocator, Permit};
+use crate::memory::{ClientAllocator, MemoryPermit};
 use crate::metrics::{Outcome, RequestMetricsRecorder};
 use crate::slots::Slots;
 use crate::users::{ConnectedUsers, UserConnection};
@@ -41,11 +41,11 @@ pub(super) struct ServerState {
 pub(super) struct SessionContext {
     pub(super) shared: Arc<ServerState>,
     pub(super) requester: Requester,
-    pub(super) outgoing: Outgoing,
+    pub(super) sender: MessageSender,
     pub(super) allocator: ClientAllocator,
     /// Whether the greeting offered CRC digests in place of BLAKE3.
     pub(super) accepts_crc64: bool,
-    /// Limits the number of partly received part lists.
+    /// Limits how many CompleteUpload requests may be receiving their part lists at once.
     pub(super) part_list_permits: Semaphore,
     pub(super) slots: Slots,
     /// Requests in flight by id, with the queues for their follow-up messages.
@@ -53,7 +53,7 @@ pub(super) struct SessionContext {
     pub(super) user_connection: UserConnection,
 }
 
-/// A request that arrived in a slot.
+/// A request that arrived in a slot (a buffer granted to the client in advance).
 pub(super) struct SlotRequest {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
@@ -82,14 +82,14 @@ pub(super) struct AuditInfo {
     path: String,
     /// Collects the authorization decisions.
     pub(super) request_context: Option<RequestContext>,
-    audit_unavailable: bool,
+    is_audit_log_unavailable: bool,
 }
 
 impl RequestState {
-    pub(super) fn new(id: u32, slot: Option<SlotRequest>) -> Self {
+    pub(super) fn new(id: u32, slot_request: Option<SlotRequest>) -> Self {
         Self {
             id,
-            slot,
+            slot: slot_request,
             follow_ups: None,
             customer_key: None,
             transports: Transports::default(),
@@ -101,12 +101,12 @@ impl RequestState {
 }
 
 /// The last bytes of a GET, posted in one step with the response.
-pub(super) type FinalWrite = Option<(Frozen, Remote, Permit)>;
+pub(super) type FinalWrite = Option<(Frozen, Remote, MemoryPermit)>;
 
 impl SessionContext {
     /// Starts a request's metrics and audit record. Rejects the request if the audit log is
     /// required but unavailable.
-    pub(super) fn start_audit(
+    pub(super) fn start_request(
         &self,
         state: &mut RequestState,
         request: &Request,
@@ -123,22 +123,22 @@ impl SessionContext {
         }
         let (bucket, _) = VersionSelector::split(&request.bucket);
         let bucket = native::buckets::parse_resource(bucket).unwrap_or(bucket);
-        let key = if request.key.is_empty() {
+        let key_suffix = if request.key.is_empty() {
             String::new()
         } else {
             format!("/{}", request.key)
         };
-        let path = percent_encode(&format!("/{bucket}{key}"));
-        let audit_unavailable = !self.shared.audit.accepts_requests();
+        let path = percent_encode(&format!("/{bucket}{key_suffix}"));
+        let is_audit_log_unavailable = !self.shared.audit.accepts_requests();
         // The client's address is not known here.
         let request_context = RequestContext::new(None, &self.request_id(state.id));
         state.audit = AuditInfo {
             method: method_name(&request.operation),
             path,
             request_context: Some(request_context),
-            audit_unavailable,
+            is_audit_log_unavailable,
         };
-        if audit_unavailable {
+        if is_audit_log_unavailable {
             return Err(
                 Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).with_retry(Retry::Later)
             );
@@ -146,11 +146,11 @@ impl SessionContext {
         Ok(())
     }
 
-    fn request_id(&self, id: u32) -> String {
-        format!("{:08X}{id:08X}", self.outgoing.connection.id())
+    fn request_id(&self, client_request_id: u32) -> String {
+        format!("{:08X}{client_request_id:08X}", self.sender.connection.id())
     }
 
-    /// Sends the response, and grants the request's slot again.
+    /// Sends the response. If the request arrived in a slot, grants that slot to the client again.
     pub(super) async fn finish(
         &self,
         state: RequestState,
@@ -169,12 +169,12 @@ impl SessionContext {
             metrics,
             ..
         } = state;
-        let slot = slot_request
+        let slot_grant = slot_request
             .and_then(|slot_request| self.slots.regrant(slot_request.index, slot_request.buffer));
         let transport_names = transports.to_string();
         let reply = ToClient::Reply {
             id,
-            slot,
+            slot: slot_grant,
             fabric: transport_names,
             result: result.map_err(native::Refusal::from),
         };
@@ -182,21 +182,22 @@ impl SessionContext {
         let send_result = match final_write {
             Some((source, destination, permit)) => {
                 match self
-                    .outgoing
+                    .sender
                     .write_then_send(source, destination, &reply)
                     .await
                 {
-                    // Shared memory counts against the user's share until the device has released
-                    // it; a private pool needs no such accounting.
+                    // A buffer from the shared pool counts against the user's memory quota, so keep
+                    // its permit until the WRITE completes. A buffer from a private pool has no
+                    // permit, so there is no need to wait.
                     Ok(completion) if permit.is_some() => completion.await,
                     Ok(_) => Ok(()),
                     Err(error) => Err(error),
                 }
             }
-            None => self.outgoing.send(&reply).await,
+            None => self.sender.send(&reply).await,
         };
         if let Err(error) = send_result {
-            tracing::debug!(%error, "failed to send a response");
+            tracing::debug!(%error, "failed to send a response to an RDMA client");
         }
         if let Some(metrics) = metrics {
             metrics.record(&self.shared.request_counters, started_at, &outcome, || {
@@ -242,7 +243,7 @@ impl SessionContext {
             bytes_out: bytes_sent,
             duration,
             user_agent: None,
-            is_shed: audit.audit_unavailable,
+            is_rejected_for_audit: audit.is_audit_log_unavailable,
         });
     }
 }

@@ -1,5 +1,5 @@
-//! Server-side encryption for requests over RDMA: SSE-S3 and SSE-KMS in headers, as over HTTP, and
-//! the SSE-C key alongside the request.
+//! Server-side encryption for requests over RDMA. SSE-S3 and SSE-KMS are requested in headers, as
+//! over HTTP. An SSE-C key is sent in a separate field alongside the request.
 //!
 //! Invariant: a customer key is accepted only over an encrypted connection.
 
@@ -23,7 +23,7 @@ impl SessionContext {
         key: Option<native::CustomerKey>,
     ) -> Result<Option<CustomerKey>, Rejection> {
         let Some(key) = key else { return Ok(None) };
-        if !self.outgoing.connection.is_encrypted() {
+        if !self.sender.connection.is_encrypted() {
             let message = "A request with a customer-provided key (SSE-C) must be made over an encrypted \
                  connection.";
             return Err(Rejection::new("InvalidRequest", message));
@@ -40,21 +40,21 @@ impl SessionContext {
 
 /// Adds the condition keys that the SSE-C headers would set over HTTP.
 pub(super) fn with_customer_key_conditions(
-    access: AccessRequest,
-    key: Option<&CustomerKey>,
+    access_request: AccessRequest,
+    customer_key: Option<&CustomerKey>,
 ) -> AccessRequest {
-    match key {
-        Some(_) => access.with_condition_keys(condition_keys::from_headers(|name| {
+    match customer_key {
+        Some(_) => access_request.with_condition_keys(condition_keys::from_headers(|name| {
             (name == OBJECT_KEY_HEADERS.algorithm).then_some(AES256)
         })),
-        None => access,
+        None => access_request,
     }
 }
 
 /// Returns the encryption requested for a new object, and removes the encryption headers.
 pub(super) fn take_requested_encryption(
     headers: &mut Headers,
-    key: Option<CustomerKey>,
+    customer_key: Option<CustomerKey>,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
     if [
         OBJECT_KEY_HEADERS.algorithm,
@@ -65,12 +65,12 @@ pub(super) fn take_requested_encryption(
     .any(|name| headers.get(name).is_some())
     {
         let message = "Over RDMA, a customer-provided key (SSE-C) cannot be sent in headers. Pass it to the \
-             client as its customer key.";
+             SDK as the request's customer key.";
         return Err(Rejection::new("InvalidRequest", message));
     }
     let encryption_request = request_headers::parse_for_write(|name| headers.get(name), false)?;
     headers.0.retain(|(name, _)| !is_encryption_header(name));
-    match (encryption_request, key) {
+    match (encryption_request, customer_key) {
         (Some(_), Some(_)) => Err(conflicting_modes_error()),
         (encryption_request, key) => {
             Ok(key.map(EncryptionRequest::Customer).or(encryption_request))

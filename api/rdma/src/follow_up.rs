@@ -1,5 +1,5 @@
-//! Follow-up messages from a client for a request in flight: written chunks, further parts, and
-//! credit for more listing entries.
+//! Follow-up messages that a client sends for a request in flight: notices that a chunk was
+//! written, further parts of a CompleteUpload's part list, and credit for more listing entries.
 
 use tenfour_types::limits::PARTS_MAX;
 use tenfour_types::native::{

@@ -6,10 +6,11 @@
 //! `uploads`, `listing` and `buckets`. These call [`tenfour_ops`], as the HTTP front end does.
 //! `body` receives the data of a PUT.
 //!
-//! [`token`] implements the alternative in which HTTP carries the requests, and RDMA their bodies.
+//! [`token`] implements a second mode, in which requests arrive over HTTP and only their bodies use
+//! RDMA.
 //!
-//! Invariants: nothing is served before the login, nothing is acted on that a peer can still
-//! change, and no client can access another's memory.
+//! Invariants: no request is served before the login; the server never acts on memory that a client
+//! can still change; and no client can access another client's memory.
 
 mod body;
 mod buckets;
@@ -39,8 +40,8 @@ use tenfour_ops::counters::RequestCounters;
 use tenfour_rdma::{ListenEndpoint, Tunables};
 use tenfour_types::WireEncryption;
 
-/// Default size of the registered memory for external clients, in bytes, in addition to the
-/// pipelines' pool.
+/// Default size of the registered memory for external clients, in bytes. This memory is separate
+/// from the pool of the PUT and GET pipelines.
 pub const CLIENT_MEMORY_BYTES_DEFAULT: usize = 256 << 20;
 /// Minimum size of the registered memory for external clients, in bytes.
 pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
@@ -53,29 +54,30 @@ pub struct RdmaConfig {
     pub region: String,
     /// Total registered memory for clients, in bytes; 256 MiB by default.
     pub memory_bytes: usize,
-    /// Size of each `shm` client's private pool in bytes, taken from `memory_bytes`. Pools are
-    /// private because an `shm` peer can read the whole pool that it maps. 8 MiB by default.
-    pub shm_client_bytes: usize,
+    /// Size in bytes of each `shm` client's private pool; 8 MiB by default. The pools are taken
+    /// from `memory_bytes`. Each client gets its own pool because an `shm` peer can read the whole
+    /// pool that it maps.
+    pub shm_client_pool_bytes: usize,
     /// Maximum number of connections; 512 by default.
-    pub connections_max: usize,
+    pub max_connections: usize,
     /// Maximum number of connections that have not logged in; 32 by default.
-    pub unauthenticated_max: usize,
+    pub max_unauthenticated_connections: usize,
     /// Maximum wait for data that a client is expected to send; 15 s by default.
     pub idle_timeout: Duration,
     /// Time that requests in flight have to finish at shutdown; 20 s by default.
     pub shutdown_timeout: Duration,
-    /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the client
-    /// is on another host and supports encryption; other connections only if the client requests
-    /// it.
+    /// Whether connections are encrypted. By default, a `tcp` connection is encrypted if the client
+    /// is on another host and supports encryption. Other connections are encrypted only if the
+    /// client requests it.
     pub encryption: WireEncryption,
     /// Whether `verbs` and `tcp` clients may protect data with a CRC in place of BLAKE3, as `shm`
     /// clients do. That detects corruption but not tampering. Off by default.
     pub trusts_network: bool,
-    /// Timeouts and other settings of the fabric.
+    /// Timeouts and other settings of the RDMA transport.
     pub tunables: Tunables,
     /// The audit log; disabled by default.
     pub audit: AuditLog,
-    /// Request metrics; a private set by default.
+    /// Request metrics. By default, the server has its own counters.
     pub request_counters: Arc<RequestCounters>,
 }
 
@@ -86,9 +88,9 @@ impl RdmaConfig {
             listen,
             region: "us-east-1".to_owned(),
             memory_bytes: CLIENT_MEMORY_BYTES_DEFAULT,
-            shm_client_bytes: 8 << 20,
-            connections_max: 512,
-            unauthenticated_max: 32,
+            shm_client_pool_bytes: 8 << 20,
+            max_connections: 512,
+            max_unauthenticated_connections: 32,
             idle_timeout: Duration::from_secs(15),
             shutdown_timeout: Duration::from_secs(20),
             encryption: WireEncryption::default(),

@@ -1,9 +1,9 @@
-//! Streams listings page by page from the metadata service, in messages paced by the client's
-//! credits.
+//! Streams listings to the client, page by page. Flow control is credit-based: each message uses up
+//! one credit from the client.
 
 use crate::context::{RequestState, SessionContext};
 use crate::follow_up::FollowUp;
-use crate::objects::access_for_operation;
+use crate::objects::access_request_for_operation;
 use tenfour_metadata_client::api::ListEntry;
 use tenfour_metadata_client::api::index::{self, VersionListEntry};
 use tenfour_ops::listing::{self, PageRequest};
@@ -12,7 +12,8 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::SourceError;
 use tenfour_types::limits::{KEY_BYTES_MAX, LIST_KEYS_MAX};
 use tenfour_types::native::{
-    BODY_BYTES_MAX, Entry, From, LIST_WINDOW_MAX, Response, ToClient, VersionEntry, VersionSelector,
+    Entry, FRAME_BODY_BYTES_MAX, From, LIST_WINDOW_MAX, Response, ToClient, VersionEntry,
+    VersionSelector,
 };
 use tenfour_types::{Headers, Scaled, VersionRef};
 use tokio::sync::mpsc;
@@ -20,8 +21,10 @@ use tokio::time::timeout;
 
 /// Maximum encoded size of an entry excluding its key, in bytes.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
-/// Flush threshold in bytes; leaves space for one more entry.
-const FLUSH_THRESHOLD_BYTES: usize = BODY_BYTES_MAX - ENTRY_OVERHEAD_BYTES - KEY_BYTES_MAX - 64;
+/// Buffered entries are sent once they exceed this many bytes, which leaves space in the message
+/// for one more entry.
+const FLUSH_THRESHOLD_BYTES: usize =
+    FRAME_BODY_BYTES_MAX - ENTRY_OVERHEAD_BYTES - KEY_BYTES_MAX - 64;
 
 /// The parameters of a listing request.
 pub(super) struct ListingParams {
@@ -35,16 +38,18 @@ pub(super) struct ListingParams {
 impl SessionContext {
     pub(super) async fn list(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         params: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = &listing_access(access, "ListObjectsV2", &params);
+        let access_request = &listing_access_request(access_request, "ListObjectsV2", &params);
         let mut stream = EntryStream::new(self, params.initial_credit, state)?;
         let mut start_after = match params.start {
             From::Start => None,
             From::After(key) => Some(key).filter(|key| !key.is_empty()),
-            From::Token(token) => Some(listing::parse_token(&token).ok_or_else(invalid_token)?),
+            From::Token(token) => {
+                Some(listing::parse_token(&token).ok_or_else(invalid_continuation_token_error)?)
+            }
         };
         let mut entries_sent = 0;
         loop {
@@ -56,7 +61,7 @@ impl SessionContext {
                 start_after: start_after.take(),
                 limit,
             };
-            let page = listing::list_page(&*self.shared.backend, access, &request).await?;
+            let page = listing::list_page(&*self.shared.backend, access_request, &request).await?;
             start_after = page.entries.last().map(|entry| entry.sort_key().to_owned());
             entries_sent += page.entries.len() as u64;
             for entry in page.entries {
@@ -77,19 +82,21 @@ impl SessionContext {
         }
     }
 
-    /// Like `list`, for all versions.
+    /// Like `list`, but lists all versions.
     pub(super) async fn list_versions(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         params: ListingParams,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = &listing_access(access, "ListObjectVersions", &params);
+        let access_request = &listing_access_request(access_request, "ListObjectVersions", &params);
         let mut stream = EntryStream::new(self, params.initial_credit, state)?;
         let mut start_after = match params.start {
             From::Start => None,
             From::After(key) => Some((key, None)).filter(|(key, _)| !key.is_empty()),
-            From::Token(token) => Some(parse_version_token(&token).ok_or_else(invalid_token)?),
+            From::Token(token) => {
+                Some(parse_version_token(&token).ok_or_else(invalid_continuation_token_error)?)
+            }
         };
         let mut entries_sent = 0;
         loop {
@@ -101,9 +108,13 @@ impl SessionContext {
                 start_after: None,
                 limit,
             };
-            let page =
-                listing::list_versions(&*self.shared.backend, access, &request, start_after.take())
-                    .await?;
+            let page = listing::list_versions(
+                &*self.shared.backend,
+                access_request,
+                &request,
+                start_after.take(),
+            )
+            .await?;
             start_after = page.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
@@ -128,8 +139,8 @@ impl SessionContext {
     }
 }
 
-fn listing_access(
-    access: &AccessRequest,
+fn listing_access_request(
+    access_request: &AccessRequest,
     operation: &str,
     params: &ListingParams,
 ) -> AccessRequest {
@@ -138,15 +149,16 @@ fn listing_access(
         ("s3:delimiter", params.delimiter.clone()),
         ("s3:max-keys", params.limit.to_string()),
     ];
-    // As over HTTP, an empty prefix is a condition value, but an empty delimiter is absent.
+    // As over HTTP, an empty prefix still sets `s3:prefix`, but an empty delimiter leaves
+    // `s3:delimiter` unset.
     let condition_keys = condition_keys
         .into_iter()
         .filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
     let condition_keys = condition_keys
         .map(|(key, value)| (key.to_owned(), value))
         .collect();
-    access_for_operation(
-        access,
+    access_request_for_operation(
+        access_request,
         operation,
         None,
         VersionSelector::None,
@@ -155,15 +167,15 @@ fn listing_access(
     .with_condition_keys(condition_keys)
 }
 
-pub(super) fn invalid_token() -> Rejection {
+pub(super) fn invalid_continuation_token_error() -> Rejection {
     Rejection::new(
         "InvalidArgument",
         "The continuation token provided is incorrect",
     )
 }
 
-/// Builds the continuation token after a version: its id, if any, a space, and the key. These are
-/// S3's version id marker and key marker.
+/// Builds the continuation token for the page after a version: the version id (if any), a space,
+/// and the key. The two parts are S3's version id marker and key marker.
 fn encode_version_token(key: &str, version: Option<VersionRef>) -> String {
     match version {
         Some(VersionRef::Id(id)) => format!("{} {key}", id.to_marker()),
@@ -172,11 +184,11 @@ fn encode_version_token(key: &str, version: Option<VersionRef>) -> String {
 }
 
 fn parse_version_token(token: &str) -> Option<(String, Option<VersionRef>)> {
-    let (id, key) = token.split_once(' ')?;
-    let version = if id.is_empty() {
+    let (version_marker, key) = token.split_once(' ')?;
+    let version = if version_marker.is_empty() {
         None
     } else {
-        Some(id.parse().ok()?)
+        Some(version_marker.parse().ok()?)
     };
     Some((key.to_owned(), version))
 }
@@ -237,7 +249,7 @@ fn to_wire_version(entry: VersionListEntry) -> VersionEntry {
 /// An entry of an object or version listing.
 pub(super) trait ListingEntry: Sized {
     fn name(&self) -> &str;
-    fn to_message(id: u32, entries: Vec<Self>) -> ToClient;
+    fn to_message(request_id: u32, entries: Vec<Self>) -> ToClient;
 }
 
 impl ListingEntry for Entry {
@@ -245,8 +257,11 @@ impl ListingEntry for Entry {
         let (Self::Object { key, .. } | Self::CommonPrefix(key)) = self;
         key
     }
-    fn to_message(id: u32, entries: Vec<Self>) -> ToClient {
-        ToClient::Entries { id, entries }
+    fn to_message(request_id: u32, entries: Vec<Self>) -> ToClient {
+        ToClient::Entries {
+            id: request_id,
+            entries,
+        }
     }
 }
 
@@ -255,8 +270,11 @@ impl ListingEntry for VersionEntry {
         let (Self::Version { key, .. } | Self::CommonPrefix(key)) = self;
         key
     }
-    fn to_message(id: u32, entries: Vec<Self>) -> ToClient {
-        ToClient::Versions { id, entries }
+    fn to_message(request_id: u32, entries: Vec<Self>) -> ToClient {
+        ToClient::Versions {
+            id: request_id,
+            entries,
+        }
     }
 }
 
@@ -277,13 +295,13 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         initial_credit: u32,
         state: &'a mut RequestState,
     ) -> Result<Self, Rejection> {
-        let id = state.id;
+        let request_id = state.id;
         let Some(follow_ups) = &mut state.follow_ups else {
             return Err(SourceError::Truncated.into());
         };
         let mut stream = Self {
             context,
-            request_id: id,
+            request_id,
             follow_ups,
             credit: 0,
             entries: Vec::new(),
@@ -336,7 +354,7 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
         self.buffered_bytes = 0;
         let message = E::to_message(self.request_id, std::mem::take(&mut self.entries));
         self.context
-            .outgoing
+            .sender
             .send(&message)
             .await
             .map_err(|_| SourceError::Truncated.into())

@@ -1,8 +1,8 @@
 //! Authenticates a client before anything else is served. See `tenfour_types::native::login`.
 //!
-//! A failed login reveals nothing but the rejection. An unknown user costs the same work as a wrong
-//! proof, including the refresh of the cached users. Only a client that proved knowledge of a
-//! temporary secret key learns that its credentials have expired.
+//! A failed login does not reveal why it failed. An unknown user costs the same work as a wrong
+//! proof, including the refresh of the cached users. The only exception is that a client is told
+//! that its temporary credentials have expired, once it has proved that it knows their secret key.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use tenfour_types::{DecodeError, Scaled, Wire as _};
 use thiserror::Error;
 use tokio::time::timeout;
 
-/// Maximum skew of a login's date, in days.
+/// Maximum difference between a login's date and the gateway's, in days.
 const DATE_SKEW_DAYS_MAX: i64 = 1;
 const MS_PER_DAY: u64 = 24 * 3600 * 1000;
 
@@ -34,7 +34,7 @@ pub(super) enum LoginError {
     TimedOut,
     #[error("malformed login message: {0}")]
     Malformed(#[from] DecodeError),
-    #[error("expected a login message")]
+    #[error("the client's first message is not a login")]
     UnexpectedMessage,
     #[error("the login was rejected")]
     Rejected,
@@ -88,13 +88,13 @@ impl Authenticator {
             return Err(LoginError::UnexpectedMessage);
         };
         let login = Login::from_bytes(&message)?;
-        let (provider_name, binding) = (
+        let (provider_name, channel_binding) = (
             connection.provider().to_string(),
             connection.channel_binding(),
         );
         let transport_binding = TransportBinding::new(
             &provider_name,
-            binding,
+            channel_binding,
             connection.requested_encryption(),
             greetings.0,
         );
@@ -122,11 +122,18 @@ impl Authenticator {
         transport_binding: TransportBinding,
     ) -> Result<(Client, Secrets), native::Refusal> {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
-        let is_recent =
+        let is_date_recent =
             day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
-        let is_login_valid = login.is_well_formed() && is_recent && login.region == self.region;
+        let are_login_fields_valid =
+            login.is_well_formed() && is_date_recent && login.region == self.region;
         let check_proof = |config: &Config| {
-            self.check_proof(config, login, greetings, transport_binding, is_login_valid)
+            self.check_proof(
+                config,
+                login,
+                greetings,
+                transport_binding,
+                are_login_fields_valid,
+            )
         };
         if let Ok(client_and_secrets) = check_proof(&self.backend.config()) {
             return Ok(client_and_secrets);
@@ -145,7 +152,7 @@ impl Authenticator {
         login: &Login,
         greetings: (&Greeting, &Greeting),
         transport_binding: TransportBinding,
-        is_login_valid: bool,
+        are_login_fields_valid: bool,
     ) -> Result<(Client, Secrets), Rejection> {
         let (access_key, token) = login.credentials();
         let user = config
@@ -156,25 +163,25 @@ impl Authenticator {
             token.and_then(|_| Some(sessions::session_keyring(config)?.secret_key(access_key)));
         let known_secret = user.map(|user| user.secret_key.clone()).or(session_secret);
         let secret = known_secret.as_ref().unwrap_or(&self.dummy_secret);
-        let key = SigningKey::derive(secret, &login.date, &login.region);
+        let signing_key = SigningKey::derive(secret, &login.date, &login.region);
         let credential_scope = (
             login.access_key.as_str(),
             login.date.as_str(),
             login.region.as_str(),
         );
         let secrets = Secrets::new(
-            key,
+            signing_key,
             greetings.0,
             greetings.1,
             transport_binding,
             credential_scope,
         );
         let is_proof_valid = secrets.verify_client_proof(login.proof);
-        if !(is_proof_valid && is_login_valid && known_secret.is_some()) {
+        if !(is_proof_valid && are_login_fields_valid && known_secret.is_some()) {
             return Err(invalid_credentials_error());
         }
         let session = match token.filter(|_| user.is_none()) {
-            Some(token) => Some(open_session(config, token, access_key)?),
+            Some(token) => Some(verify_session_token(config, token, access_key)?),
             None => None,
         };
         let access_key = if session.is_some() {
@@ -200,8 +207,13 @@ fn invalid_credentials_error() -> Rejection {
     Rejection::new("AccessDenied", message)
 }
 
-/// Opens the session of a client that has proved knowledge of its secret key.
-fn open_session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Rejection> {
+/// Verifies and decodes a session token. Call this only after the client has proved knowledge of
+/// its secret key.
+fn verify_session_token(
+    config: &Config,
+    token: &str,
+    access_key: &str,
+) -> Result<Arc<Session>, Rejection> {
     match sessions::verify_token(config, token, access_key, now_ms() / 1000) {
         Ok(session) => Ok(Arc::new(session)),
         Err(TokenError::Expired) => Err(expired_token_error()),
@@ -230,7 +242,8 @@ impl Client {
         }
     }
 
-    /// Returns the account that resource limits apply to. All sessions of a user or role share one.
+    /// Returns the name under which this client's resource usage is counted. All sessions of a user
+    /// or role share one name, and therefore the same limits.
     pub(super) fn account(&self) -> String {
         match self.session.as_ref().map(|session| &session.of) {
             None => self.requester.access_key.clone(),

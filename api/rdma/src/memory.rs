@@ -3,7 +3,8 @@
 //!
 //! Over `tcp` and `verbs`, a client can access only the buffers granted to it. Over `shm` a client
 //! maps the whole pool, which therefore must hold no other client's data. The pools together never
-//! exceed the budget; if both kinds of client are served, half of the budget is for `shm`.
+//! exceed the memory budget. If the server has both `shm` and other listeners, half of the budget
+//! is for the private pools.
 //!
 //! To avoid deadlock, **a request never waits for memory while holding memory** that only its own
 //! progress would release. One user may hold at most half of the shared pool.
@@ -12,7 +13,7 @@ use crate::RdmaConfig;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_rdma::{
-    Buffer, ClusterKey, Domain, DomainConfig, OpenError, Pool, Provider, providers_of,
+    Buffer, ClusterKey, Domain, DomainConfig, OpenError, Pool, Provider, all_and_optional_providers,
 };
 use tenfour_types::Scaled;
 use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
@@ -22,49 +23,53 @@ use tokio::time::{sleep, timeout};
 /// A request is rejected after waiting this long for memory.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Granularity of per-user memory accounting, in bytes.
-const UNIT_BYTES: usize = 4096;
-/// Interval at which a disconnected client's pool is polled until it is entirely free.
+const ACCOUNTING_UNIT_BYTES: usize = 4096;
+/// Interval between checks of whether a disconnected client's private pool is entirely free.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// No memory became available in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct MemoryExhausted;
 
-/// The client memory of an RDMA server.
+/// Manages the registered memory that an RDMA server gives to its clients.
 pub(super) struct ClientMemoryManager {
     /// The fabric domain that accepts connections. `tcp` and `verbs` clients share its pool.
     pub(super) shared_domain: Domain,
     private_pool_bytes: usize,
-    private_pools_max: usize,
+    max_private_pools: usize,
     private_pool_permits: Arc<Semaphore>,
     private_pool_config: DomainConfig,
 }
 
 impl ClientMemoryManager {
     pub(super) fn open(config: &RdmaConfig) -> Result<Self, OpenError> {
-        let (providers, optional_providers) = providers_of(&config.listen);
+        let (providers, optional_providers) = all_and_optional_providers(&config.listen);
         let serves_shm = providers.contains(&Provider::Shm);
-        let shared_bytes = match (serves_shm, providers.len()) {
+        let shared_pool_bytes = match (serves_shm, providers.len()) {
             (true, 1) => 0,
             (true, _) => config.memory_bytes / 2,
             (false, _) => config.memory_bytes,
         };
-        let private_pools_max = if serves_shm {
-            (config.memory_bytes - shared_bytes) / config.shm_client_bytes
+        let max_private_pools = if serves_shm {
+            (config.memory_bytes - shared_pool_bytes) / config.shm_client_pool_bytes
         } else {
             0
         };
-        let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+        let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
         let mut shared_config = DomainConfig::with_providers(
             providers,
             "door",
-            key.clone(),
-            shared_bytes.max(UNIT_BYTES),
+            handshake_key.clone(),
+            shared_pool_bytes.max(ACCOUNTING_UNIT_BYTES),
         );
         shared_config.tunables = config.tunables.clone();
         (shared_config.encryption, shared_config.encrypts_payloads) = (config.encryption, true);
-        let mut private_pool_config =
-            DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
+        let mut private_pool_config = DomainConfig::new(
+            Provider::Shm,
+            "client",
+            handshake_key,
+            config.shm_client_pool_bytes,
+        );
         private_pool_config.tunables = config.tunables.clone();
         (
             private_pool_config.encryption,
@@ -72,15 +77,15 @@ impl ClientMemoryManager {
         ) = (config.encryption, true);
         Ok(Self {
             shared_domain: Domain::open_with_fallback(shared_config, &optional_providers)?,
-            private_pool_bytes: config.shm_client_bytes,
-            private_pools_max,
-            private_pool_permits: Arc::new(Semaphore::new(private_pools_max)),
+            private_pool_bytes: config.shm_client_pool_bytes,
+            max_private_pools,
+            private_pool_permits: Arc::new(Semaphore::new(max_private_pools)),
             private_pool_config,
         })
     }
 
     /// Returns the memory for a new client, or `None` if the budget is exhausted.
-    pub(super) fn for_client(&self, provider: Provider) -> Option<ClientMemory> {
+    pub(super) fn allocate_for_client(&self, provider: Provider) -> Option<ClientMemory> {
         if provider != Provider::Shm {
             return Some(ClientMemory {
                 domain: self.shared_domain.clone(),
@@ -90,7 +95,7 @@ impl ClientMemoryManager {
         let permit = self.private_pool_permits.clone().try_acquire_owned().ok()?;
         let domain = Domain::open(self.private_pool_config.clone());
         let domain = domain
-            .inspect_err(|error| tracing::warn!(%error, "failed to allocate memory for a client"))
+            .inspect_err(|error| tracing::warn!(%error, "failed to allocate a private memory pool for an shm client"))
             .ok()?;
         Some(ClientMemory {
             domain,
@@ -102,7 +107,7 @@ impl ClientMemoryManager {
     pub(super) fn used_bytes(&self) -> usize {
         let shared_pool = self.shared_domain.pool();
         let private_pools_in_use =
-            self.private_pools_max - self.private_pool_permits.available_permits();
+            self.max_private_pools - self.private_pool_permits.available_permits();
         shared_pool.capacity_bytes() - shared_pool.free_bytes()
             + private_pools_in_use * self.private_pool_bytes
     }
@@ -122,8 +127,8 @@ impl ClientMemory {
 }
 
 impl Drop for ClientMemory {
-    /// A private pool counts against the budget until it is entirely free, since a client that
-    /// vanished may still be reading.
+    /// Keeps a private pool counted against the budget until all its buffers are free, since a
+    /// client that disconnected abruptly may still be reading them.
     fn drop(&mut self) {
         let Some(permit) = self.private_pool_permit.take() else {
             return;
@@ -151,27 +156,30 @@ pub(super) struct ClientAllocator {
 }
 
 /// A charge against the user's share of the shared pool; `None` for a private pool.
-pub(super) type Permit = Option<OwnedSemaphorePermit>;
+pub(super) type MemoryPermit = Option<OwnedSemaphorePermit>;
 
-/// Returns how many units of a pool one user may hold.
+/// Returns how much of a pool one user may hold, in units of `ACCOUNTING_UNIT_BYTES`.
 pub(super) fn user_share_units(pool: &Pool) -> usize {
-    (pool.capacity_bytes() / UNIT_BYTES / 2).max(1)
+    (pool.capacity_bytes() / ACCOUNTING_UNIT_BYTES / 2).max(1)
 }
 
 /// Like `user_share_units`, in bytes.
 pub(super) fn user_share_bytes(pool: &Pool) -> usize {
-    user_share_units(pool) * UNIT_BYTES
+    user_share_units(pool) * ACCOUNTING_UNIT_BYTES
 }
 
 impl ClientAllocator {
-    /// `user_share` limits the user's use of a shared pool.
+    /// `user_share` limits how much of a shared pool the user may hold.
     pub(super) fn new(pool: Pool, user_share: Option<Arc<Semaphore>>) -> Self {
         Self { pool, user_share }
     }
 
     /// Waits for a buffer. To avoid deadlock, the caller must not hold a buffer that other requests
     /// are waiting for.
-    pub(super) async fn lease(&self, bytes: usize) -> Result<(Buffer, Permit), MemoryExhausted> {
+    pub(super) async fn lease(
+        &self,
+        bytes: usize,
+    ) -> Result<(Buffer, MemoryPermit), MemoryExhausted> {
         let lease_future = async {
             let permit = match self.user_share.clone() {
                 Some(user_share) => Some(
@@ -191,7 +199,7 @@ impl ClientAllocator {
     }
 
     /// Leases a buffer only if it is available now and no other request is waiting.
-    pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, Permit)> {
+    pub(super) fn try_lease(&self, bytes: usize) -> Option<(Buffer, MemoryPermit)> {
         let permit = match self.user_share.clone() {
             Some(user_share) => Some(
                 user_share
@@ -203,8 +211,8 @@ impl ClientAllocator {
         Some((self.pool.try_lease(bytes)?, permit))
     }
 
-    /// Leases a slot, but only if more than half of the pool is free, since the client keeps the
-    /// slot while it is connected.
+    /// Leases a buffer for a request slot. Succeeds only if more than half of the pool is free,
+    /// since the client keeps the slot for as long as it is connected.
     pub(super) fn try_lease_slot(&self, bytes: usize) -> Option<Buffer> {
         let has_headroom = self.pool.free_bytes() > self.pool.capacity_bytes() / 2;
         has_headroom.then(|| self.pool.try_lease(bytes)).flatten()
@@ -212,5 +220,5 @@ impl ClientAllocator {
 }
 
 fn bytes_to_units(bytes: usize) -> u32 {
-    u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX)
+    u32::try_from(bytes.div_ceil(ACCOUNTING_UNIT_BYTES)).unwrap_or(u32::MAX)
 }

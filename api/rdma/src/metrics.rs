@@ -13,7 +13,7 @@ use tenfour_outbound::percent::percent_encode;
 use tenfour_types::BucketName;
 use tenfour_types::native::{self, Request, Response, VersionSelector};
 
-/// Holds a request's labels until it completes.
+/// Holds a request's metric labels until the request completes.
 pub(super) struct RequestMetricsRecorder {
     operation: Operation,
     bucket: Option<Arc<BucketCounters>>,
@@ -35,12 +35,13 @@ impl RequestMetricsRecorder {
         request: &Request,
         config: &Config,
     ) -> Self {
-        let (name, _) = VersionSelector::split(&request.bucket);
-        let bucket_resource = native::buckets::parse_resource(name);
-        let name = bucket_resource.unwrap_or(name);
+        let (bucket_name, _) = VersionSelector::split(&request.bucket);
+        let bucket_resource = native::buckets::parse_resource(bucket_name);
+        let counted_bucket_name = bucket_resource.unwrap_or(bucket_name);
         let bucket_exists =
             |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
-        let has_bucket_counters = request_counters.has_bucket_counters() && bucket_exists(name);
+        let has_bucket_counters =
+            request_counters.has_bucket_counters() && bucket_exists(counted_bucket_name);
         let bytes_received = match &request.operation {
             native::Operation::Put { content, .. }
             | native::Operation::UploadPart { content, .. } => content.size,
@@ -49,9 +50,9 @@ impl RequestMetricsRecorder {
         Self {
             operation: Operation::from_native(&request.operation, bucket_resource.is_some()),
             bucket: has_bucket_counters
-                .then(|| request_counters.bucket_counters(name, bucket_exists))
+                .then(|| request_counters.bucket_counters(counted_bucket_name, bucket_exists))
                 .flatten(),
-            path: format!("/{name}/{}", request.key),
+            path: format!("/{counted_bucket_name}/{}", request.key),
             bytes_received,
         }
     }
@@ -62,7 +63,7 @@ impl RequestMetricsRecorder {
         request_counters: &RequestCounters,
         started_at: Instant,
         outcome: &Outcome,
-        request_id: impl FnOnce() -> String,
+        get_request_id: impl FnOnce() -> String,
     ) {
         let elapsed = started_at.elapsed();
         let completed_request = CompletedRequest {
@@ -82,7 +83,7 @@ impl RequestMetricsRecorder {
         };
         request_counters.record(&completed_request, || SlowRequest {
             time_ms: now_ms().saturating_sub(elapsed.as_millis() as u64),
-            id: request_id(),
+            id: get_request_id(),
             path: percent_encode(&self.path),
             ..SlowRequest::default()
         });

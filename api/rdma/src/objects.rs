@@ -4,7 +4,7 @@ use crate::body::{Body, ExpectedDigests};
 use crate::context::{FinalWrite, RequestState, SessionContext};
 use crate::digest::{Digester, stored_crc64};
 use crate::encryption;
-use crate::memory::Permit;
+use crate::memory::MemoryPermit;
 use std::collections::VecDeque;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::{Precondition, index as metadata};
@@ -32,33 +32,33 @@ const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 /// Builds the access request of this session's requester for a bucket.
 pub(super) fn access_request(
     context: &SessionContext,
-    bucket: &str,
+    bucket_name: &str,
     expected_owner: Option<&str>,
 ) -> Result<AccessRequest, Rejection> {
-    let name = BucketName::new(bucket)
+    let name = BucketName::new(bucket_name)
         .map_err(|error| Rejection::new("InvalidBucketName", error.to_string()))?;
     Ok(context.requester.access_request(name, expected_owner))
 }
 
-/// Adds the actions and condition keys of the equivalent HTTP operation, so that both are
-/// authorized identically.
-pub(super) fn access_for_operation(
+/// Adds the actions and condition keys of the equivalent HTTP operation, so that a request is
+/// authorized identically over RDMA and HTTP.
+pub(super) fn access_request_for_operation(
     access: &AccessRequest,
     operation: &str,
     key: Option<&str>,
     version_selector: VersionSelector<'_>,
     headers: &Headers,
 ) -> AccessRequest {
-    let version = if let VersionSelector::Id(id) = version_selector {
+    let version_id = if let VersionSelector::Id(id) = version_selector {
         Some(id)
     } else {
         None
     };
-    let header = |name: &str| headers.get(name);
-    let actions = actions::for_operation(operation, version.is_some()).unwrap_or_default();
-    let actions = [actions, &actions::for_put_headers(header)].concat();
-    let mut condition_values = condition_keys::from_version(version);
-    condition_values.extend(condition_keys::from_headers(header));
+    let get_header = |name: &str| headers.get(name);
+    let actions = actions::for_operation(operation, version_id.is_some()).unwrap_or_default();
+    let actions = [actions, &actions::for_put_headers(get_header)].concat();
+    let mut condition_values = condition_keys::from_version(version_id);
+    condition_values.extend(condition_keys::from_headers(get_header));
     condition_values.extend(condition_keys::from_operation(operation));
     access
         .for_actions(&actions, key)
@@ -96,8 +96,8 @@ pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     Ok(headers)
 }
 
-/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1), since it
-/// may later be returned over HTTP.
+/// Returns whether `name` is a valid lower-case HTTP field name (RFC 9110, section 5.1). Headers
+/// stored over RDMA may later be returned over HTTP.
 fn is_header_name(name: &str) -> bool {
     name.bytes().all(|byte| {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"!#$%&'*+-.^_`|~".contains(&byte)
@@ -109,18 +109,21 @@ pub(super) fn from_wire_precondition(wire_precondition: native::Precondition) ->
         native::Precondition::None => Precondition::None,
         native::Precondition::Absent => Precondition::Absent,
         native::Precondition::Present => Precondition::Present,
-        native::Precondition::Match(tags) => Precondition::Match(tags),
+        native::Precondition::Match(etags) => Precondition::Match(etags),
     }
 }
 
 /// Returns the requested version, or `None` for the current one.
 fn parse_version(version_selector: VersionSelector<'_>) -> Result<Option<VersionRef>, Rejection> {
-    let VersionSelector::Id(message) = version_selector else {
+    let VersionSelector::Id(version_id) = version_selector else {
         return Ok(None);
     };
     let to_invalid_version_error =
         |_| Rejection::new("InvalidArgument", "Invalid version id specified");
-    message.parse().map(Some).map_err(to_invalid_version_error)
+    version_id
+        .parse()
+        .map(Some)
+        .map_err(to_invalid_version_error)
 }
 
 fn build_read_request(
@@ -130,17 +133,17 @@ fn build_read_request(
 ) -> Result<reading::ReadRequest, Rejection> {
     let to_etag_match = |tag| match tag {
         native::Tag::Any => ETagMatch::Any,
-        native::Tag::OneOf(tags) => ETagMatch::OneOf(tags),
+        native::Tag::OneOf(etags) => ETagMatch::OneOf(etags),
     };
     let wire_conditions = wire_read.conditions;
     let conditions = Conditions {
         if_match: wire_conditions.matches.map(to_etag_match),
         if_none_match: wire_conditions.none_matches.map(to_etag_match),
-        modified_since: wire_conditions.modified_since,
-        unmodified_since: wire_conditions.unmodified_since,
+        modified_since_s: wire_conditions.modified_since,
+        unmodified_since_s: wire_conditions.unmodified_since,
     };
     let if_range = wire_read.if_range.map(|condition| match condition {
-        native::IfRange::Is(tag) => IfRange::ETag(tag),
+        native::IfRange::Is(etag) => IfRange::ETag(etag),
         native::IfRange::Date(seconds) => IfRange::Date(seconds),
     });
     let requested_range = match wire_read.range {
@@ -148,7 +151,7 @@ fn build_read_request(
         Range::From(start, Some(end)) if end <= start => {
             return Err(Rejection::new(
                 "InvalidArgument",
-                "The range ends before it begins.",
+                "The end of the requested range must be greater than its start.",
             ));
         }
         Range::From(start, end) => ReadRange::From(start, end),
@@ -204,7 +207,7 @@ impl SessionContext {
         read: Read,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = access_for_operation(
+        let access = access_request_for_operation(
             access,
             "HeadObject",
             Some(key),
@@ -219,15 +222,15 @@ impl SessionContext {
             .await?
         {
             ReadOutcome::NotModified(object_metadata) => Ok(Response::NotModified {
-                object: self.head_info(access, &object_metadata, None),
+                object: self.object_info_without_data(access, &object_metadata, None),
             }),
             ReadOutcome::Open(requested_range, open_object) => {
-                let (parts, range) = (
+                let (part_count, range) = (
                     reported_part_count(requested_range, open_object.part_count),
                     open_object.range,
                 );
                 let object_metadata = ObjectMetadata::from_open_object(open_object)
-                    .visible_to(access, &self.shared.backend.config());
+                    .filter_for_requester(access, &self.shared.backend.config());
                 let size = object_metadata.manifest.size;
                 let range = match requested_range {
                     ReadRange::Part(_) => range,
@@ -236,7 +239,7 @@ impl SessionContext {
                         .ok_or(ReadError::InvalidRange { size })?,
                 };
                 Ok(Response::Object {
-                    object: self.head_info(access, &object_metadata, parts),
+                    object: self.object_info_without_data(access, &object_metadata, part_count),
                     range,
                 })
             }
@@ -245,7 +248,7 @@ impl SessionContext {
 
     /// Returns an object's metadata for a response without data. Omits the checksums if the
     /// requester may not use the object's encryption key.
-    fn head_info(
+    fn object_info_without_data(
         &self,
         access: &AccessRequest,
         object_metadata: &ObjectMetadata,
@@ -285,7 +288,7 @@ impl SessionContext {
         (read, destination, uses_crc64): (Read, Option<Remote>, bool),
         state: &mut RequestState,
     ) -> Result<(Response, FinalWrite), Rejection> {
-        let access = access_for_operation(
+        let access = access_request_for_operation(
             access,
             "GetObject",
             Some(key),
@@ -302,7 +305,7 @@ impl SessionContext {
             ReadOutcome::NotModified(object_metadata) => {
                 return Ok((
                     Response::NotModified {
-                        object: self.head_info(access, &object_metadata, None),
+                        object: self.object_info_without_data(access, &object_metadata, None),
                     },
                     None,
                 ));
@@ -313,17 +316,17 @@ impl SessionContext {
             manifest,
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             range,
             transports,
             mut body,
         } = open_object;
         state.transports = transports;
         let range_bytes = range.1 - range.0;
-        let capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
-        if range_bytes > capacity {
+        let buffer_capacity = destination.map_or(0, |destination| u64::from(destination.bytes));
+        if range_bytes > buffer_capacity {
             let message = format!(
-                "The range has {range_bytes} bytes, but the client's buffer has {capacity}. Provide a \
+                "The requested range has {range_bytes} bytes, but the client's buffer holds only {buffer_capacity}. Provide a \
                  larger buffer, or request a smaller range."
             );
             return Err(Rejection::new("InvalidRequest", message));
@@ -353,12 +356,12 @@ impl SessionContext {
             attributes,
             version_id,
         }
-        .visible_to(access, &self.shared.backend.config());
+        .filter_for_requester(access, &self.shared.backend.config());
         Ok((
             Response::Read {
                 object: object_info(
                     &object_metadata,
-                    reported_part_count(requested_range, parts),
+                    reported_part_count(requested_range, part_count),
                 ),
                 range,
                 digest,
@@ -375,7 +378,7 @@ impl SessionContext {
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = access_for_operation(
+        let access = access_request_for_operation(
             access,
             "PutObject",
             Some(key),
@@ -443,8 +446,8 @@ impl SessionContext {
         checksum_kind: ChecksumKind,
         state: &mut RequestState,
     ) -> Result<PutResult, Rejection> {
-        let expected = ExpectedDigests::from_content(&content, checksum_kind)?;
-        let mut body = Body::open(self, content, expected, state)?;
+        let expected_digests = ExpectedDigests::from_content(&content, checksum_kind)?;
+        let mut body = Body::open(self, content, expected_digests, state)?;
         let store_result = write_encryption
             .store(&*self.shared.backend, access, destination, &mut body)
             .await;
@@ -468,7 +471,7 @@ impl SessionContext {
             object: from_wire_precondition(wire_precondition),
             ..Default::default()
         };
-        let access = access_for_operation(
+        let access = access_request_for_operation(
             access,
             "DeleteObject",
             Some(key),
@@ -497,9 +500,9 @@ impl SessionContext {
     }
 }
 
-fn reported_part_count(requested_range: ReadRange, parts: Option<u32>) -> Option<u32> {
+fn reported_part_count(requested_range: ReadRange, part_count: Option<u32>) -> Option<u32> {
     if matches!(requested_range, ReadRange::Part(_)) {
-        parts
+        part_count
     } else {
         None
     }
@@ -515,13 +518,13 @@ struct ClientMemoryWriter<'a> {
     copied_bytes: u64,
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
-    pending_writes: VecDeque<(Completion<()>, Permit)>,
+    pending_writes: VecDeque<(Completion<()>, MemoryPermit)>,
     digester: Digester,
 }
 
 struct Chunk {
     buffer: Buffer,
-    permit: Permit,
+    permit: MemoryPermit,
     filled_bytes: usize,
     offset: u64,
 }
@@ -582,8 +585,8 @@ impl<'a> ClientMemoryWriter<'a> {
         Ok(())
     }
 
-    /// Leases the next chunk. Waits for other clients to free memory only if none of this GET's own
-    /// WRITEs is in flight.
+    /// Leases a buffer for the next chunk. If no buffer is free, waits for this GET's own WRITEs to
+    /// complete. Waits for other requests to free memory only when this GET has no WRITE in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, Rejection> {
         let chunk_len = usize::try_from(self.remaining())
             .unwrap_or(usize::MAX)
@@ -625,7 +628,7 @@ impl<'a> ClientMemoryWriter<'a> {
         };
         let completion = self
             .context
-            .outgoing
+            .sender
             .connection
             .post_write(chunk.buffer.freeze(), destination, None)
             .await;

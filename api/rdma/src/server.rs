@@ -25,11 +25,11 @@ use tokio::task::JoinSet;
 /// Why the RDMA server failed to start.
 #[derive(Debug, Error)]
 pub enum RdmaServerError {
-    #[error("S3 over RDMA: {0}")]
+    #[error("invalid configuration of S3 over RDMA: {0}")]
     Config(&'static str),
     #[error("failed to register memory for S3 over RDMA: {0}")]
     Memory(#[from] OpenError),
-    #[error("S3 over RDMA: {0}")]
+    #[error("failed to start the listener for S3 over RDMA: {0}")]
     Listen(#[from] ListenError),
 }
 
@@ -55,7 +55,7 @@ pub struct RdmaServer {
 pub struct RdmaServerStatus {
     memory: Arc<ClientMemoryManager>,
     connection_permits: Arc<Semaphore>,
-    connections_max: usize,
+    max_connections: usize,
 }
 
 impl RdmaServerStatus {
@@ -66,7 +66,7 @@ impl RdmaServerStatus {
 
     /// Returns the number of connections, including unauthenticated ones.
     pub fn connection_count(&self) -> usize {
-        self.connections_max - self.connection_permits.available_permits()
+        self.max_connections - self.connection_permits.available_permits()
     }
 }
 
@@ -78,16 +78,16 @@ impl RdmaServer {
     ) -> Result<Self, RdmaServerError> {
         if config.memory_bytes < CLIENT_MEMORY_BYTES_MIN {
             return Err(RdmaServerError::Config(
-                "its memory must be at least 16 MiB",
+                "the memory for clients must be at least 16 MiB",
             ));
         }
-        if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_bytes) {
+        if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_pool_bytes) {
             let message =
                 "the memory per shm client must be at least 2 MiB and at most half of the total";
             return Err(RdmaServerError::Config(message));
         }
-        let memory = Arc::new(ClientMemoryManager::open(&config)?);
-        let listeners = memory
+        let memory_manager = Arc::new(ClientMemoryManager::open(&config)?);
+        let listeners = memory_manager
             .shared_domain
             .listen_all(&config.listen)
             .await
@@ -96,17 +96,17 @@ impl RdmaServer {
         let shared = Arc::new(ServerState {
             key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
-            users: ConnectedUsers::new(user_share_units(memory.shared_domain.pool())),
+            users: ConnectedUsers::new(user_share_units(memory_manager.shared_domain.pool())),
             idle_timeout: config.idle_timeout,
             shutdown_timeout: config.shutdown_timeout,
             audit: config.audit.clone(),
             request_counters: config.request_counters.clone(),
         });
-        let connection_permits = Arc::new(Semaphore::new(config.connections_max));
+        let connection_permits = Arc::new(Semaphore::new(config.max_connections));
         Ok(Self {
             shared,
             authenticator,
-            memory,
+            memory: memory_manager,
             listeners,
             config,
             connection_permits,
@@ -126,7 +126,7 @@ impl RdmaServer {
         RdmaServerStatus {
             memory: self.memory.clone(),
             connection_permits: self.connection_permits.clone(),
-            connections_max: self.config.connections_max,
+            max_connections: self.config.max_connections,
         }
     }
 
@@ -138,7 +138,8 @@ impl RdmaServer {
         self.run_boxed(Box::pin(shutdown))
     }
 
-    /// Boxed and not generic, so that the server is compiled in this crate and not in its callers.
+    /// Boxed and not generic, so that the server's code is compiled once in this crate instead of
+    /// in each caller.
     #[inline(never)]
     fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(self.run_until(shutdown))
@@ -161,7 +162,8 @@ impl RdmaServer {
         for listener in listeners {
             accept_tasks.spawn(accept(listener, incoming_sender.clone()));
         }
-        let unauthenticated_peers = UnauthenticatedPeers::new(config.unauthenticated_max);
+        let unauthenticated_peers =
+            UnauthenticatedPeers::new(config.max_unauthenticated_connections);
         let mut sessions = JoinSet::new();
         loop {
             let incoming = tokio::select! {
@@ -171,9 +173,10 @@ impl RdmaServer {
             };
             let Some(incoming) = incoming else { break };
             let permit = connection_permits.clone().try_acquire_owned().ok();
-            let Some((permit, client_memory)) = permit.zip(memory.for_client(incoming.provider()))
+            let Some((permit, client_memory)) =
+                permit.zip(memory.allocate_for_client(incoming.provider()))
             else {
-                tracing::debug!("rejected a client: too many connections, or out of memory");
+                tracing::debug!("rejected an RDMA client: too many connections, or out of memory");
                 sessions.spawn(incoming.reject());
                 continue;
             };
@@ -190,7 +193,7 @@ impl RdmaServer {
                 encryption,
                 accepts_crc64,
                 client_memory,
-                permit,
+                connection_permit: permit,
                 peer,
             };
             sessions.spawn(pending_client.run(
@@ -221,8 +224,8 @@ struct PendingClient {
     encryption: WireEncryption,
     accepts_crc64: bool,
     client_memory: ClientMemory,
-    permit: OwnedSemaphorePermit,
-    /// Held until the client has logged in.
+    connection_permit: OwnedSemaphorePermit,
+    /// Counts this client against the limit on unauthenticated connections, until it has logged in.
     peer: UnauthenticatedPeer,
 }
 
@@ -234,7 +237,7 @@ impl PendingClient {
         config_updates: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
         let Ok(client_greeting) = Greeting::decode(incoming.private_data()) else {
-            tracing::debug!("rejected a client with an unsupported protocol or version");
+            tracing::debug!("rejected an RDMA client with an unsupported protocol or version");
             return incoming.reject().await;
         };
         let server_greeting = Greeting::new(rand::random())
@@ -247,7 +250,7 @@ impl PendingClient {
         let connection = match self.peer.unless_evicted(accept_future).await {
             Some(Ok(connection)) => connection,
             Some(Err(error)) => {
-                return tracing::debug!(%error, "failed to accept a client connection");
+                return tracing::debug!(%error, "failed to accept an RDMA client connection");
             }
             None => {
                 return tracing::debug!(
@@ -267,7 +270,7 @@ impl PendingClient {
         };
         let Self {
             client_memory,
-            permit,
+            connection_permit: permit,
             peer,
             ..
         } = self;
@@ -282,7 +285,7 @@ impl PendingClient {
         drop((client_memory, permit));
         tracing::debug!(
             authenticated = is_authenticated.load(Ordering::Relaxed),
-            "client disconnected"
+            "an RDMA client disconnected"
         );
     }
 
@@ -295,15 +298,18 @@ impl PendingClient {
         let (client, keys) = match self.authenticator.authenticate(connection, greetings).await {
             Ok(client_and_keys) => client_and_keys,
             Err(LoginError::Rejected) => {
-                tracing::info!(connection = connection.id(), "login rejected");
+                tracing::info!(
+                    connection = connection.id(),
+                    "rejected an RDMA client's login"
+                );
                 return None;
             }
             Err(error @ LoginError::EncryptionDowngraded) => {
-                tracing::warn!(connection = connection.id(), %error, "rejected a client");
+                tracing::warn!(connection = connection.id(), %error, "rejected an RDMA client because its connection is not encrypted");
                 return None;
             }
             Err(error) => {
-                tracing::debug!(connection = connection.id(), %error, "login failed");
+                tracing::debug!(connection = connection.id(), %error, "RDMA client login failed");
                 return None;
             }
         };

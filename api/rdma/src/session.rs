@@ -2,9 +2,9 @@
 //!
 //! One task receives the client's frames and spawns a task per request, which sends its own
 //! response. A frame that is out of sequence or violates the protocol ends the session without a
-//! response, since its sender is either not the authenticated client or is broken.
+//! response, because such a frame comes from an impostor or from a faulty client.
 
-use crate::channel::Outgoing;
+use crate::channel::MessageSender;
 use crate::context::{FinalWrite, RequestState, ServerState, SessionContext, SlotRequest};
 use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::login::{Client, expired_token_error};
@@ -63,7 +63,7 @@ pub(super) struct Session {
     is_stopping: bool,
 }
 
-/// The condition keys of all requests on a connection.
+/// Returns the policy condition keys that all requests on a connection share.
 fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
     let address = if connection.provider() == Provider::Shm {
         Some(IpAddr::from(Ipv4Addr::LOCALHOST))
@@ -93,16 +93,16 @@ impl Session {
     /// Sends the welcome message. Returns `None` if the client has disconnected, or its user has
     /// too many connections.
     pub(super) async fn start(
-        shared: Arc<ServerState>,
+        server: Arc<ServerState>,
         connection: Connection,
         client: Client,
         keys: SessionKeys,
         memory: &ClientMemory,
         accepts_crc64: bool,
     ) -> Option<Self> {
-        let outgoing = Outgoing::new(connection.clone(), keys.to_client);
-        let Some(user_connection) = shared.users.register_connection(&client.account()) else {
-            send_close_notice(&outgoing, slow_down()).await;
+        let sender = MessageSender::new(connection.clone(), keys.to_client);
+        let Some(user_connection) = server.users.register_connection(&client.account()) else {
+            send_close_notice(&sender, slow_down()).await;
             return None;
         };
         let has_private_pool = connection.provider() == Provider::Shm;
@@ -114,17 +114,17 @@ impl Session {
             requests_max: REQUESTS_MAX as u32,
             transport: connection.provider().to_string(),
         };
-        outgoing.send(&ToClient::Welcome(welcome)).await.ok()?;
+        sender.send(&ToClient::Welcome(welcome)).await.ok()?;
         let context = SessionContext {
-            shared,
+            shared: server,
             requester: client
                 .requester
                 .clone()
                 .with_condition_keys(condition_keys(&connection)),
-            outgoing,
+            sender,
             allocator,
             accepts_crc64,
-            part_list_permits: Semaphore::new(super::uploads::PART_LISTS_MAX),
+            part_list_permits: Semaphore::new(super::uploads::CONCURRENT_PART_LISTS_MAX),
             slots,
             in_flight: Mutex::default(),
             user_connection,
@@ -147,18 +147,19 @@ impl Session {
         stop_receiver: watch::Receiver<bool>,
         config_updates: watch::Receiver<Arc<Config>>,
     ) {
-        let connection_id = self.context.outgoing.connection.id();
+        let connection_id = self.context.sender.connection.id();
         let end_reason = self.serve(stop_receiver, config_updates).await;
-        // Abort running requests. A commit that was already sent continues in its own task.
+        // Abort running requests. A metadata commit that was already sent is not affected, since it
+        // runs in its own task.
         self.tasks.shutdown().await;
         match end_reason {
             SessionEnd::Terminated(error) => {
                 tracing::info!(
                     connection = connection_id,
                     reason = error.message(),
-                    "terminating a client session"
+                    "terminating an RDMA client's session"
                 );
-                send_close_notice(&self.context.outgoing, error).await;
+                send_close_notice(&self.context.sender, error).await;
             }
             end_reason @ (SessionEnd::Protocol(_)
             | SessionEnd::HandlerPanicked
@@ -168,11 +169,11 @@ impl Session {
                     connection = connection_id,
                     user = self.context.requester.access_key,
                     end = %end_reason,
-                    "closing a client's connection"
+                    "closing an RDMA client's connection after a protocol error"
                 );
             }
             end_reason => {
-                tracing::debug!(connection = connection_id, end = %end_reason, "client session ended");
+                tracing::debug!(connection = connection_id, end = %end_reason, "an RDMA client's session ended");
             }
         }
     }
@@ -182,7 +183,7 @@ impl Session {
         mut stop_receiver: watch::Receiver<bool>,
         mut config_updates: watch::Receiver<Arc<Config>>,
     ) -> SessionEnd {
-        let connection = self.context.outgoing.connection.clone();
+        let connection = self.context.sender.connection.clone();
         let mut max_age_timer = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
         let mut shutdown_deadline = std::pin::pin!(sleep(Duration::MAX));
         let mut expiry_timer =
@@ -198,8 +199,8 @@ impl Session {
                     Err(error) if error.is_panic() => Err(SessionEnd::HandlerPanicked),
                     _ => Ok(()),
                 },
-                // The notification may carry a configuration older than the one that admitted this
-                // session, so check the newest.
+                // Check the backend's current configuration, because the one in the notification
+                // may be older than the one that admitted this session.
                 Ok(()) = config_updates.changed() => {
                     config_updates.mark_unchanged();
                     self.check_still_authorized(&self.context.shared.backend.config())
@@ -239,7 +240,7 @@ impl Session {
                 if has_inline_body(&request.operation) =>
             {
                 Err(SessionEnd::Protocol(
-                    "a PUT declares inline data outside a slot",
+                    "a PUT declares inline data, but was not sent in a slot",
                 ))
             }
             ToGateway::Request { id, request } => self.handle_request(id, (request, None), None),
@@ -256,16 +257,19 @@ impl Session {
         }
     }
 
-    async fn handle_slot(&mut self, index: u32, bytes: u32) -> Result<(), SessionEnd> {
-        let sealed_slot = self.context.slots.seal(index).await;
-        let sealed_slot =
-            sealed_slot.ok_or(SessionEnd::Protocol("write to a slot that was not granted"))?;
+    async fn handle_slot(&mut self, slot_index: u32, frame_len: u32) -> Result<(), SessionEnd> {
+        let sealed_slot = self.context.slots.seal(slot_index).await;
+        let sealed_slot = sealed_slot.ok_or(SessionEnd::Protocol(
+            "the client wrote to a slot that was not granted to it",
+        ))?;
         let frame = sealed_slot
-            .get(..bytes as usize)
-            .ok_or(SessionEnd::Protocol("write exceeds the slot size"))?;
+            .get(..frame_len as usize)
+            .ok_or(SessionEnd::Protocol(
+                "the client's write is larger than the slot",
+            ))?;
         let (message, _) = self.frame_opener.open(frame)?;
         let body_start = slot_body_offset(message.len());
-        let (id, request, key) = match native::request::decode(message)? {
+        let (request_id, request, key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
             _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
@@ -279,16 +283,16 @@ impl Session {
             return Err(SessionEnd::Protocol("the slot's content is truncated"));
         }
         let slot_request = SlotRequest {
-            index: index as u16,
+            index: slot_index as u16,
             buffer: sealed_slot.into_buffer(),
             content_range,
         };
-        self.handle_request(id, (request, key), Some(slot_request))
+        self.handle_request(request_id, (request, key), Some(slot_request))
     }
 
     fn handle_request(
         &mut self,
-        id: u32,
+        request_id: u32,
         (request, key): (Request, Option<CustomerKey>),
         slot_request: Option<SlotRequest>,
     ) -> Result<(), SessionEnd> {
@@ -301,11 +305,11 @@ impl Session {
                 None => (None, None),
             };
         {
-            let mut in_flight = self.context.in_flight.lock();
-            if in_flight.len() >= REQUESTS_MAX {
+            let mut requests_in_flight = self.context.in_flight.lock();
+            if requests_in_flight.len() >= REQUESTS_MAX {
                 return Err(SessionEnd::Protocol("too many concurrent requests"));
             }
-            match in_flight.entry(id) {
+            match requests_in_flight.entry(request_id) {
                 Entry::Occupied(_) => {
                     return Err(SessionEnd::Protocol("the request id is already in use"));
                 }
@@ -317,9 +321,9 @@ impl Session {
         let task = async move {
             let mut state = RequestState {
                 follow_ups: follow_up_receiver,
-                ..RequestState::new(id, slot_request)
+                ..RequestState::new(request_id, slot_request)
             };
-            if let Err(error) = context.start_audit(&mut state, &request) {
+            if let Err(error) = context.start_request(&mut state, &request) {
                 return context.finish(state, Err(error), None).await;
             }
             let Ok(permit) = context
@@ -347,8 +351,8 @@ impl Session {
         Ok(())
     }
 
-    fn handle_follow_up(&self, id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
-        match self.context.in_flight.lock().get(&id) {
+    fn handle_follow_up(&self, request_id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
+        match self.context.in_flight.lock().get(&request_id) {
             Some(Some((kind, _))) if !kind.accepts(&follow_up) => Err(SessionEnd::Protocol(
                 "wrong kind of follow-up message for this request",
             )),
@@ -380,8 +384,8 @@ impl SessionContext {
             expected_owner,
             operation,
         } = request;
-        if let Some(name) = native::buckets::parse_resource(&bucket) {
-            let bucket_ref = (name, expected_owner.as_deref());
+        if let Some(bucket_name) = native::buckets::parse_resource(&bucket) {
+            let bucket_ref = (bucket_name, expected_owner.as_deref());
             return (
                 Box::pin(self.handle_bucket_request(bucket_ref, operation, state)).await,
                 None,
@@ -393,8 +397,8 @@ impl SessionContext {
             Err(error) => return (Err(error), None),
         };
         let uses_crc64 = self.accepts_crc64 && matches!(operation, Operation::GetCrc64 { .. });
-        // Box each operation's future, so that a small request's task is not as large as the
-        // largest operation's.
+        // Box each operation's future. Otherwise every request's task would be as large as the
+        // largest of these futures.
         let result = match operation {
             Operation::Get { read, destination } | Operation::GetCrc64 { read, destination } => {
                 let request = (read, destination, uses_crc64);
@@ -423,20 +427,22 @@ impl SessionContext {
             Operation::List {
                 prefix,
                 delimiter,
-                start: from,
+                start,
                 limit,
                 window,
             } => {
-                let listing = super::listing::ListingParams {
+                let listing_params = super::listing::ListingParams {
                     prefix,
                     delimiter,
-                    start: from,
+                    start,
                     limit,
                     initial_credit: window,
                 };
                 match version_selector {
-                    VersionSelector::None => Box::pin(self.list(&access, listing, state)).await,
-                    _ => Box::pin(self.list_versions(&access, listing, state)).await,
+                    VersionSelector::None => {
+                        Box::pin(self.list(&access, listing_params, state)).await
+                    }
+                    _ => Box::pin(self.list_versions(&access, listing_params, state)).await,
                 }
             }
             Operation::CreateUpload { headers, checksum } => {
@@ -460,7 +466,7 @@ impl SessionContext {
                     part_count: count,
                     precondition,
                     checksum,
-                    full_object,
+                    is_full_object_checksum: full_object,
                     size,
                 };
                 Box::pin(self.complete_upload(
@@ -494,11 +500,11 @@ fn shutting_down_error() -> Rejection {
     Rejection::new("ServiceUnavailable", SHUTTING_DOWN_MESSAGE).with_retry(Retry::Later)
 }
 
-async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
+async fn send_close_notice(sender: &MessageSender, error: Rejection) {
     let send_future = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
-        outgoing.send(&ToClient::Closing(error.into())).await?;
+        sender.send(&ToClient::Closing(error.into())).await?;
         // The client disconnects once it has read the notice.
-        outgoing.connection.closed().await;
+        sender.connection.closed().await;
         Ok::<_, OperationError>(())
     });
     if !matches!(send_future.await, Ok(Ok(()))) {

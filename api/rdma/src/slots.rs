@@ -1,16 +1,16 @@
 //! A session's slots: buffers into which the client may write one small request per grant. A grant
 //! gives the client remote write access to a buffer; sealing revokes that access.
 //!
-//! A slot's cycle: granted → written by the client → sealed → read by the request handler → granted
-//! again under a new remote key, which is sent with the response.
+//! A slot's life cycle: granted → written by the client → sealed → read by the request handler →
+//! granted again under a new remote key, which is sent with the response.
 
 use crate::memory::ClientAllocator;
 use parking_lot::Mutex;
 use std::time::Duration;
-use tenfour_rdma::{Buffer, Connection, Grant, Open, Sealed};
+use tenfour_rdma::{Buffer, Connection, Grant, Open, SealedBuffer};
 use tenfour_types::native::{SESSION_MS_MAX, SLOT_BYTES, SLOTS_MAX, Slot};
 
-/// Longer than the maximum lifetime of a session.
+/// Lifetime of a slot's grant, chosen to outlast any session.
 const GRANT_TTL: Duration = Duration::from_millis(SESSION_MS_MAX + 3_600_000);
 
 pub(super) struct Slots {
@@ -30,7 +30,8 @@ impl Slots {
             let Some(mut buffer) = allocator.try_lease_slot(SLOT_BYTES) else {
                 break;
             };
-            // Erase other clients' data. After that, the slot holds only what this client wrote.
+            // Zero the buffer, which may hold other clients' data. Once is enough, because from now
+            // on only this client writes to the slot.
             buffer.fill(0);
             slots.grants.lock().push(None);
             granted_slots.extend(slots.regrant(index as u16, buffer));
@@ -39,7 +40,7 @@ impl Slots {
     }
 
     /// Revokes a slot's grant and returns its contents; `None` if it was not granted.
-    pub(super) async fn seal(&self, index: u32) -> Option<Sealed> {
+    pub(super) async fn seal(&self, index: u32) -> Option<SealedBuffer> {
         let grant = self
             .grants
             .lock()

@@ -3,7 +3,9 @@
 use crate::context::{RequestState, SessionContext};
 use crate::encryption;
 use crate::follow_up::FollowUp;
-use crate::objects::{access_for_operation, from_wire_precondition, object_key, validate_headers};
+use crate::objects::{
+    access_request_for_operation, from_wire_precondition, object_key, validate_headers,
+};
 use tenfour_ops::checksum::is_combinable;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::rejection::{Rejection, slow_down};
@@ -18,27 +20,28 @@ use tenfour_types::native::{
 use tenfour_types::{Checksum, ChecksumKind, Headers, Scaled, UploadId};
 use tokio::time::timeout;
 
-/// Maximum number of partly received part lists per connection.
-pub(super) const PART_LISTS_MAX: usize = 4;
+/// Maximum number of CompleteUpload requests per connection that may be receiving their part lists
+/// at once.
+pub(super) const CONCURRENT_PART_LISTS_MAX: usize = 4;
 
 /// The parameters of CompleteUpload, except for the parts.
 pub(super) struct CompletionParams {
     pub(super) part_count: u32,
     pub(super) precondition: native::Precondition,
     pub(super) checksum: Option<Checksum>,
-    pub(super) full_object: Option<bool>,
+    pub(super) is_full_object_checksum: Option<bool>,
     pub(super) size: Option<u64>,
 }
 
 /// Parses an upload id. A malformed id is reported as `NoSuchUpload`.
-fn parse_upload_id(message: &str) -> Result<UploadId, Rejection> {
-    message.parse().map_err(|_| OpError::NoSuchUpload.into())
+fn parse_upload_id(upload_id: &str) -> Result<UploadId, Rejection> {
+    upload_id.parse().map_err(|_| OpError::NoSuchUpload.into())
 }
 
 impl SessionContext {
     pub(super) async fn create_upload(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &str,
         mut headers: Headers,
         checksum: Option<(ChecksumKind, bool)>,
@@ -55,24 +58,26 @@ impl SessionContext {
             }
             _ => {}
         }
-        let access = access_for_operation(
-            access,
+        let access_request = access_request_for_operation(
+            access_request,
             "CreateMultipartUpload",
             Some(key),
             VersionSelector::None,
             &headers,
         );
-        let access = &encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
+        let access_request =
+            &encryption::with_customer_key_conditions(access_request, state.customer_key.as_ref());
         let requested_encryption =
             encryption::take_requested_encryption(&mut headers, state.customer_key.take())?;
         let headers = validate_headers(headers)?;
         let key = object_key(key)?;
-        retention::validate_lock_headers(&*self.shared.backend, access, &headers).await?;
+        retention::validate_lock_headers(&*self.shared.backend, access_request, &headers).await?;
         let write_encryption =
-            WriteEncryption::new(&*self.shared.backend, access, requested_encryption).await?;
-        let id = upload::create(
+            WriteEncryption::new(&*self.shared.backend, access_request, requested_encryption)
+                .await?;
+        let upload_id = upload::create(
             &*self.shared.backend,
-            access,
+            access_request,
             &key,
             headers,
             &write_encryption,
@@ -80,35 +85,39 @@ impl SessionContext {
         )
         .await?;
         Ok(Response::UploadCreated {
-            upload: id.to_string(),
+            upload: upload_id.to_string(),
         })
     }
 
     pub(super) async fn upload_part(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &str,
-        (upload, number): (&str, u32),
+        (upload_id, part_number): (&str, u32),
         content: Content,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
-        let access = access_for_operation(
-            access,
+        let access_request = access_request_for_operation(
+            access_request,
             "UploadPart",
             Some(key),
             VersionSelector::None,
             &Headers::default(),
         );
-        let access = encryption::with_customer_key_conditions(access, state.customer_key.as_ref());
-        let access = &upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
-        let (key, upload) = (object_key(key)?, parse_upload_id(upload)?);
-        if !(1..=PARTS_MAX).contains(&number) {
+        let access_request =
+            encryption::with_customer_key_conditions(access_request, state.customer_key.as_ref());
+        let access_request =
+            &upload::with_upload_context(&*self.shared.backend, access_request, key, upload_id)
+                .await;
+        let (key, upload_id) = (object_key(key)?, parse_upload_id(upload_id)?);
+        if !(1..=PARTS_MAX).contains(&part_number) {
             let message = "Part number must be an integer between 1 and 10000, inclusive";
             return Err(Rejection::new("InvalidArgument", message));
         }
-        let upload_view = upload::list_parts(&*self.shared.backend, access, &key, upload, 0, 1)
-            .await?
-            .upload;
+        let upload_view =
+            upload::list_parts(&*self.shared.backend, access_request, &key, upload_id, 0, 1)
+                .await?
+                .upload;
         let requested_kind = content
             .checksum
             .as_ref()
@@ -117,19 +126,19 @@ impl SessionContext {
         let checksum_kind = upload::part_checksum_kind(&upload_view, requested_kind)?;
         let write_encryption = WriteEncryption::for_part(
             &*self.shared.backend,
-            access,
+            access_request,
             &upload_view.headers,
             state.customer_key.take(),
         )
         .await?;
         let destination = Destination::Part {
             key,
-            upload,
-            number,
+            upload: upload_id,
+            number: part_number,
         };
         let put_result = self
             .store(
-                access,
+                access_request,
                 (destination, &write_encryption),
                 content,
                 checksum_kind,
@@ -142,24 +151,27 @@ impl SessionContext {
 
     pub(super) async fn complete_upload(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         (key, version_selector): (&str, VersionSelector<'_>),
-        upload: &str,
+        upload_id: &str,
         params: CompletionParams,
         parts: Vec<NamedPart>,
         state: &mut RequestState,
     ) -> Result<Response, Rejection> {
         let precondition = from_wire_precondition(params.precondition);
-        let access = access_for_operation(
-            access,
+        let access_request = access_request_for_operation(
+            access_request,
             "CompleteMultipartUpload",
             Some(key),
             VersionSelector::None,
             &Headers::default(),
         );
-        let access = upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
-        let access = &access.with_condition_keys(condition_keys::from_precondition(&precondition));
-        let (key, upload) = (object_key(key)?, parse_upload_id(upload)?);
+        let access_request =
+            upload::with_upload_context(&*self.shared.backend, access_request, key, upload_id)
+                .await;
+        let access_request =
+            &access_request.with_condition_keys(condition_keys::from_precondition(&precondition));
+        let (key, upload_id) = (object_key(key)?, parse_upload_id(upload_id)?);
         if params.part_count == 0
             || params.part_count > PARTS_MAX
             || parts.len() > params.part_count as usize
@@ -174,11 +186,17 @@ impl SessionContext {
             parts: parts.into_iter().map(to_listed_part).collect(),
             precondition,
             checksum: params.checksum,
-            full_object: params.full_object,
+            is_full_object_checksum: params.is_full_object_checksum,
             size: params.size,
         };
-        let completed_upload =
-            upload::complete(&*self.shared.backend, access, &key, upload, &completion).await?;
+        let completed_upload = upload::complete(
+            &*self.shared.backend,
+            access_request,
+            &key,
+            upload_id,
+            &completion,
+        )
+        .await?;
         let upload::CompletedUpload {
             etag,
             checksum,
@@ -222,37 +240,45 @@ impl SessionContext {
                     parts.extend(more_parts);
                 }
                 Ok(Some(_)) => {
-                    return Err(SourceError::Malformed("expected a list of parts".into()).into());
+                    return Err(SourceError::Malformed(
+                        "expected a follow-up message with more parts of the upload".into(),
+                    )
+                    .into());
                 }
                 Ok(None) => return Err(SourceError::Truncated.into()),
                 Err(_) => return Err(SourceError::TimedOut.into()),
             }
         }
         if parts.len() > part_count {
-            return Err(SourceError::Malformed("more parts than declared".into()).into());
+            return Err(SourceError::Malformed(
+                "the part list has more parts than the request declared".into(),
+            )
+            .into());
         }
         Ok(parts)
     }
 
     pub(super) async fn abort_upload(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &str,
-        upload: &str,
+        upload_id: &str,
     ) -> Result<Response, Rejection> {
-        let access = access_for_operation(
-            access,
+        let access_request = access_request_for_operation(
+            access_request,
             "AbortMultipartUpload",
             Some(key),
             VersionSelector::None,
             &Headers::default(),
         );
-        let access = &upload::with_upload_context(&*self.shared.backend, access, key, upload).await;
+        let access_request =
+            &upload::with_upload_context(&*self.shared.backend, access_request, key, upload_id)
+                .await;
         upload::abort(
             &*self.shared.backend,
-            access,
+            access_request,
             &object_key(key)?,
-            parse_upload_id(upload)?,
+            parse_upload_id(upload_id)?,
         )
         .await?;
         Ok(Response::Aborted)

@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep, timeout};
 const CONNECTIONS_PER_USER_MAX: usize = 256;
 /// Maximum number of requests in flight per user, across all connections.
 const REQUESTS_PER_USER_MAX: usize = 1024;
-/// Intervals for polling and for refreshing the cached users. Their sum is well below the
-/// one-second limit for a revocation to take effect.
+/// `POLL_INTERVAL` is the time between checks of the cached configuration, and `REFRESH_INTERVAL`
+/// is the time between refreshes of that cache. A revocation must take effect within one second, so
+/// their sum must stay well below that.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -31,7 +32,7 @@ pub(super) struct UserLimits {
 /// The users that are connected.
 pub(super) struct ConnectedUsers {
     limits: Mutex<HashMap<String, Weak<UserLimits>>>,
-    memory_units: usize,
+    memory_units_per_user: usize,
 }
 
 /// Counts as a connection of a user until dropped.
@@ -52,26 +53,26 @@ impl Drop for UserConnection {
 }
 
 impl ConnectedUsers {
-    pub(super) fn new(memory_units: usize) -> Self {
+    pub(super) fn new(memory_units_per_user: usize) -> Self {
         Self {
             limits: Mutex::default(),
-            memory_units,
+            memory_units_per_user,
         }
     }
 
     /// Registers a connection of a user; `None` if the user has too many.
     pub(super) fn register_connection(&self, access_key: &str) -> Option<UserConnection> {
-        let mut limits = self.limits.lock();
-        let user_limits = match limits.get(access_key).and_then(Weak::upgrade) {
+        let mut limits_by_user = self.limits.lock();
+        let user_limits = match limits_by_user.get(access_key).and_then(Weak::upgrade) {
             Some(user_limits) => user_limits,
             None => {
-                limits.retain(|_, user_limits| user_limits.strong_count() > 0);
+                limits_by_user.retain(|_, user_limits| user_limits.strong_count() > 0);
                 let user_limits = Arc::new(UserLimits {
-                    memory_permits: Arc::new(Semaphore::new(self.memory_units)),
+                    memory_permits: Arc::new(Semaphore::new(self.memory_units_per_user)),
                     request_permits: Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX)),
                     connection_count: AtomicUsize::new(0),
                 });
-                limits.insert(access_key.to_owned(), Arc::downgrade(&user_limits));
+                limits_by_user.insert(access_key.to_owned(), Arc::downgrade(&user_limits));
                 user_limits
             }
         };
@@ -83,21 +84,21 @@ impl ConnectedUsers {
     }
 }
 
-/// Notifies sessions of each new configuration version. The gateway's cache normally follows the
-/// metadata service within milliseconds. While clients are connected it is also refreshed
-/// explicitly, since a partitioned replica sends no updates.
+/// Notifies sessions of each new configuration version. The metadata service normally pushes
+/// updates to the gateway's cache within milliseconds, but a partitioned replica sends none. The
+/// cache is therefore also refreshed explicitly while clients are connected.
 pub(super) async fn watch_config(
     backend: Arc<dyn Backend>,
     config_sender: watch::Sender<Arc<Config>>,
 ) {
-    let mut last_refresh = Instant::now();
+    let mut last_refresh_at = Instant::now();
     while !config_sender.is_closed() {
         sleep(POLL_INTERVAL).await;
-        // The server itself holds one receiver.
-        if config_sender.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
-            last_refresh = Instant::now();
-            // Bound the wait, so that a stalled refresh does not block updates that are pushed to
-            // the cache.
+        // The server itself holds one receiver, so any others belong to clients.
+        if config_sender.receiver_count() > 1 && last_refresh_at.elapsed() >= REFRESH_INTERVAL {
+            last_refresh_at = Instant::now();
+            // Bound the wait, so that a stalled refresh does not keep pushed updates from reaching
+            // the sessions.
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
@@ -108,9 +109,9 @@ pub(super) async fn watch_config(
         }
         let config = backend.config();
         config_sender.send_if_modified(|current_config| {
-            let is_newer = config.version != current_config.version;
+            let has_changed = config.version != current_config.version;
             *current_config = config;
-            is_newer
+            has_changed
         });
     }
 }

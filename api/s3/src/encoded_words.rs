@@ -7,8 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use std::borrow::Cow;
 
-/// Encodes text for a header. ASCII is unchanged; anything else becomes a single encoded word,
-/// which S3 does not split either.
+/// Encodes text for a header. Printable ASCII is unchanged. Any other text becomes one encoded
+/// word, however long, as in S3.
 pub fn encode(text: &str) -> Cow<'_, str> {
     if text.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~')) {
         return Cow::Borrowed(text);
@@ -21,18 +21,19 @@ pub fn decode(value: &str) -> Cow<'_, str> {
     if !value.contains("=?") {
         return Cow::Borrowed(value);
     }
-    let (mut text, mut rest, mut follows_word) = (String::with_capacity(value.len()), value, false);
+    let (mut text, mut rest, mut follows_encoded_word) =
+        (String::with_capacity(value.len()), value, false);
     while !rest.is_empty() {
-        let (space, after_space) = split_at_first(rest, |ch| !is_space(ch));
+        let (whitespace, after_space) = split_at_first(rest, |ch| !is_space(ch));
         let (token, after_token) = split_at_first(after_space, is_space);
-        let word = decode_word(token);
+        let decoded_word = decode_word(token);
         // Long text is split into several encoded words. Whitespace between two encoded words is
         // dropped.
-        if !(follows_word && word.is_some()) {
-            text.push_str(space);
+        if !(follows_encoded_word && decoded_word.is_some()) {
+            text.push_str(whitespace);
         }
-        follows_word = word.is_some();
-        text.push_str(word.as_deref().unwrap_or(token));
+        follows_encoded_word = decoded_word.is_some();
+        text.push_str(decoded_word.as_deref().unwrap_or(token));
         rest = after_token;
     }
     Cow::Owned(text)
@@ -46,14 +47,14 @@ fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) 
     text.split_at(text.find(predicate).unwrap_or(text.len()))
 }
 
-/// Decodes `=?charset?encoding?text?=`. Words with control characters are rejected, since they
-/// could not be returned in a header.
+/// Decodes `=?charset?encoding?text?=`. Rejects a word whose text has control characters, since
+/// those could not be returned in a header.
 fn decode_word(token: &str) -> Option<String> {
     let mut fields = token.strip_prefix("=?")?.strip_suffix("?=")?.splitn(3, '?');
-    let (charset, encoding, encoded) = (fields.next()?, fields.next()?, fields.next()?);
+    let (charset, encoding, encoded_text) = (fields.next()?, fields.next()?, fields.next()?);
     let bytes = match encoding {
-        "B" | "b" => STANDARD.decode(encoded).ok()?,
-        "Q" | "q" => decode_q_encoding(encoded)?,
+        "B" | "b" => STANDARD.decode(encoded_text).ok()?,
+        "Q" | "q" => decode_q_encoding(encoded_text)?,
         _ => return None,
     };
     // The charset may have a language suffix (RFC 2231, section 5).
@@ -71,11 +72,11 @@ fn decode_word(token: &str) -> Option<String> {
 }
 
 /// Decodes the Q encoding, as in `caf=C3=A9_noir`.
-fn decode_q_encoding(encoded: &str) -> Option<Vec<u8>> {
-    let mut decoded = Vec::with_capacity(encoded.len());
-    let mut bytes = encoded.bytes();
+fn decode_q_encoding(encoded_text: &str) -> Option<Vec<u8>> {
+    let mut decoded_bytes = Vec::with_capacity(encoded_text.len());
+    let mut bytes = encoded_text.bytes();
     while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
+        decoded_bytes.push(match byte {
             b'=' => {
                 let mut next_digit = || char::from(bytes.next()?).to_digit(16);
                 u8::try_from(next_digit()? << 4 | next_digit()?).ok()?
@@ -84,7 +85,7 @@ fn decode_q_encoding(encoded: &str) -> Option<Vec<u8>> {
             other => other,
         });
     }
-    Some(decoded)
+    Some(decoded_bytes)
 }
 
 #[cfg(test)]

@@ -30,8 +30,8 @@ pub fn not_implemented(feature: &str) -> Rejection {
 /// Converts an error to the S3 library's type.
 pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
     let rejection: Rejection = error.into();
-    // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its
-    // own code.
+    // Over HTTP, report `InvalidPartNumber` as 400 `InvalidPart`, as Ceph's s3-tests expect. The
+    // native protocol keeps the original code.
     if rejection.code() == "InvalidPartNumber" {
         return S3Error::with_message(S3ErrorCode::InvalidPart, rejection.message().to_owned());
     }
@@ -45,7 +45,8 @@ pub fn to_s3_error(error: impl Into<Rejection>) -> S3Error {
         error.set_status_code(status);
     }
     if !rejection.headers().is_empty() {
-        // The library replaces its own headers with these. Invalid header values are skipped.
+        // `set_headers` replaces the library's own headers, so include the content type. Invalid
+        // header values are skipped.
         let base_headers = [("content-type", HeaderValue::from_static("application/xml"))];
         let extra_headers = rejection.headers().iter();
         let extra_headers = extra_headers
@@ -81,106 +82,106 @@ mod tests {
 
     #[test]
     fn codes_and_statuses_match_s3() {
-        let check = |(code, status_code): (String, u16), expected: (&str, u16)| {
+        let assert_code_and_status = |(code, status_code): (String, u16), expected: (&str, u16)| {
             assert_eq!((code.as_str(), status_code), expected);
         };
-        check(code_and_status(AccessError::Denied), ("AccessDenied", 403));
-        check(
+        assert_code_and_status(code_and_status(AccessError::Denied), ("AccessDenied", 403));
+        assert_code_and_status(
             code_and_status(AccessError::NoSuchBucket),
             ("NoSuchBucket", 404),
         );
-        check(
+        assert_code_and_status(
             code_and_status(AccessError::QuotaExceeded(String::new())),
             ("QuotaExceeded", 403),
         );
-        check(
+        assert_code_and_status(
             code_and_status(SourceError::Truncated),
             ("IncompleteBody", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(SourceError::Md5Mismatch),
             ("BadDigest", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(SourceError::ChecksumMismatch("crc32")),
             ("BadDigest", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(SourceError::SignatureMismatch),
             ("XAmzContentSHA256Mismatch", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(SourceError::TimedOut),
             ("RequestTimeout", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(WriteError::PreconditionFailed),
             ("PreconditionFailed", 412),
         );
-        check(
+        assert_code_and_status(
             code_and_status(WriteError::Full(String::new())),
             ("InsufficientStorage", 507),
         );
-        check(
+        assert_code_and_status(
             code_and_status(WriteError::OutcomeUnknown),
             ("InternalError", 500),
         );
-        check(code_and_status(WriteError::Overloaded), ("SlowDown", 503));
-        check(
+        assert_code_and_status(code_and_status(WriteError::Overloaded), ("SlowDown", 503));
+        assert_code_and_status(
             code_and_status(WriteError::Unavailable(String::new())),
             ("ServiceUnavailable", 503),
         );
-        check(code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
-        check(
+        assert_code_and_status(code_and_status(ReadError::NoSuchKey), ("NoSuchKey", 404));
+        assert_code_and_status(
             code_and_status(ReadError::InvalidRange { size: 1 }),
             ("InvalidRange", 416),
         );
-        check(code_and_status(ReadError::NoSuchPart), ("InvalidPart", 400));
-        check(
+        assert_code_and_status(code_and_status(ReadError::NoSuchPart), ("InvalidPart", 400));
+        assert_code_and_status(
             code_and_status(ClusterRejection::BucketExists),
             ("BucketAlreadyExists", 409),
         );
-        check(
+        assert_code_and_status(
             code_and_status(ClusterRejection::BucketOwnedByYou),
             ("BucketAlreadyOwnedByYou", 409),
         );
-        check(
+        assert_code_and_status(
             code_and_status(OpError::BucketNotEmpty),
             ("BucketNotEmpty", 409),
         );
-        check(
+        assert_code_and_status(
             code_and_status(OpError::InvalidPartOrder),
             ("InvalidPartOrder", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(OpError::PartTooSmall(1)),
             ("EntityTooSmall", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(not_implemented("x")),
             ("NotImplemented", 501),
         );
-        check(
+        assert_code_and_status(
             code_and_status(KeyError::NoSuchKey("k".into())),
             ("KMS.NotFoundException", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(KeyError::Disabled("k".into())),
             ("KMS.DisabledException", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(KeyError::Unavailable("x".into())),
             ("ServiceUnavailable", 503),
         );
-        check(
+        assert_code_and_status(
             code_and_status(KeyError::WrongCustomerKey),
             ("AccessDenied", 403),
         );
-        check(
+        assert_code_and_status(
             code_and_status(KeyError::CustomerKeyNeeded),
             ("InvalidRequest", 400),
         );
-        check(
+        assert_code_and_status(
             code_and_status(KeyError::NoMasterKey),
             ("NotImplemented", 501),
         );

@@ -5,11 +5,11 @@
 //! the input parsed. Input that the S3 library parses (policies, signatures) is not fuzzed here.
 
 use crate::body::chunk_signer::ChunkVerifier;
-use crate::body::chunked::{Decoder, FramingError, Step};
-use crate::body::expected::{self, ExpectedDigests, trailer_checksum};
+use crate::body::chunked::{DecodeStep, Decoder, FramingError};
+use crate::body::expected::{self, ExpectedDigests, parse_trailer_checksum};
 use crate::body::form_file::FileScanner;
 use crate::query::{Query, percent_decode, percent_encode};
-use crate::request::form::Form;
+use crate::request::form::ParsedForm;
 use crate::request::guard::{AdmittedRequest, admit};
 use crate::request::normalize::xml::normalize;
 use crate::request::signature::{RequestRules, SigV2, SignatureKind};
@@ -28,10 +28,10 @@ use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 /// Number of leading input bytes that choose where the body is split.
 const SPLIT_POINT_COUNT: usize = 4;
 const HEADERS_MAX: usize = 64;
-const SECRET: &str = "secret";
+const SECRET_KEY: &str = "secret";
 const DATE: &str = "20261123T000000Z";
 const SCOPE: &str = "20261123/us-east-1/s3/aws4_request";
-const SEED: &str = "00";
+const SEED_SIGNATURE: &str = "00";
 
 type DecodeResult = Result<(Vec<u8>, Vec<(String, String)>), FramingError>;
 
@@ -42,8 +42,18 @@ pub fn chunked(bytes: &[u8]) -> bool {
     };
     let decoders: [fn() -> Decoder; 3] = [
         || Decoder::new(None, false),
-        || Decoder::new(Some(ChunkVerifier::new(SECRET, DATE, SCOPE, SEED)), false),
-        || Decoder::new(Some(ChunkVerifier::new(SECRET, DATE, SCOPE, SEED)), true),
+        || {
+            Decoder::new(
+                Some(ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE)),
+                false,
+            )
+        },
+        || {
+            Decoder::new(
+                Some(ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE)),
+                true,
+            )
+        },
     ];
     let mut any_decoded = false;
     for new_decoder in decoders {
@@ -51,7 +61,7 @@ pub fn chunked(bytes: &[u8]) -> bool {
         assert_eq!(
             decode(new_decoder(), body, split_points),
             unsplit_result,
-            "cut at {split_points:?}"
+            "the result differs when the body is split at {split_points:?}"
         );
         any_decoded |= unsplit_result.is_ok();
     }
@@ -61,25 +71,25 @@ pub fn chunked(bytes: &[u8]) -> bool {
             .iter()
             .map(|(name, value)| format!("{name}:{value}"))
             .collect();
-        let mut reencoded = if data.is_empty() {
+        let mut reencoded_body = if data.is_empty() {
             Vec::new()
         } else {
             format!("{:x}\r\n", data.len()).into_bytes()
         };
-        reencoded.extend_from_slice(&data);
-        reencoded.extend_from_slice(if data.is_empty() {
+        reencoded_body.extend_from_slice(&data);
+        reencoded_body.extend_from_slice(if data.is_empty() {
             b"0\r\n"
         } else {
             b"\r\n0\r\n"
         });
-        reencoded.extend_from_slice(trailer_lines.join("\n").as_bytes());
+        reencoded_body.extend_from_slice(trailer_lines.join("\n").as_bytes());
         assert_eq!(
-            decode(Decoder::new(None, false), &reencoded, split_points),
+            decode(Decoder::new(None, false), &reencoded_body, split_points),
             Ok((data, trailers.clone()))
         );
         for kind in KINDS {
             assert!(
-                trailer_checksum(kind, &trailers)
+                parse_trailer_checksum(kind, &trailers)
                     .map_or(true, |checksum| checksum.value.len() == kind.bytes())
             );
         }
@@ -98,7 +108,7 @@ fn decode(mut decoder: Decoder, body: &[u8], split_points: &[u8]) -> DecodeResul
     for end in frame_ends {
         let mut frame = Bytes::copy_from_slice(body.get(start..end).unwrap_or_default());
         start = end;
-        while let Step::Data(available_bytes) = decoder.step(&mut frame)? {
+        while let DecodeStep::Data(available_bytes) = decoder.step(&mut frame)? {
             let chunk = frame.split_to(available_bytes);
             data.extend_from_slice(&chunk);
             decoder.consume(&chunk)?;
@@ -108,8 +118,8 @@ fn decode(mut decoder: Decoder, body: &[u8], split_points: &[u8]) -> DecodeResul
     Ok((data, decoder.trailers().to_vec()))
 }
 
-/// Parses a request head (method and URI, then one header per line), and checks that no request is
-/// admitted with unsigned control headers.
+/// Parses a request head (method and URI, then one header per line), and checks that no SigV4
+/// request is admitted with unsigned `x-amz-*` headers.
 pub fn request(bytes: &[u8]) -> bool {
     let Some(parts) = parse_request_head(bytes) else {
         return false;
@@ -145,7 +155,7 @@ pub fn request(bytes: &[u8]) -> bool {
         v2_disabled.is_none() || (v2_disabled == v2_presigned_only && v2_disabled == v2_enabled),
         "the SigV2 setting changed the result for another signature type"
     );
-    read_headers(&parts);
+    run_header_parsers(&parts);
     v2_enabled.is_some()
 }
 
@@ -156,8 +166,8 @@ fn parse_request_head(bytes: &[u8]) -> Option<Parts> {
     *request.method_mut() = Method::from_bytes(request_line.next()?).ok()?;
     *request.uri_mut() = Uri::try_from(request_line.next()?).ok()?;
     for line in lines.take(HEADERS_MAX).filter(|line| !line.is_empty()) {
-        let colon = line.iter().position(|byte| *byte == b':')?;
-        let (name, value) = line.split_at(colon);
+        let colon_index = line.iter().position(|byte| *byte == b':')?;
+        let (name, value) = line.split_at(colon_index);
         let value = value.get(1..)?.trim_ascii();
         request.headers_mut().append(
             HeaderName::from_bytes(name).ok()?,
@@ -179,13 +189,13 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
         .into_iter()
         .filter(|is_present| *is_present)
         .count();
-    // A form has its signature in the body.
-    let is_in_head = !matches!(
+    // A form has its signature in the body, and an anonymous request has none.
+    let has_signature_in_head = !matches!(
         admitted_request.signature,
         SignatureKind::Form | SignatureKind::Anonymous
     );
     assert!(
-        signature_count <= usize::from(is_in_head),
+        signature_count <= usize::from(has_signature_in_head),
         "{:?} was admitted together with another signature",
         admitted_request.signature
     );
@@ -233,8 +243,8 @@ fn check_admitted(parts: &Parts, admitted_request: &AdmittedRequest) {
     }
 }
 
-/// Runs the header parsers that follow admission.
-fn read_headers(parts: &Parts) {
+/// Runs the header parsers that are applied to an admitted request.
+fn run_header_parsers(parts: &Parts) {
     if let Ok(stored_headers) = headers::stored_headers(&parts.headers) {
         assert!(stored_headers.bytes() <= HEADERS_BYTES_MAX);
     }
@@ -259,9 +269,9 @@ fn read_headers(parts: &Parts) {
         .headers
         .get("x-amz-copy-source-range")
         .and_then(|value| value.to_str().ok())
-        && let Ok((first, end)) = translate::parse_copy_range(text)
+        && let Ok((start, end)) = translate::parse_copy_range(text)
     {
-        assert!(first < end);
+        assert!(start < end);
     }
     if let Some(text) = parts
         .headers
@@ -274,7 +284,7 @@ fn read_headers(parts: &Parts) {
 
 /// Checks that a browser form's file is the same whether the body arrives at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
-    let Some(form) = Form::parse(bytes) else {
+    let Some(form) = ParsedForm::parse(bytes) else {
         return false;
     };
     let (mut unsplit_scanner, mut bytewise_scanner) = (
@@ -293,13 +303,13 @@ pub fn form(bytes: &[u8]) -> bool {
 
 /// Checks that XML normalisation is idempotent.
 pub fn xml(bytes: &[u8]) -> bool {
-    let Ok(normalized) = normalize(bytes) else {
+    let Ok(normalized_xml) = normalize(bytes) else {
         return false;
     };
-    let normalized = escape_references(normalized);
+    let normalized_xml = escape_references(normalized_xml);
     assert_eq!(
-        normalize(&normalized).map(escape_references).ok(),
-        Some(normalized)
+        normalize(&normalized_xml).map(escape_references).ok(),
+        Some(normalized_xml)
     );
     true
 }
@@ -356,10 +366,10 @@ mod tests {
 
     /// Builds a body with signed chunks, and signed trailers if there are any.
     fn signed_body(chunks: &[&[u8]], trailers: &str) -> Vec<u8> {
-        let signer = ChunkVerifier::new(SECRET, DATE, SCOPE, SEED);
+        let signer = ChunkVerifier::new(SECRET_KEY, DATE, SCOPE, SEED_SIGNATURE);
         let sign = |text: String| hex::encode(signer.key().sign(text.as_bytes()));
         let empty_hash = sha256_hex(b"");
-        let (mut body, mut previous_signature) = (vec![9, 90, 40, 200], SEED.to_owned());
+        let (mut body, mut previous_signature) = (vec![9, 90, 40, 200], SEED_SIGNATURE.to_owned());
         for chunk in chunks {
             let data_hash = sha256_hex(chunk);
             previous_signature = sign(format!(
@@ -408,17 +418,17 @@ mod tests {
     }
 
     #[test]
-    fn control_headers_must_be_signed() {
-        const V4: &str = "Credential=AK/20261123/us-east-1/s3/aws4_request";
+    fn amz_headers_must_be_signed() {
+        const V4_CREDENTIAL: &str = "Credential=AK/20261123/us-east-1/s3/aws4_request";
         let put_request = format!(
-            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, \
+            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4_CREDENTIAL}, \
              SignedHeaders=host;x-amz-date;x-amz-meta-a, Signature=ab\nx-amz-date: \
              d\nx-amz-meta-a: 1\nx-amz-content-sha256: UNSIGNED-PAYLOAD\ncontent-length: \
              5\ncontent-type: text/plain\n"
         );
         let chunked_request = format!(
             "PUT /k?partNumber=1\nhost: b.s3.example\nauthorization: AWS4-HMAC-SHA256 \
-             {V4},SignedHeaders=host;x-amz-trailer;x-amz-decoded-content-length,Signature=ab\nx-amz-trailer: \
+             {V4_CREDENTIAL},SignedHeaders=host;x-amz-trailer;x-amz-decoded-content-length,Signature=ab\nx-amz-trailer: \
              x-amz-checksum-crc32\nx-amz-decoded-content-length: 3\nx-amz-content-sha256: \
              STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER\ncontent-length: 200\ncontent-encoding: \
              aws-chunked,gzip\n"
@@ -431,7 +441,7 @@ mod tests {
         let form_request = "POST /b\nhost: a\ncontent-type: multipart/form-data; boundary=x\ncontent-length: \
              900\n";
         let copy_request = format!(
-            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, \
+            "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4_CREDENTIAL}, \
              SignedHeaders=host;x-amz-copy-source;x-amz-copy-source-range, \
              Signature=ab\nx-amz-copy-source: /b/o\nx-amz-copy-source-range: bytes=0-9\n"
         );

@@ -23,7 +23,7 @@ pub use request::host::{DomainError, validate_domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
 pub use server::listen_socket::{ListenSocket, ServeError};
-pub use server::proxies::{Proxies, ProxiesError};
+pub use server::proxies::{ProxiesError, TrustedProxies};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};
 
@@ -37,7 +37,7 @@ use tenfour_ops::counters::{Counters, RequestCounters};
 use tenfour_ops::trace::Tracer;
 
 /// Default maximum number of concurrent connections.
-pub const CONNECTIONS_DEFAULT: usize = 1024;
+pub const DEFAULT_MAX_CONNECTIONS: usize = 1024;
 
 /// Configuration of the S3 HTTP server.
 #[derive(Debug, Clone)]
@@ -46,35 +46,37 @@ pub struct HttpConfig {
     pub listen: SocketAddr,
     /// The region that signatures must name; `us-east-1` by default.
     pub region: String,
-    /// Base domain for virtual-hosted requests. Without it, and for all other host names, only
-    /// path-style requests work, and a host that begins with a bucket's name is rejected.
+    /// Base domain for virtual-hosted requests. If the domain is unset, or the request's host is
+    /// not under it, only path-style requests work. In that case a request whose host name begins
+    /// with a bucket's name is rejected.
     pub domain: Option<String>,
     /// Where SigV2 is accepted; by default, only in presigned URLs and forms.
     pub sigv2: SigV2,
     /// Maximum number of concurrent connections; 1,024 by default. At the limit, idle connections
     /// are closed to admit new ones.
-    pub connections_max: usize,
+    pub max_connections: usize,
     /// Time allowed for in-flight requests to finish at shutdown; 20 s by default. New requests are
     /// still served for most of that time.
     pub shutdown_timeout: Duration,
     /// TLS certificate and key. Without them, plain HTTP is served.
     pub tls: Option<TlsFiles>,
     /// Load balancers that are trusted to report client addresses; none by default.
-    pub proxies: Proxies,
+    pub proxies: TrustedProxies,
     /// RDMA transfers requested through HTTP headers; disabled by default.
     pub rdma_tokens: TokenConfig,
     /// The audit log; disabled by default.
     pub audit: AuditLog,
-    /// Request counters; not shared by default.
+    /// Request metrics. By default, the server has its own counters.
     pub request_counters: Arc<RequestCounters>,
     /// Traces a sample of requests; disabled by default.
     pub tracer: Tracer,
-    /// Interval at which buffered bucket logs are stored; 5 minutes by default.
+    /// Interval at which buffered server access logs are written to their target buckets; 5 minutes
+    /// by default.
     pub bucket_log_interval: Duration,
 }
 
 impl HttpConfig {
-    /// Counts requests and RDMA token transfers in a gateway's counters.
+    /// Makes the server count its requests and RDMA token transfers in the gateway's `counters`.
     pub fn with_counters(mut self, counters: &Counters) -> Self {
         self.request_counters = counters.requests.clone();
         self.rdma_tokens.counters = counters.tokens.clone();
@@ -89,10 +91,10 @@ impl Default for HttpConfig {
             region: "us-east-1".to_owned(),
             domain: None,
             sigv2: SigV2::default(),
-            connections_max: CONNECTIONS_DEFAULT,
+            max_connections: DEFAULT_MAX_CONNECTIONS,
             shutdown_timeout: Duration::from_secs(20),
             tls: None,
-            proxies: Proxies::default(),
+            proxies: TrustedProxies::default(),
             rdma_tokens: TokenConfig::default(),
             audit: AuditLog::default(),
             request_counters: Arc::default(),

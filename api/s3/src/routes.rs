@@ -1,4 +1,4 @@
-//! Routes that share a listener with S3. `tenfour-admin` implements them.
+//! Non-S3 routes that share the S3 listener. `tenfour-admin` implements them.
 
 use crate::HttpConfig;
 use crate::errors::Rejection;
@@ -13,12 +13,16 @@ use tenfour_ops::key_usage::KeyUsageRecorder;
 pub trait RouteProvider: Sync {
     /// Creates the API routes. They share `key_usage` with S3, so that each use of an access key is
     /// recorded once.
-    fn api_routes(&self, key_usage: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
+    fn api_routes(
+        &self,
+        key_usage: KeyUsageRecorder,
+        http_config: &HttpConfig,
+    ) -> Box<dyn ApiRoutes>;
     /// Returns the console's routes, or `None` if this is not the console listener.
-    fn console_routes(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
+    fn console_routes(&self, http_config: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
 
-/// APIs other than S3. They authenticate requests themselves; S3's guards do not apply.
+/// APIs other than S3. They authenticate requests themselves, and bypass S3's request validation.
 #[async_trait::async_trait]
 pub trait ApiRoutes: Send + Sync {
     /// Whether the request is for these routes.

@@ -11,7 +11,7 @@ use tenfour_types::{Extent, LeaseId, MetaGroupId, StripeId};
 
 /// Plaintext bytes in a full stripe.
 const STRIPE_BYTES: usize = plaintext_bytes(STRIPE_DATA_BYTES_MAX);
-const STRIPE: StripeId = StripeId {
+const STRIPE_ID: StripeId = StripeId {
     meta_group: MetaGroupId(1),
     lease: LeaseId(1),
     counter: 1,
@@ -41,12 +41,12 @@ impl CipherThroughput {
 /// Calls `process_stripe` repeatedly for `RUN_DURATION`, and returns bytes per second. Each call
 /// must process one full stripe.
 fn measure_rate(mut process_stripe: impl FnMut() -> Result<()>) -> Result<f64> {
-    let (started, mut bytes) = (Instant::now(), 0);
-    while started.elapsed() < RUN_DURATION {
+    let (start_time, mut total_bytes) = (Instant::now(), 0);
+    while start_time.elapsed() < RUN_DURATION {
         process_stripe()?;
-        bytes += STRIPE_BYTES;
+        total_bytes += STRIPE_BYTES;
     }
-    Ok(bytes as f64 / started.elapsed().as_secs_f64())
+    Ok(total_bytes as f64 / start_time.elapsed().as_secs_f64())
 }
 
 /// Encrypts from a receive buffer into a stripe, as a PUT does.
@@ -54,7 +54,7 @@ fn measure_encrypt() -> Result<f64> {
     let (key, plaintext) = (DataKey::random(), vec![7; PACKAGE_PLAINTEXT_BYTES]);
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     measure_rate(|| {
-        let mut sealer = key.sealer(STRIPE, 0);
+        let mut sealer = key.sealer(STRIPE_ID, 0);
         let mut slots = stripe.chunks_mut(PACKAGE_BYTES).peekable();
         while let Some(slot) = slots.next() {
             sealer.seal_into(&plaintext, slots.peek().is_none(), slot);
@@ -64,21 +64,21 @@ fn measure_encrypt() -> Result<f64> {
     })
 }
 
-/// Decrypts from a gathered stripe, as a GET does.
+/// Decrypts a stripe that has been read into memory, as a GET does.
 fn measure_decrypt() -> Result<f64> {
     let key = DataKey::random();
-    let stripe = key.sealer(STRIPE, 0).seal_all(&vec![7; STRIPE_BYTES]);
+    let stripe = key.sealer(STRIPE_ID, 0).seal_all(&vec![7; STRIPE_BYTES]);
     let extent = Extent {
-        stripe: STRIPE,
+        stripe: STRIPE_ID,
         offset: 0,
         bytes: STRIPE_BYTES as u32,
     };
     let mut plaintext = vec![0; PACKAGE_PLAINTEXT_BYTES];
     measure_rate(|| {
-        let opener = key.opener(&extent);
-        for (number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
+        let opener = key.extent_decryptor(&extent);
+        for (package_number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
             opener
-                .open(number, package, &mut plaintext)
+                .open(package_number, package, &mut plaintext)
                 .context("failed to decrypt a package that was just encrypted")?;
             black_box(&plaintext);
         }
@@ -86,7 +86,7 @@ fn measure_decrypt() -> Result<f64> {
     })
 }
 
-/// Returns OpenSSL's bytes per CPU second, at its largest block size.
+/// Returns OpenSSL's throughput in bytes per CPU second, with 16 KiB blocks.
 fn measure_openssl() -> Option<f64> {
     let arguments = [
         "speed",
@@ -99,10 +99,10 @@ fn measure_openssl() -> Option<f64> {
         "aes-256-gcm",
     ];
     let output = Command::new("openssl").args(arguments).output().ok()?;
-    parse_rate(&String::from_utf8_lossy(&output.stdout))
+    parse_openssl_rate(&String::from_utf8_lossy(&output.stdout))
 }
 
-fn parse_rate(output: &str) -> Option<f64> {
+fn parse_openssl_rate(output: &str) -> Option<f64> {
     let line = output.lines().find(|line| line.starts_with("+F:"))?;
     line.rsplit(':')
         .next()?
@@ -119,10 +119,10 @@ mod tests {
     #[test]
     fn rate_is_parsed_from_openssl_output() {
         assert_eq!(
-            parse_rate("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"),
+            parse_openssl_rate("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"),
             Some(3_612_344_320.0)
         );
-        assert_eq!(parse_rate("+F:25:AES-256-GCM:0.00\n"), None);
-        assert_eq!(parse_rate("speed: Unknown option: -bytes\n"), None);
+        assert_eq!(parse_openssl_rate("+F:25:AES-256-GCM:0.00\n"), None);
+        assert_eq!(parse_openssl_rate("speed: Unknown option: -bytes\n"), None);
     }
 }

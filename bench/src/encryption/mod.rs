@@ -24,7 +24,7 @@ use tenfour_types::WireEncryption;
 
 /// Duration of each run against a bucket. Must be well above the 10 ms resolution of CPU times.
 const RUN_DURATION: Duration = Duration::from_secs(1);
-/// Maximum amount of data left in each bucket.
+/// Maximum total size of the objects that the benchmark stores in each bucket.
 const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);
 const SSE_HEADER: &str = "x-amz-server-side-encryption";
 const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
@@ -42,8 +42,8 @@ pub struct EncryptionArguments {
     /// Requests in flight.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Number of rounds. Each runs one second of PUTs and one of GETs on both buckets, over each
-    /// transport.
+    /// Number of rounds. Each round runs PUTs for one second and GETs for one second, on both
+    /// buckets and over each transport.
     #[arg(long, value_name = "COUNT", default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Also write the results to this file, as JSON.
@@ -59,7 +59,7 @@ struct Load {
 
 /// Results of one operation over one transport. Each round has a plaintext and an encrypted
 /// measurement.
-struct Row {
+struct OperationResults {
     operation: Operation,
     transport: String,
     rounds: Vec<[Measurement; 2]>,
@@ -90,7 +90,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
         .into_iter()
         .zip(connect_transports(&encrypted_gateway, &arguments).await?)
     {
-        let new_row = |operation| Row {
+        let new_row = |operation| OperationResults {
             operation,
             transport: transport_pair.0.name.clone(),
             rounds: Vec::new(),
@@ -101,8 +101,8 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
             Load::warm_up(&transport_pair.1, &arguments).await?,
         ]);
     }
-    let (bar, mut cipher_rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
-    for round in bar.wrap_iter(0..arguments.rounds) {
+    let (progress_bar, mut cipher_rates) = (ProgressBar::new(arguments.rounds.into()), Vec::new());
+    for round in progress_bar.wrap_iter(0..arguments.rounds) {
         for (rows, loads) in rows.iter_mut().zip(&mut loads) {
             for row in rows {
                 row.rounds.push(
@@ -112,7 +112,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
         }
         cipher_rates.push(tokio::task::spawn_blocking(CipherThroughput::measure).await??);
     }
-    bar.finish_and_clear();
+    progress_bar.finish_and_clear();
     let report = report::Report::new(rows.as_flattened(), &cipher_rates, arguments.size);
     report.print();
     if let Some(path) = &arguments.json {
@@ -122,21 +122,21 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     Ok(())
 }
 
-async fn enable_default_encryption(bucket: &S3) -> Result<()> {
+async fn enable_default_encryption(bucket_client: &S3) -> Result<()> {
     let configuration = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
-    let result = bucket
+    let result = bucket_client
         .ask("PUT", None, &[("encryption", "")], &[], configuration)
         .await;
     result.map(drop).with_context(|| {
         format!(
             "failed to enable default encryption on bucket {}",
-            bucket.bucket()
+            bucket_client.bucket()
         )
     })
 }
 
-async fn ensure_unencrypted(plain_bucket: &S3) -> Result<()> {
-    let response = plain_bucket
+async fn ensure_unencrypted(plain_bucket_client: &S3) -> Result<()> {
+    let response = plain_bucket_client
         .ask(
             "PUT",
             Some("bench/encryption/probe"),
@@ -147,15 +147,15 @@ async fn ensure_unencrypted(plain_bucket: &S3) -> Result<()> {
         .await?;
     if response.header(SSE_HEADER).is_some() {
         bail!(
-            "bucket {} is encrypted too, by its default or by the gateway's `encrypt` option: an \
+            "bucket {} is encrypted by its default encryption or by the gateway's `encrypt` option, but an \
              unencrypted bucket is needed as the baseline",
-            plain_bucket.bucket()
+            plain_bucket_client.bucket()
         );
     }
     Ok(())
 }
 
-/// Returns HTTP and the requested RDMA transports.
+/// Connects over HTTP and over each requested RDMA transport.
 async fn connect_transports(
     gateway: &BenchGateway,
     arguments: &EncryptionArguments,
@@ -175,7 +175,8 @@ async fn connect_transports(
     Ok(transports)
 }
 
-/// Runs the plaintext and the encrypted load, swapping their order in every round.
+/// Runs the plaintext load and the encrypted load. Their order alternates from one round to the
+/// next.
 async fn run_alternating(
     [plain_load, encrypted_load]: &mut [Load; 2],
     operation: Operation,
@@ -196,7 +197,8 @@ async fn run_alternating(
 }
 
 impl Load {
-    /// Creates a load, and runs PUTs once to set up connections, memory and objects.
+    /// Creates a load and runs its PUTs once, which sets up connections and memory and stores the
+    /// objects.
     async fn warm_up(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
         let objects = ObjectSet::new(
             format!("bench/encryption/{}", arguments.size),

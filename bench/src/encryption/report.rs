@@ -1,6 +1,6 @@
 //! Results of `tenfour bench encryption`, as a table and as JSON.
 
-use super::Row;
+use super::OperationResults;
 use super::cipher::CipherThroughput;
 use crate::load::Measurement;
 use crate::processes::GATEWAY_ROLE;
@@ -37,14 +37,20 @@ struct ReportRow {
 
 impl Report {
     /// `rates` has one entry for each round.
-    pub(super) fn new(rows: &[Row], rates: &[CipherThroughput], size: ByteSize) -> Self {
-        let openssl_rates: Option<Vec<f64>> =
-            rates.iter().map(|rates| rates.openssl_rate).collect();
+    pub(super) fn new(
+        rows: &[OperationResults],
+        rates: &[CipherThroughput],
+        size: ByteSize,
+    ) -> Self {
+        let openssl_rates: Option<Vec<f64>> = rates
+            .iter()
+            .map(|throughput| throughput.openssl_rate)
+            .collect();
         let openssl_rates = openssl_rates.as_deref();
         Self {
             object_bytes: size.0,
-            encrypt_gb_per_s: median(rates.iter().map(|rates| rates.encrypt_rate / 1e9)),
-            decrypt_gb_per_s: median(rates.iter().map(|rates| rates.decrypt_rate / 1e9)),
+            encrypt_gb_per_s: median(rates.iter().map(|throughput| throughput.encrypt_rate / 1e9)),
+            decrypt_gb_per_s: median(rates.iter().map(|throughput| throughput.decrypt_rate / 1e9)),
             openssl_gb_per_s: openssl_rates
                 .map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
             rows: rows
@@ -69,7 +75,11 @@ impl Report {
         ];
         table::print(
             &header,
-            &self.rows.iter().map(ReportRow::cells).collect::<Vec<_>>(),
+            &self
+                .rows
+                .iter()
+                .map(ReportRow::to_table_cells)
+                .collect::<Vec<_>>(),
         );
         let Self {
             encrypt_gb_per_s: encrypt_rate,
@@ -77,11 +87,11 @@ impl Report {
             ..
         } = self;
         println!(
-            "\n  CPU: time of the gateway, or of all --pids, per object of {}.",
+            "\n  CPU ms: CPU time of the gateway, or of all --pids, per {} object.",
             ByteSize(self.object_bytes)
         );
         println!(
-            "  One core encrypts packages at {encrypt_rate:.2} GB/s, and decrypts them at {decrypt_rate:.2}."
+            "  One core encrypts at {encrypt_rate:.2} GB/s and decrypts at {decrypt_rate:.2} GB/s."
         );
         match self.openssl_gb_per_s {
             Some(openssl_rate) => println!(
@@ -90,18 +100,18 @@ impl Report {
                 100.0 * encrypt_rate / openssl_rate,
                 100.0 * decrypt_rate / openssl_rate
             ),
-            None => println!("  Install `openssl` to compare with it."),
+            None => println!("  Install `openssl` to compare these rates with OpenSSL's."),
         }
     }
 }
 
 impl ReportRow {
-    fn new(row: &Row, openssl_rates: Option<&[f64]>, bytes: f64) -> Self {
-        let median_of = |column: usize, metric: &dyn Fn(&Measurement) -> f64| {
-            median(row.rounds.iter().map(|pair| metric(&pair[column])))
+    fn new(row: &OperationResults, openssl_rates: Option<&[f64]>, object_bytes: f64) -> Self {
+        let median_of = |bucket_index: usize, metric: &dyn Fn(&Measurement) -> f64| {
+            median(row.rounds.iter().map(|pair| metric(&pair[bucket_index])))
         };
         let mb_per_s =
-            |measurement: &Measurement| measurement.operations_per_second() * bytes / 1e6;
+            |measurement: &Measurement| measurement.operations_per_second() * object_bytes / 1e6;
         let added_ms = || {
             row.rounds
                 .iter()
@@ -109,7 +119,7 @@ impl ReportRow {
                     cpu_ms(encrypted_measurement) - cpu_ms(plain_measurement)
                 })
         };
-        let openssl_ms = || Some(openssl_rates?.iter().map(|rate| bytes / rate * 1e3));
+        let openssl_ms = || Some(openssl_rates?.iter().map(|rate| object_bytes / rate * 1e3));
         Self {
             operation: row.operation.name(),
             over: row.transport.clone(),
@@ -125,7 +135,7 @@ impl ReportRow {
         }
     }
 
-    fn cells(&self) -> Vec<String> {
+    fn to_table_cells(&self) -> Vec<String> {
         let decimals = if self.plain_ms < 10.0 { 3 } else { 1 };
         let format_ms = |ms: f64| format!("{ms:.decimals$}");
         vec![
@@ -148,7 +158,7 @@ impl ReportRow {
 /// both buckets, and would only add noise.
 fn cpu_ms(measurement: &Measurement) -> f64 {
     let seconds = measurement
-        .server_cpu
+        .server_cpu_by_role
         .get(GATEWAY_ROLE)
         .copied()
         .unwrap_or_else(|| measurement.cpu_seconds());
@@ -159,7 +169,7 @@ fn median(values: impl Iterator<Item = f64>) -> f64 {
     quantile(values, 0.5)
 }
 
-/// Interpolates linearly between the two nearest values.
+/// Returns the quantile `q` (0 to 1), interpolating linearly between the two nearest values.
 fn quantile(values: impl Iterator<Item = f64>, q: f64) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
@@ -180,7 +190,7 @@ mod tests {
         let mut measurement = Measurement::empty().unwrap();
         measurement.elapsed_seconds = 1.0;
         measurement.latency_ns.record_n(1, 4).unwrap();
-        measurement.server_cpu = [
+        measurement.server_cpu_by_role = [
             (GATEWAY_ROLE.to_owned(), gateway_ms / 250.0),
             ("node".to_owned(), 9.0),
         ]
@@ -190,8 +200,8 @@ mod tests {
 
     #[test]
     fn differences_and_ratios_are_taken_within_a_round() {
-        // The machine is twice as slow in the second round, and the plaintext load is disturbed in
-        // the third.
+        // The machine is twice as slow in the second round. In the third, noise affects only the
+        // plaintext load.
         let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
         let rounds = rounds.map(|(plain_ms, encrypted_ms)| {
             [
@@ -199,7 +209,7 @@ mod tests {
                 measurement_with_cpu(encrypted_ms),
             ]
         });
-        let row = Row {
+        let row = OperationResults {
             operation: Operation::Put,
             transport: "http".into(),
             rounds: rounds.into(),
@@ -221,6 +231,9 @@ mod tests {
             (report_row.openssl_ms, report_row.added_by_openssl),
             (Some(250.0), Some(0.5))
         );
-        assert_eq!(ReportRow::new(&row, None, 1e6).cells()[8..], ["-", "-"]);
+        assert_eq!(
+            ReportRow::new(&row, None, 1e6).to_table_cells()[8..],
+            ["-", "-"]
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Pins each end of the benchmark to its own core. If two polling processes share a core, even
-//! briefly, each waits for the other's entire spin time.
+//! Pins each process of the benchmark to its own core. If two busy-polling processes share a core,
+//! even briefly, each must wait until the other has stopped spinning.
 
 use anyhow::Result;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
@@ -35,8 +35,8 @@ impl Drop for AffinityGuard {
 }
 
 /// Pins this thread to a core.
-pub(super) fn pin_to_core(cpu: usize) -> Result<()> {
+pub(super) fn pin_to_core(core: usize) -> Result<()> {
     let mut cpu_set = CpuSet::new();
-    cpu_set.set(cpu);
+    cpu_set.set(core);
     Ok(sched_setaffinity(None, &cpu_set)?)
 }

@@ -2,7 +2,7 @@
 
 use super::cores::AffinityGuard;
 use super::peer::{
-    GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode_remote, encode_remote, lease_region,
+    ENCODED_REMOTE_BYTES, GRANT_TTL, KEY_ENV_VAR, decode_remote, encode_remote, lease_region_buffer,
 };
 use super::step::{Driver, OperationKind};
 use super::{Encryption, PollMode, RunConfig, listen_endpoint, open_domain};
@@ -19,14 +19,14 @@ use tenfour_types::{Scaled, WireEncryption};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-/// Timeout for the peer to connect, and to exit.
+/// How long to wait for the peer process to connect, and later to exit.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Untimed operations before each measurement.
-const WARM_UP_ROUNDS: usize = 200;
+const WARM_UP_OPERATIONS: usize = 200;
 /// Operations between clock reads when measuring throughput.
 const OPERATIONS_PER_CLOCK_CHECK: usize = 32;
 
-/// One row of the table.
+/// The result of measuring one operation at one size: one row of the results table.
 pub(super) struct Measurement {
     pub(super) provider: Provider,
     pub(super) encryption: Encryption,
@@ -53,17 +53,16 @@ impl Measurement {
 /// Runs all measurements for one transport and mode.
 pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     let mut bench = Bench::start(config).await?;
-    let mut rows = Vec::new();
+    let mut measurements = Vec::new();
     for size in &bench.config.sizes {
         for kind in OperationKind::ALL
             .into_iter()
             .filter(|kind| kind.supports_size(*size))
         {
-            rows.push(
-                bench
-                    .measure(kind, *size)
-                    .await
-                    .with_context(|| format!("{} {size}", kind.name()))?,
+            measurements.push(
+                bench.measure(kind, *size).await.with_context(|| {
+                    format!("failed to measure {} with size {size}", kind.name())
+                })?,
             );
         }
     }
@@ -71,7 +70,7 @@ pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
     timeout(PEER_TIMEOUT.scaled(), bench.child.wait())
         .await
         .context("timed out waiting for the peer process to exit")??;
-    Ok(rows)
+    Ok(measurements)
 }
 
 struct Bench {
@@ -96,7 +95,7 @@ impl Bench {
         } else {
             AffinityGuard::pin()?
         };
-        let key: [u8; 32] = rand::random();
+        let key_bytes: [u8; 32] = rand::random();
         let is_legacy = config.encryption == Encryption::Legacy;
         tenfour_rdma::handshake::use_legacy_records(is_legacy);
         let encryption = match config.encryption {
@@ -106,23 +105,23 @@ impl Bench {
         let domain = open_domain(
             config.provider,
             config.mode.spin_duration(),
-            ClusterKey::from_bytes(key),
+            ClusterKey::from_bytes(key_bytes),
             encryption,
         )?;
         let mut listener = domain.listen(&listen_endpoint(&config, dir.path())).await?;
-        let child = spawn_peer(
+        let peer_process = spawn_peer(
             &listener.local_endpoint(),
             config.mode,
             is_legacy,
             affinity_guard.as_ref(),
-            &hex::encode(key),
+            &hex::encode(key_bytes),
         )?;
         let accept_result = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
         let connection = accept_result
             .context("timed out waiting for the peer process to connect")??
             .accept(Vec::new())
             .await?;
-        let local_region = lease_region(&domain).await?;
+        let local_region = lease_region_buffer(&domain).await?;
         let length = local_region.len();
         let local_region = connection.grant_write(local_region, 0..length, GRANT_TTL)?;
         connection
@@ -131,18 +130,18 @@ impl Bench {
         let Received::Message(setup_message) = connection.recv().await? else {
             bail!("expected a setup message from the peer")
         };
-        let regions = setup_message.split_at_checked(REMOTE_BYTES);
+        let regions = setup_message.split_at_checked(ENCODED_REMOTE_BYTES);
         let regions = regions.and_then(|(writable, readable)| {
             Some((decode_remote(writable)?, decode_remote(readable)?))
         });
         let regions = regions.context("malformed setup message from the peer")?;
-        let source = lease_region(&domain).await?.freeze();
+        let source_buffer = lease_region_buffer(&domain).await?.freeze();
         Ok(Self {
             config,
             domain,
             connection,
-            child,
-            source,
+            child: peer_process,
+            source: source_buffer,
             peer_regions: regions,
             _local_region: local_region,
             _dir: dir,
@@ -168,20 +167,21 @@ impl Bench {
             self.peer_regions,
         )
         .await?;
-        for _ in 0..WARM_UP_ROUNDS {
+        for _ in 0..WARM_UP_OPERATIONS {
             driver.run_one().await?;
         }
         let mut latency_ns = Histogram::new(3)?;
-        let cpu_before = self.cpu_seconds()?;
+        let initial_cpu_seconds = self.cpu_seconds()?;
         let start_time = Instant::now();
         while start_time.elapsed() < duration {
-            let started = Instant::now();
+            let operation_start = Instant::now();
             driver.run_one().await?;
-            latency_ns
-                .record(started.elapsed().as_nanos() as u64 / kind.operations_per_sample())?;
+            latency_ns.record(
+                operation_start.elapsed().as_nanos() as u64 / kind.operations_per_sample(),
+            )?;
         }
-        let cpu_seconds = self.cpu_seconds()? - cpu_before;
-        let rate = if kind.measures_throughput() {
+        let cpu_seconds = self.cpu_seconds()? - initial_cpu_seconds;
+        let operations_per_second = if kind.measures_throughput() {
             Some(measure_throughput(duration, &mut driver).await?)
         } else {
             None
@@ -195,7 +195,7 @@ impl Bench {
             size,
             latency_ns,
             cpu_seconds,
-            operations_per_second: rate,
+            operations_per_second,
         })
     }
 
@@ -208,15 +208,15 @@ impl Bench {
 
 /// Measures operations per second, with many in flight.
 async fn measure_throughput(duration: Duration, driver: &mut Driver) -> Result<f64> {
-    let started = Instant::now();
-    let mut operations = 0;
-    while started.elapsed() < duration {
+    let start_time = Instant::now();
+    let mut operation_count = 0;
+    while start_time.elapsed() < duration {
         for _ in 0..OPERATIONS_PER_CLOCK_CHECK {
             driver.post().await?;
         }
-        operations += OPERATIONS_PER_CLOCK_CHECK;
+        operation_count += OPERATIONS_PER_CLOCK_CHECK;
     }
-    Ok(operations as f64 / started.elapsed().as_secs_f64())
+    Ok(operation_count as f64 / start_time.elapsed().as_secs_f64())
 }
 
 fn spawn_peer(
@@ -224,7 +224,7 @@ fn spawn_peer(
     mode: PollMode,
     is_legacy: bool,
     affinity_guard: Option<&AffinityGuard>,
-    key: &str,
+    key_hex: &str,
 ) -> Result<Child> {
     let spin_us = mode.spin_duration().as_micros().to_string();
     let cpu_argument =
@@ -240,7 +240,7 @@ fn spawn_peer(
         ])
         .args(cpu_argument)
         .args(is_legacy.then_some("--legacy-records"))
-        .env(KEY_VARIABLE, key)
+        .env(KEY_ENV_VAR, key_hex)
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .kill_on_drop(true)

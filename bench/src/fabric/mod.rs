@@ -29,8 +29,8 @@ use tenfour_types::WireEncryption;
 /// Size of each end's registered memory pool, which holds the regions, READ buffers and granted
 /// buffers.
 const POOL_BYTES: usize = 64 << 20;
-/// Maximum operation size in bytes, which is also the size of each region.
-const SIZE_MAX: u64 = 1 << 20;
+/// Maximum operation size, which is also the size of each registered region.
+const OPERATION_BYTES_MAX: u64 = 1 << 20;
 
 /// Options of `tenfour bench fabric`.
 #[derive(clap::Args, Clone, Debug)]
@@ -63,7 +63,7 @@ pub struct FabricBenchArguments {
     json: Option<PathBuf>,
 }
 
-/// How an end waits for completions.
+/// How a process waits for completions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum PollMode {
     /// Sleeps until woken.
@@ -83,7 +83,7 @@ impl PollMode {
     fn spin_duration(self) -> Duration {
         match self {
             Self::Event => Duration::ZERO,
-            Self::Busy(spin) => spin,
+            Self::Busy(spin_duration) => spin_duration,
         }
     }
 }
@@ -114,11 +114,11 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     if let Some(size) = arguments
         .sizes
         .iter()
-        .find(|size| !(1..=SIZE_MAX).contains(&size.0))
+        .find(|size| !(1..=OPERATION_BYTES_MAX).contains(&size.0))
     {
         bail!(
             "invalid --sizes {size}: must be between 1 byte and {}",
-            ByteSize(SIZE_MAX)
+            ByteSize(OPERATION_BYTES_MAX)
         );
     }
     let mut rows = Vec::new();
@@ -133,11 +133,17 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
                 address: arguments.address,
                 queue_depth: usize::from(arguments.depth),
             };
-            // Spawn a task, because the runtime polls its root future less promptly than tasks.
+            // Run in a spawned task, because the runtime wakes tasks with less latency than it
+            // wakes the `block_on` future.
             let measurements = tokio::spawn(measure::run(config)).await?;
-            let name = transport_label(provider, encryption);
-            rows.extend(measurements.with_context(|| format!("{name}, {}", mode.name()))?);
-            eprintln!("{name}, {}: done", mode.name());
+            let transport_name = transport_label(provider, encryption);
+            rows.extend(measurements.with_context(|| {
+                format!(
+                    "the benchmark failed for {transport_name} in {} mode",
+                    mode.name()
+                )
+            })?);
+            eprintln!("{transport_name}, {}: done", mode.name());
         }
     }
     print(&rows);
@@ -155,14 +161,14 @@ fn select_providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
         for provider in &arguments.fabric {
             provider
                 .check_available()
-                .with_context(|| format!("--fabric {provider}"))?;
+                .with_context(|| format!("cannot use --fabric {provider}"))?;
         }
         return Ok(arguments.fabric.clone());
     }
     let mut available_providers = vec![Provider::Shm, Provider::Tcp];
     match Provider::Verbs.check_available() {
-        // An RDMA device has its own addresses, so it cannot listen on the default loopback
-        // address.
+        // An RDMA device can listen only on its own addresses, so the default loopback address does
+        // not work.
         Ok(()) if arguments.address.is_loopback() => {
             eprintln!("skipping verbs: pass an address of the RDMA device with --address");
         }
@@ -197,23 +203,23 @@ fn run_variants(provider: Provider, spin_us: u64) -> Vec<(Encryption, PollMode)>
 /// Returns the modes to measure. TCP always blocks in the kernel, and busy-polling needs a core for
 /// each end.
 fn poll_modes(provider: Provider, spin_us: u64) -> Vec<PollMode> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let core_count = std::thread::available_parallelism().map_or(1, usize::from);
     let busy_mode = PollMode::Busy(Duration::from_micros(spin_us));
     match provider {
         Provider::Tcp => vec![PollMode::Event],
-        Provider::Shm | Provider::Verbs if spin_us == 0 || cores < 2 => vec![PollMode::Event],
+        Provider::Shm | Provider::Verbs if spin_us == 0 || core_count < 2 => vec![PollMode::Event],
         Provider::Shm | Provider::Verbs => vec![PollMode::Event, busy_mode],
     }
 }
 
 fn open_domain(
     provider: Provider,
-    spin: Duration,
+    spin_duration: Duration,
     key: ClusterKey,
     encryption: WireEncryption,
 ) -> Result<Domain> {
     let mut config = DomainConfig::new(provider, "bench", key, POOL_BYTES);
-    (config.tunables.busy_poll, config.encryption) = (spin, encryption);
+    (config.tunables.busy_poll, config.encryption) = (spin_duration, encryption);
     Ok(Domain::open(config)?)
 }
 
@@ -259,9 +265,9 @@ fn print(rows: &[Measurement]) {
     table::print(&header, &rows.iter().map(format_row).collect::<Vec<_>>());
     println!(
         "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of a ping-pong. \
-         grant: request a grant, receive it,\n  fill it with a WRITE with immediate, and wait for \
-         the peer to seal and acknowledge it. CPU: both ends together, per operation,\n  with one \
-         outstanding. MB/s and ops/s: with many outstanding."
+         grant: request a remote buffer,\n  fill it with a WRITE with immediate, and wait for \
+         the peer to revoke access and acknowledge. CPU: both ends together, per operation,\n  at queue depth \
+         1. MB/s and ops/s: at the queue depth set by --depth."
     );
 }
 

@@ -8,7 +8,7 @@
 //! grant request  [2, bytes (4)]             reply: address, bytes and key; the following WRITE with immediate is acknowledged with "done"
 //! ```
 
-use super::{SIZE_MAX, open_domain};
+use super::{OPERATION_BYTES_MAX, open_domain};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use std::time::Duration;
@@ -18,14 +18,14 @@ use tenfour_rdma::{
 use tenfour_types::WireEncryption;
 
 /// Environment variable that passes the shared key to the peer.
-pub(super) const KEY_VARIABLE: &str = "TENFOUR_BENCH_KEY";
+pub(super) const KEY_ENV_VAR: &str = "TENFOUR_BENCH_KEY";
 /// Lifetime of memory grants; longer than any measurement.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const PING: u8 = 0;
 pub(super) const NO_REPLY: u8 = 1;
 pub(super) const GRANT_REQUEST: u8 = 2;
-/// Encoded size of a `Remote`.
-pub(super) const REMOTE_BYTES: usize = 20;
+/// Size of an encoded `Remote`, which describes a remote memory region.
+pub(super) const ENCODED_REMOTE_BYTES: usize = 20;
 
 /// Options of the hidden command `bench fabric-peer`.
 #[derive(clap::Args, Clone, Debug)]
@@ -53,23 +53,23 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     arguments.cpu.map(super::cores::pin_to_core).transpose()?;
     tenfour_rdma::handshake::use_legacy_records(arguments.legacy_records);
     let endpoint: Endpoint = arguments.at.parse()?;
-    let key = std::env::var(KEY_VARIABLE).with_context(|| format!("{KEY_VARIABLE} is not set"))?;
-    // The measuring end decides whether the connection is encrypted.
-    let (spin, encryption) = (
+    let key = std::env::var(KEY_ENV_VAR).with_context(|| format!("{KEY_ENV_VAR} is not set"))?;
+    // The measuring process decides whether the connection is encrypted.
+    let (spin_duration, encryption) = (
         Duration::from_micros(arguments.spin_us),
         WireEncryption::Auto,
     );
     let domain = open_domain(
         endpoint.provider(),
-        spin,
+        spin_duration,
         ClusterKey::from_hex(&key)?,
         encryption,
     )?;
     let connection = domain.connect(&endpoint, ConnectOptions::default()).await?;
-    let write_region = lease_region(&domain).await?;
+    let write_region = lease_region_buffer(&domain).await?;
     let length = write_region.len();
     let write_region = connection.grant_write(write_region, 0..length, GRANT_TTL)?;
-    let source = lease_region(&domain).await?.freeze();
+    let source = lease_region_buffer(&domain).await?.freeze();
     let read_grant = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
     connection
         .send(
@@ -84,12 +84,13 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let Received::Message(setup_message) = connection.recv().await? else {
         bail!("received immediate data before the setup message")
     };
-    let remote = decode_remote(&setup_message).context("malformed setup message")?;
+    let remote_region = decode_remote(&setup_message)
+        .context("malformed setup message from the measuring process")?;
     let mut peer = Peer {
         domain,
         connection,
         source,
-        remote,
+        remote: remote_region,
         pending_grant: None,
     };
     while let Ok(received) = peer.connection.recv().await {
@@ -102,7 +103,7 @@ struct Peer {
     domain: Domain,
     connection: Connection,
     source: Frozen,
-    /// The remote range that this peer may write to.
+    /// The measuring process's region, which this peer may write to.
     remote: Remote,
     /// The outstanding grant, which the other end has requested but not yet filled.
     pending_grant: Option<Grant>,
@@ -124,7 +125,7 @@ impl Peer {
                     let payload = self
                         .source
                         .slice(0..bytes as usize)
-                        .context("immediate data out of range")?;
+                        .context("the length of the received WRITE exceeds the source buffer")?;
                     drop(
                         self.connection
                             .post_write(payload, self.remote, Some(value))
@@ -136,16 +137,18 @@ impl Peer {
                 Some((&PING, _)) => drop(self.connection.post_send(message).await?),
                 Some((&NO_REPLY, _)) => {}
                 Some((&GRANT_REQUEST, payload)) => {
-                    let bytes =
+                    let grant_len =
                         u32::from_le_bytes(payload.try_into().context("malformed grant request")?)
                             as usize;
-                    let buffer = self.domain.pool().lease(bytes).await?;
-                    let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL)?;
-                    let remote = encode_remote(grant.remote());
+                    let buffer = self.domain.pool().lease(grant_len).await?;
+                    let grant = self
+                        .connection
+                        .grant_write(buffer, 0..grant_len, GRANT_TTL)?;
+                    let encoded_remote = encode_remote(grant.remote());
                     self.pending_grant = Some(grant);
-                    drop(self.connection.post_send(remote.into()).await?);
+                    drop(self.connection.post_send(encoded_remote.into()).await?);
                 }
-                _ => bail!("unknown message type"),
+                _ => bail!("received a benchmark message of unknown type"),
             },
         }
         Ok(())
@@ -153,8 +156,8 @@ impl Peer {
 }
 
 /// Leases a buffer for the largest operation, and touches it so that its pages are resident.
-pub(super) async fn lease_region(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
-    let mut buffer = domain.pool().lease(SIZE_MAX as usize).await?;
+pub(super) async fn lease_region_buffer(domain: &Domain) -> Result<tenfour_rdma::Buffer> {
+    let mut buffer = domain.pool().lease(OPERATION_BYTES_MAX as usize).await?;
     buffer.fill(0x5a);
     Ok(buffer)
 }

@@ -20,8 +20,8 @@ pub(super) enum OperationKind {
     Read,
     /// A ping-pong of messages.
     Send,
-    /// Requests a grant (remote access to a peer buffer), fills the buffer, and waits for
-    /// confirmation that the grant was sealed.
+    /// Requests a grant (remote access to a buffer of the peer) and fills the buffer. Then waits
+    /// until the peer confirms that it has sealed the grant, which ends that access.
     Grant,
 }
 
@@ -91,12 +91,12 @@ impl Driver {
         while kind == OperationKind::Read && buffers.len() < config.queue_depth {
             buffers.push(domain.pool().lease(size.as_usize()).await?);
         }
-        let build_message = |kind: u8| {
+        let build_message = |message_type: u8| {
             let mut message = vec![0; size.as_usize().clamp(1, MESSAGE_BYTES_MAX)];
             message
                 .iter_mut()
                 .take(1)
-                .for_each(|first_byte| *first_byte = kind);
+                .for_each(|first_byte| *first_byte = message_type);
             Bytes::from(message)
         };
         Ok(Self {
@@ -105,11 +105,11 @@ impl Driver {
             connection: connection.clone(),
             source: source
                 .slice(0..size.as_usize())
-                .context("size out of range")?,
+                .context("the operation size exceeds the source buffer")?,
             write_region,
             read_region: read_region
                 .subrange(0, size.0 as u32)
-                .context("size out of range")?,
+                .context("the operation size exceeds the peer's readable region")?,
             ping_message: build_message(PING),
             no_reply_message: build_message(NO_REPLY),
             grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()]
@@ -138,7 +138,10 @@ impl Driver {
                 drop(completion);
             }
             OperationKind::Read => {
-                let buffer = self.buffers.pop().context("no buffer available")?;
+                let buffer = self
+                    .buffers
+                    .pop()
+                    .context("no buffer is available for the READ")?;
                 self.buffers
                     .push(connection.read(buffer, self.read_region).await?);
             }
@@ -157,10 +160,11 @@ impl Driver {
             .connection
             .post_send(self.grant_request.clone())
             .await?;
-        let Received::Message(grant) = self.connection.recv().await? else {
+        let Received::Message(grant_message) = self.connection.recv().await? else {
             bail!("expected a grant from the peer")
         };
-        let remote = decode_remote(&grant).context("malformed grant")?;
+        let remote =
+            decode_remote(&grant_message).context("malformed grant message from the peer")?;
         let write_completion = self
             .connection
             .post_write(self.source.clone(), remote, Some(9))
@@ -181,7 +185,7 @@ impl Driver {
                 None => {
                     self.pending_reads
                         .pop_front()
-                        .context("no buffer available")?
+                        .context("no buffer is available for the READ")?
                         .await?
                 }
             };

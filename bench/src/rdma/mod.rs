@@ -1,18 +1,20 @@
-//! `tenfour bench rdma`: compares GET and PUT over the native protocol, on every transport that a
-//! gateway serves, with HTTP.
+//! `tenfour bench rdma`: compares GET and PUT over the native protocol with HTTP, on every
+//! transport that a gateway serves.
 //!
-//! All transports store and read the same objects in alternating time slices, so that background
-//! load affects them equally; the ratios within one run are the meaningful result. All do the same
-//! work: an object's data is in memory before a PUT is timed, and a GET ends when the data is in
-//! memory and fully verified. Each transport therefore also reads what the others stored. Servers
-//! and clients are event-driven; nothing busy-polls.
+//! All transports store and read the same objects, so each also reads what the others stored. The
+//! transports run in alternating time slices, so that background load affects them equally. Only
+//! the ratios within one run are meaningful.
+//!
+//! Every transport does the same work: an object's data is in memory before a PUT is timed, and a
+//! GET ends when the data is in memory and fully verified. Servers and clients are event-driven;
+//! nothing busy-polls.
 
 mod report;
 
 use super::gateway::{BenchGateway, GatewayArguments};
 use super::load::{self, Length, Measurement, ObjectSet, Operation};
 use super::processes::{GATEWAY_ROLE, Processes};
-use super::transport::{HTTP, Transport};
+use super::transport::{HTTP_TRANSPORT_NAME, Transport};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,10 +23,11 @@ use tenfour_rdma::Provider;
 use tenfour_report::units::ByteSize;
 use tenfour_types::WireEncryption;
 
-/// Unmeasured run time of each transport before a measurement.
-const WARM_UP: Duration = Duration::from_millis(200);
-/// Minimum duration of a slice, because CPU time is counted in ticks of 10 ms.
-const SLICE_MIN: Duration = Duration::from_millis(500);
+/// How long each transport runs untimed before a measurement.
+const WARM_UP_DURATION: Duration = Duration::from_millis(200);
+/// Minimum duration of a time slice. Shorter slices would be inaccurate, because CPU time is
+/// counted in ticks of 10 ms.
+const SLICE_DURATION_MIN: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour bench rdma`.
 #[derive(clap::Args, Clone, Debug)]
@@ -39,8 +42,8 @@ pub struct RdmaArguments {
         default_value = "4KiB,1MiB"
     )]
     sizes: Vec<ByteSize>,
-    /// Concurrent requests. HTTP uses one connection for each; the native protocol uses one for
-    /// all.
+    /// Concurrent requests. HTTP uses one connection per request; the native protocol sends all
+    /// requests over one connection.
     #[arg(
         long,
         value_name = "COUNTS",
@@ -80,7 +83,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         bail!("invalid --sizes {size}: must be at most {max_size}");
     }
     let slice_duration = Duration::from_secs(arguments.seconds) / arguments.rounds;
-    if slice_duration < SLICE_MIN {
+    if slice_duration < SLICE_DURATION_MIN {
         bail!(
             "--seconds {} with --rounds {} gives slices of {} ms, too short for CPU time measured \
              in 10 ms ticks; use more seconds or fewer rounds, so that each slice is at least {} \
@@ -88,11 +91,11 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             arguments.seconds,
             arguments.rounds,
             slice_duration.as_millis(),
-            SLICE_MIN.as_millis()
+            SLICE_DURATION_MIN.as_millis()
         );
     }
     let gateway = BenchGateway::find(&arguments.gateway)?;
-    gateway.check_rdma()?;
+    gateway.require_rdma()?;
     let transports = connect_transports(&arguments, &gateway).await?;
     let bench = Bench {
         arguments: &arguments,
@@ -127,20 +130,20 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
         std::fs::write(path, serde_json::to_vec_pretty(&report::to_json(&rows))?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let failures: u64 = rows.iter().map(|row| row.measurement.failures).sum();
+    let failure_count: u64 = rows.iter().map(|row| row.measurement.failures).sum();
     match rows
         .iter()
         .find_map(|row| Some((&row.transport, row.measurement.first_failure.as_deref()?)))
     {
         Some((transport_name, failure)) => {
-            bail!("{failures} requests failed; the first, over {transport_name}: {failure}")
+            bail!("{failure_count} requests failed; first error (over {transport_name}): {failure}")
         }
         None => Ok(()),
     }
 }
 
-/// Returns HTTP plus the transports given by `--fabric`, which must be reachable, or else all
-/// reachable ones.
+/// Connects over HTTP and over RDMA. Transports named by `--fabric` must be reachable. Without that
+/// option, unreachable transports are skipped.
 async fn connect_transports(
     arguments: &RdmaArguments,
     gateway: &BenchGateway,
@@ -153,20 +156,22 @@ async fn connect_transports(
         .max()
         .unwrap_or(1)
         .max(1);
-    let size = arguments.sizes.iter().max().copied().unwrap_or_default();
+    let max_size = arguments.sizes.iter().max().copied().unwrap_or_default();
     for endpoint in &gateway.rdma_endpoints {
-        let previous_count = transports.len();
+        let initial_transport_count = transports.len();
         // A gateway may support only one encryption mode: older versions cannot encrypt, and some
         // gateways reject plaintext.
-        let encryptions = match endpoint.provider() {
+        let encryption_modes = match endpoint.provider() {
             Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always][..],
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
         };
-        for (modes_left, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
+        for (remaining_mode_count, encryption) in
+            (0..encryption_modes.len()).rev().zip(encryption_modes)
+        {
             match Transport::connect_native(
                 gateway,
                 endpoint,
-                (max_concurrency, size.as_usize()),
+                (max_concurrency, max_size.as_usize()),
                 *encryption,
             )
             .await
@@ -174,8 +179,8 @@ async fn connect_transports(
                 Ok(transport) => transports.push(transport),
                 Err(error)
                     if arguments.gateway.fabric.is_empty()
-                        || modes_left > 0
-                        || transports.len() > previous_count =>
+                        || remaining_mode_count > 0
+                        || transports.len() > initial_transport_count =>
                 {
                     eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
                 }
@@ -229,7 +234,7 @@ impl Bench<'_> {
                 operation,
                 objects,
                 transport.workers(concurrency),
-                WARM_UP,
+                WARM_UP_DURATION,
                 &Processes::default(),
             )
             .await?;
@@ -254,7 +259,7 @@ impl Bench<'_> {
                 else {
                     continue;
                 };
-                let counters_before = self.gateway.counters().await?;
+                let initial_counters = self.gateway.counters().await?;
                 let slice_workers = std::mem::take(workers);
                 let (measurement, idle_workers) = load::run(
                     operation,
@@ -268,7 +273,7 @@ impl Bench<'_> {
                 row.measurement.merge(measurement)?;
                 counters::add_delta(
                     &mut row.counters,
-                    &counters_before,
+                    &initial_counters,
                     &self.gateway.counters().await?,
                 );
             }
@@ -279,8 +284,8 @@ impl Bench<'_> {
 
 /// Returns the order of the transports in a round. Each order is followed by its reverse, so that
 /// no transport always runs first or always has the same predecessor.
-fn round_order(round: usize, count: usize) -> Vec<usize> {
-    let order = (0..count).map(|position| (round / 2 + position) % count);
+fn round_order(round: usize, transport_count: usize) -> Vec<usize> {
+    let order = (0..transport_count).map(|position| (round / 2 + position) % transport_count);
     if round.is_multiple_of(2) {
         order.collect()
     } else {
@@ -290,11 +295,11 @@ fn round_order(round: usize, count: usize) -> Vec<usize> {
 
 impl Row {
     fn is_http(&self) -> bool {
-        self.transport == HTTP
+        self.transport == HTTP_TRANSPORT_NAME
     }
 
     /// Whether `other` measures the same workload, possibly over another transport.
-    fn is_same_case(&self, other: &Self) -> bool {
+    fn is_same_workload(&self, other: &Self) -> bool {
         (self.operation, self.size, self.concurrency)
             == (other.operation, other.size, other.concurrency)
     }
@@ -308,7 +313,7 @@ impl Row {
     fn role_cpu_us(&self, role: &str) -> f64 {
         self.us_per_op(
             self.measurement
-                .server_cpu
+                .server_cpu_by_role
                 .get(role)
                 .copied()
                 .unwrap_or(0.0),
@@ -332,7 +337,7 @@ impl Row {
     /// servers.
     fn gateway_cpu_us(&self) -> Option<f64> {
         self.measurement
-            .server_cpu
+            .server_cpu_by_role
             .contains_key(GATEWAY_ROLE)
             .then(|| self.role_cpu_us(GATEWAY_ROLE))
     }
@@ -351,18 +356,18 @@ mod tests {
     use super::round_order;
 
     #[test]
-    fn round_order_is_balanced() {
-        for count in 1..5 {
-            let rounds: Vec<_> = (0..2 * count)
-                .map(|round| round_order(round, count))
+    fn round_order_favours_no_transport() {
+        for transport_count in 1..5 {
+            let rounds: Vec<_> = (0..2 * transport_count)
+                .map(|round| round_order(round, transport_count))
                 .collect();
-            for transport in 0..count {
+            for transport in 0..transport_count {
                 assert_eq!(
                     rounds.iter().filter(|round| round[0] == transport).count(),
                     2,
                     "{rounds:?}"
                 );
-                for other_transport in (0..count).filter(|other| *other != transport) {
+                for other_transport in (0..transport_count).filter(|other| *other != transport) {
                     let count_adjacent = |first: usize, second: usize| {
                         rounds
                             .iter()

@@ -13,7 +13,7 @@ const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "over"];
 
 pub(super) fn print(rows: &[Row], processes: &Processes) {
     print_measurements(rows, processes);
-    print_ratios(rows, processes);
+    print_ratios_to_http(rows, processes);
     print_breakdown(rows);
 }
 
@@ -80,7 +80,7 @@ fn print_measurements(rows: &[Row], processes: &Processes) {
     }
 }
 
-fn print_ratios(rows: &[Row], processes: &Processes) {
+fn print_ratios_to_http(rows: &[Row], processes: &Processes) {
     let has_gateway = processes.roles().iter().any(|role| role == GATEWAY_ROLE);
     let mut header = [&LABEL_COLUMNS[..], &["ops/s", "p50", "p99", "CPU client"]].concat();
     if has_gateway {
@@ -90,39 +90,43 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         header.push("CPU all");
     }
     let native_rows = rows.iter().filter(|row| !row.is_http());
-    let pairs = native_rows.filter_map(|row| {
+    let native_and_http_rows = native_rows.filter_map(|row| {
         Some((
             row,
             rows.iter()
-                .find(|candidate| candidate.is_http() && candidate.is_same_case(row))?,
+                .find(|candidate| candidate.is_http() && candidate.is_same_workload(row))?,
         ))
     });
     let format_row = |(row, http_row): (&Row, &Row)| {
-        let ratio = |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http_row));
+        let format_ratio =
+            |metric: &dyn Fn(&Row) -> f64| format!("{:.2}", metric(row) / metric(http_row));
         let mut cells = label_cells(row);
         cells.extend([
-            ratio(&|row| row.measurement.operations_per_second()),
-            ratio(&|row| row.measurement.quantile_us(0.5)),
-            ratio(&|row| row.measurement.quantile_us(0.99)),
-            ratio(&Row::client_cpu_us),
+            format_ratio(&|row| row.measurement.operations_per_second()),
+            format_ratio(&|row| row.measurement.quantile_us(0.5)),
+            format_ratio(&|row| row.measurement.quantile_us(0.99)),
+            format_ratio(&Row::client_cpu_us),
         ]);
         if has_gateway {
-            cells.push(ratio(&|row| {
+            cells.push(format_ratio(&|row| {
                 row.client_and_gateway_cpu_us().unwrap_or(f64::NAN)
             }));
         }
         if !processes.is_empty() {
-            cells.push(ratio(&Row::total_cpu_us));
+            cells.push(format_ratio(&Row::total_cpu_us));
         }
         cells
     };
     println!("\n  relative to HTTP in the same run (native / http):");
-    table::print(&header, &pairs.map(format_row).collect::<Vec<_>>());
+    table::print(
+        &header,
+        &native_and_http_rows.map(format_row).collect::<Vec<_>>(),
+    );
 }
 
 /// Breakdown of an operation's latency, from the gateway's stage counters. Available only for
-/// single-stripe objects, since the stages of multiple stripes overlap.
-struct Breakdown {
+/// single-stripe objects, because the stages of different stripes overlap in time.
+struct LatencyBreakdown {
     /// Mean latency seen by the client.
     mean_us: f64,
     /// Time to read or commit the manifest.
@@ -133,22 +137,22 @@ struct Breakdown {
     /// Time to copy into the stripe and compute checksums and parity. The gateway does not measure
     /// the copy for a GET.
     copy_us: Option<f64>,
-    /// The remainder of `mean_us`.
+    /// The part of `mean_us` that the other fields do not account for.
     other_us: f64,
 }
 
-impl Breakdown {
+impl LatencyBreakdown {
     fn from_row(row: &Row) -> Option<Self> {
         let stages = counters::stage_usage(&counters::Counters::new(), &row.counters);
         if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
         }
-        let sum_us = |names: &[&str], metric: fn(&StageUsage) -> f64| {
+        let sum_us = |stage_names: &[&str], metric: fn(&StageUsage) -> f64| {
             // Avoid `sum()`, which returns -0.0 for an empty iterator.
             row.us_per_op(
                 stages
                     .iter()
-                    .filter(|stage| names.contains(&stage.name))
+                    .filter(|stage| stage_names.contains(&stage.name))
                     .map(metric)
                     .fold(0.0, f64::add),
             )
@@ -156,33 +160,33 @@ impl Breakdown {
         let wall_us = |name: &str| sum_us(&[name], |stage| stage.wall_seconds);
         let mean_us = row.measurement.latency_ns.mean() / 1e3;
         let (metadata_us, nodes_us, copy_us) = match row.operation {
-            // Use busy time, to exclude waiting for the client's data.
+            // For the copy, use busy time, which excludes waiting for the client's data.
             Operation::Put => {
                 let copy_us = sum_us(&["receive", "encode"], |stage| stage.busy_seconds);
                 (wall_us("commit"), wall_us("fanout"), Some(copy_us))
             }
             Operation::Get => (wall_us("lookup"), wall_us("gather"), None),
         };
-        let rest_us = mean_us - metadata_us - nodes_us - copy_us.unwrap_or(0.0);
+        let other_us = mean_us - metadata_us - nodes_us - copy_us.unwrap_or(0.0);
         Some(Self {
             mean_us,
             metadata_us,
             nodes_us,
             copy_us,
-            other_us: rest_us,
+            other_us,
         })
     }
 }
 
 fn print_breakdown(rows: &[Row]) {
-    let cells = rows.iter().filter_map(|row| {
-        let Breakdown {
+    let table_rows = rows.iter().filter_map(|row| {
+        let LatencyBreakdown {
             mean_us,
             metadata_us,
             nodes_us,
             copy_us,
             other_us: rest_us,
-        } = Breakdown::from_row(row)?;
+        } = LatencyBreakdown::from_row(row)?;
         let times = [
             Some(mean_us),
             Some(metadata_us),
@@ -203,8 +207,8 @@ fn print_breakdown(rows: &[Row]) {
                 .collect(),
         )
     });
-    let cells: Vec<Vec<String>> = cells.collect();
-    if cells.is_empty() {
+    let table_rows: Vec<Vec<String>> = table_rows.collect();
+    if table_rows.is_empty() {
         return;
     }
     println!("\n  where the time goes, mean µs per operation:");
@@ -222,7 +226,7 @@ fn print_breakdown(rows: &[Row]) {
         ],
     ]
     .concat();
-    table::print(&header, &cells);
+    table::print(&header, &table_rows);
     println!(
         "\n  metadata: reading (GET) or committing (PUT) the manifest. nodes: from the request to \
          the nodes until the data is verified or 14 shards are durable.\n  copy: copying a PUT \
@@ -241,7 +245,7 @@ fn print_breakdown(rows: &[Row]) {
 pub(super) fn to_json(rows: &[Row]) -> Value {
     let row_json = |row: &Row| {
         let measurement = &row.measurement;
-        let breakdown = Breakdown::from_row(row).map(|breakdown| {
+        let breakdown = LatencyBreakdown::from_row(row).map(|breakdown| {
             json!({
                 "mean_us": breakdown.mean_us,
                 "metadata_us": breakdown.metadata_us,
@@ -265,7 +269,7 @@ pub(super) fn to_json(rows: &[Row]) -> Value {
             "client_cpu_us_per_operation": row.client_cpu_us(),
             "client_and_gateway_cpu_us_per_operation": row.client_and_gateway_cpu_us(),
             "all_cpu_us_per_operation": row.total_cpu_us(),
-            "cpu_seconds_by_role": measurement.server_cpu,
+            "cpu_seconds_by_role": measurement.server_cpu_by_role,
             "breakdown": breakdown,
             "cached_percent": row.cache_hit_percent(),
             "counted": row.counters,

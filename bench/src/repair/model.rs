@@ -16,7 +16,8 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{DiskId, Level, NodeId};
 
-/// Stripes simulated per placement group: enough to average out the choice of ten source shards.
+/// Number of stripes simulated per placement group. It is large enough to average out which ten
+/// source shards are chosen.
 const SAMPLE_STRIPES: usize = 26;
 
 /// Cluster sizes and hardware for the model.
@@ -41,8 +42,8 @@ pub(crate) struct ModelArguments {
     /// Read throughput of a disk for scattered shards, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "80MiB")]
     disk_reads: ByteSize,
-    /// Store throughput of a disk, in bytes per second: half its write throughput, since space is
-    /// zeroed before use.
+    /// Rate at which a disk stores shards, in bytes per second. Use half its write throughput,
+    /// since space is zeroed before use.
     #[arg(long, value_name = "SIZE", default_value = "90MiB")]
     disk_stores: ByteSize,
     /// Bandwidth of a node's link in each direction, in bytes per second.
@@ -56,7 +57,7 @@ pub(crate) struct ModelArguments {
     pub(super) cpu: f64,
 }
 
-/// Load on the busiest disk and link, as fractions of the lost data.
+/// Load on the busiest disk and on the busiest network link, as fractions of the lost data.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 struct PeakLoad {
     disk_read_fraction: f64,
@@ -68,14 +69,14 @@ struct PeakLoad {
 
 /// Hours that the rebuild would take if limited by each resource alone.
 #[derive(Clone, Copy, PartialEq, Debug)]
-struct RebuildHours {
+struct RebuildHoursByResource {
     disk_reads: f64,
     disk_writes: f64,
     network: f64,
     cpu: f64,
 }
 
-impl RebuildHours {
+impl RebuildHoursByResource {
     /// The resources work in parallel, so the slowest determines the total.
     fn total(&self) -> f64 {
         self.disk_reads
@@ -87,24 +88,24 @@ impl RebuildHours {
 
 fn build_cluster_map(node_count: u32, disks_per_node: u32) -> ClusterMap {
     let mut map = ClusterMap::default();
-    for node in 0..node_count {
+    for node_id in 0..node_count {
         let (endpoints, rack) = (Vec::new(), "rack".to_owned());
         map.nodes.insert(
-            NodeId(node),
+            NodeId(node_id),
             Node {
                 endpoints,
                 rack,
                 state: NodeState::Up,
             },
         );
-        for disk in 0..disks_per_node {
+        for disk_index in 0..disks_per_node {
             let disk_info = Disk {
-                node: NodeId(node),
+                node: NodeId(node_id),
                 weight: 1,
                 state: DiskState::Up,
             };
             map.disks
-                .insert(DiskId(node * disks_per_node + disk), disk_info);
+                .insert(DiskId(node_id * disks_per_node + disk_index), disk_info);
         }
     }
     map
@@ -130,17 +131,17 @@ fn simulate_disk_loss(
         BTreeMap::<DiskId, f64>::new(),
         BTreeMap::<DiskId, f64>::new(),
     );
-    let (mut bytes_in, mut bytes_out) = (
+    let (mut inbound_share_by_node, mut outbound_share_by_node) = (
         BTreeMap::<NodeId, f64>::new(),
         BTreeMap::<NodeId, f64>::new(),
     );
-    let mut helpers = BTreeSet::new();
+    let mut helper_nodes = BTreeSet::new();
     let slot_share = 1.0 / moves.len().max(1) as f64;
     let surviving_disks = |group| {
         let slots = map
             .placement_group(group)
             .into_iter()
-            .flat_map(|row| &row.slots);
+            .flat_map(|placement_group| &placement_group.slots);
         slots
             .map(|slot| slot.disk)
             .filter(|disk| *disk != lost_disk)
@@ -149,46 +150,51 @@ fn simulate_disk_loss(
     for slot_move in &moves {
         *write_share_by_disk.entry(slot_move.to).or_default() += slot_share;
         if let Some(destination_node) = map.node_of(slot_move.to) {
-            *bytes_in.entry(destination_node).or_default() += slot_share;
+            *inbound_share_by_node.entry(destination_node).or_default() += slot_share;
         }
-        // Each node with a surviving shard reconstructs an equal share; one of its ten inputs is
-        // local.
-        let sources = surviving_disks(slot_move.group);
-        let helper_share = slot_share / sources.len().max(1) as f64;
-        for node in sources.iter().filter_map(|source| map.node_of(*source)) {
-            *bytes_in.entry(node).or_default() += helper_share * (DATA_SHARDS - 1) as f64;
-            *bytes_out.entry(node).or_default() += helper_share * DATA_SHARDS as f64;
-            helpers.insert(node);
+        // Each node with a surviving shard reconstructs an equal share of the lost shards. Such a
+        // node reads one of the ten input shards locally, and receives the other nine.
+        let source_disks = surviving_disks(slot_move.group);
+        let helper_share = slot_share / source_disks.len().max(1) as f64;
+        for node in source_disks
+            .iter()
+            .filter_map(|source| map.node_of(*source))
+        {
+            *inbound_share_by_node.entry(node).or_default() +=
+                helper_share * (DATA_SHARDS - 1) as f64;
+            *outbound_share_by_node.entry(node).or_default() += helper_share * DATA_SHARDS as f64;
+            helper_nodes.insert(node);
         }
     }
     for slot_move in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
-        let mut sources = surviving_disks(slot_move.group);
-        // Repair prefers the fastest sources, modelled here as the least loaded.
+        let mut source_disks = surviving_disks(slot_move.group);
+        // Repair prefers the fastest source disks, which are modelled here as the least loaded
+        // ones.
         let read_load = |disk: &DiskId| read_share_by_disk.get(disk).copied().unwrap_or_default();
-        sources.sort_by(|a, b| read_load(a).total_cmp(&read_load(b)));
-        for source in sources.into_iter().take(DATA_SHARDS) {
+        source_disks.sort_by(|a, b| read_load(a).total_cmp(&read_load(b)));
+        for source in source_disks.into_iter().take(DATA_SHARDS) {
             *read_share_by_disk.entry(source).or_default() += slot_share / SAMPLE_STRIPES as f64;
         }
     }
-    let max_of = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);
+    let max_load = |loads: Vec<f64>| loads.into_iter().fold(0.0, f64::max);
     PeakLoad {
-        disk_read_fraction: max_of(read_share_by_disk.into_values().collect()),
-        disk_write_fraction: max_of(write_share_by_disk.into_values().collect()),
-        link_fraction: max_of(
-            bytes_in
+        disk_read_fraction: max_load(read_share_by_disk.into_values().collect()),
+        disk_write_fraction: max_load(write_share_by_disk.into_values().collect()),
+        link_fraction: max_load(
+            inbound_share_by_node
                 .into_values()
-                .chain(bytes_out.into_values())
+                .chain(outbound_share_by_node.into_values())
                 .collect(),
         ),
-        helper_nodes: helpers.len(),
+        helper_nodes: helper_nodes.len(),
     }
 }
 
 impl ModelArguments {
     pub(crate) fn with_defaults() -> Result<Self> {
-        let options = Self::augment_args(Command::new("model").no_binary_name(true));
+        let command = Self::augment_args(Command::new("model").no_binary_name(true));
         Ok(Self::from_arg_matches(
-            &options.try_get_matches_from::<_, &str>([])?,
+            &command.try_get_matches_from::<_, &str>([])?,
         )?)
     }
 
@@ -197,17 +203,17 @@ impl ModelArguments {
         self.hours_by_resource(node_count).total()
     }
 
-    fn hours_by_resource(&self, node_count: u32) -> RebuildHours {
+    fn hours_by_resource(&self, node_count: u32) -> RebuildHoursByResource {
         let peak_load = simulate_disk_loss(node_count, self.disks, self.groups);
         let lost_bytes = self.disk_size.0 as f64;
-        let hours_at =
+        let hours_for =
             |fraction: f64, rate: ByteSize| fraction * lost_bytes / rate.0.max(1) as f64 / 3600.0;
-        let cores = peak_load.helper_nodes as f64 * f64::from(self.cores.max(1));
-        RebuildHours {
-            disk_reads: hours_at(peak_load.disk_read_fraction, self.disk_reads),
-            disk_writes: hours_at(peak_load.disk_write_fraction, self.disk_stores),
-            network: hours_at(peak_load.link_fraction, self.link),
-            cpu: lost_bytes / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
+        let helper_cores = peak_load.helper_nodes as f64 * f64::from(self.cores.max(1));
+        RebuildHoursByResource {
+            disk_reads: hours_for(peak_load.disk_read_fraction, self.disk_reads),
+            disk_writes: hours_for(peak_load.disk_write_fraction, self.disk_stores),
+            network: hours_for(peak_load.link_fraction, self.link),
+            cpu: lost_bytes / f64::from(1 << 30) * self.cpu / helper_cores.max(1.0) / 3600.0,
         }
     }
 
@@ -241,12 +247,12 @@ impl ModelArguments {
         table::print(
             &[
                 "nodes",
-                "disks each",
-                "reading",
-                "storing",
-                "links",
-                "cores",
-                "rebuilt after",
+                "disks per node",
+                "disk reads",
+                "disk writes",
+                "network",
+                "CPU",
+                "rebuild time",
             ],
             &rows,
         );
@@ -271,8 +277,8 @@ mod tests {
     #[test]
     fn fourteen_node_rebuild_takes_under_12_hours() {
         let peak_load = simulate_disk_loss(14, 12, None);
-        // All data moves to the node's eleven other disks, and is reconstructed by the thirteen
-        // other nodes.
+        // All data moves to the eleven other disks of the same node. The thirteen other nodes
+        // reconstruct it.
         assert!(
             (1.0 / 11.0..1.2 / 11.0).contains(&peak_load.disk_write_fraction),
             "{peak_load:?}"
@@ -295,7 +301,7 @@ mod tests {
                 .hours_by_resource(14)
                 .total()
                 < 12.0,
-            "also with 10 Gbit/s links"
+            "the rebuild should also take under 12 hours with 10 Gbit/s links"
         );
     }
 

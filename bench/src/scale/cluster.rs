@@ -2,11 +2,11 @@
 //! handling as the number of disks grows.
 //!
 //! Nodes are simulated: they register, send heartbeats and lose disks through the same commands and
-//! messages as real nodes. Each node has a single disk, which is the worst case for the map and the
-//! leader at a given disk count.
+//! messages as real nodes. Each node has a single disk. For a given number of disks, that is the
+//! worst case for the map and for the leader.
 
 use super::growth::{GrowthLimit, Measurement};
-use super::{ScaleRun, median};
+use super::{ScaleRun, median_seconds};
 use anyhow::{Context, Result, bail, ensure};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,33 +21,34 @@ use tenfour_types::metrics::{DiskMetrics, HistogramSnapshot};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ClusterId, DiskId, Epoch, Level, NodeId, PlacementGroupId, ShardIndex};
 
-const INDEX_GROUPS: u16 = 2;
+const METADATA_GROUP_COUNT: u16 = 2;
 /// Times below this are treated as noise.
 const NOISE_FLOOR_MS: f64 = 0.01;
 /// Number of timed repetitions of a command.
-const REPEATS: usize = 9;
+const COMMAND_REPEATS: usize = 9;
 /// Number of timed failure detector passes.
 const DETECTOR_RUNS: usize = 21;
 /// Number of nodes that stop sending heartbeats. Every placement group tolerates this many
-/// failures, so the leader has to check all groups.
-const SILENT_NODES: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
-/// Times since the leader started: when all nodes have reported, when the silent nodes are marked
-/// down, and when they are marked out.
-const ALL_REPORTED_AT: Duration = Duration::from_secs(1);
-const MARKED_DOWN_AT: Duration = Duration::from_secs(60);
-const MARKED_OUT_AT: Duration = Duration::from_secs(1200);
+/// failures, so the leader cannot stop its safety check early, and has to check all placement
+/// groups.
+const SILENT_NODE_COUNT: u32 = (TOTAL_SHARDS - DATA_SHARDS) as u32;
+/// Simulated uptimes of the leader. At the first, all nodes have sent a heartbeat. At the second,
+/// the silent nodes are marked down, and at the third they are marked out.
+const UPTIME_ALL_REPORTED: Duration = Duration::from_secs(1);
+const UPTIME_MARKED_DOWN: Duration = Duration::from_secs(60);
+const UPTIME_MARKED_OUT: Duration = Duration::from_secs(1200);
 
 /// Measures a cluster with `disk_count` disks.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result<Vec<Measurement>> {
     let mut group = ClusterGroup::open(dir)?;
-    let cluster = ClusterId([7; 16]);
+    let cluster_id = ClusterId([7; 16]);
     group.apply(&[
         ClusterCommand::RaiseLevel {
             level: Level::NEWEST,
         },
         ClusterCommand::Bootstrap {
-            cluster,
-            index_groups: INDEX_GROUPS,
+            cluster: cluster_id,
+            index_groups: METADATA_GROUP_COUNT,
             root: None,
         },
     ])?;
@@ -58,28 +59,30 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, disk_count: u32) -> Result
     )?;
     run.check_interrupted()?;
     let build_time = group.apply(&[ClusterCommand::BuildGroups { count: None }])?;
-    let mut metrics = vec![time_measurement(
+    let mut measurements = vec![time_measurement(
         "creating the placement groups",
         build_time,
     )];
 
-    let (map, bytes) = map_since(&group, Epoch(0))?;
-    metrics.push(Measurement::new(
+    let (map, map_bytes) = fetch_newer_map(&group, Epoch(0))?;
+    measurements.push(Measurement::new(
         "cluster map size: kB",
         GrowthLimit::Counted,
-        bytes as f64 / 1e3,
+        map_bytes as f64 / 1e3,
     ));
-    let restart_time = median_time(REPEATS, || Ok(group.apply(&[register_node_command(0)])?))?;
-    metrics.push(time_measurement("node restart", restart_time));
+    let restart_time = median_time(COMMAND_REPEATS, || {
+        Ok(group.apply(&[register_node_command(0)])?)
+    })?;
+    measurements.push(time_measurement("node restart", restart_time));
 
-    metrics.extend(measure_heartbeats(&group, disk_count)?);
+    measurements.extend(measure_heartbeats(&group, disk_count)?);
     run.check_interrupted()?;
-    metrics.extend(measure_disk_loss(&mut group, &map, disk_count)?);
+    measurements.extend(measure_disk_loss(&mut group, &map, disk_count)?);
     run.check_interrupted()?;
-    metrics.push(measure_node_addition(&mut group, disk_count)?);
+    measurements.push(measure_node_addition(&mut group, disk_count)?);
     run.check_interrupted()?;
-    metrics.push(measure_silent_nodes(&mut group, disk_count)?);
-    Ok(metrics)
+    measurements.push(measure_silent_nodes(&mut group, disk_count)?);
+    Ok(measurements)
 }
 
 fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
@@ -94,22 +97,22 @@ fn time_measurement(label: &str, elapsed: Duration) -> Measurement {
 /// Runs `work` `repeats` times and returns the median duration.
 fn median_time(repeats: usize, mut work: impl FnMut() -> Result<Duration>) -> Result<Duration> {
     let mut times = (0..repeats).map(|_| work()).collect::<Result<Vec<_>>>()?;
-    Ok(Duration::from_secs_f64(median(&mut times)))
+    Ok(Duration::from_secs_f64(median_seconds(&mut times)))
 }
 
-fn register_node_command(node: u32) -> ClusterCommand {
-    let [_, high, middle, low] = node.to_be_bytes();
+fn register_node_command(node_id: u32) -> ClusterCommand {
+    let [_, high, middle, low] = node_id.to_be_bytes();
     ClusterCommand::RegisterNode {
-        node: NodeId(node),
+        node: NodeId(node_id),
         endpoints: vec![format!("tcp:127.{high}.{middle}.{low}:9201")],
-        rack: format!("rack-{}", node / 12),
-        disks: vec![(DiskId(node), 18_627)],
+        rack: format!("rack-{}", node_id / 12),
+        disks: vec![(DiskId(node_id), 18_627)],
     }
 }
 
-/// Returns the map sent to a node or gateway that has the given epoch, and the size of the response
-/// in bytes.
-fn map_since(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
+/// Returns the map that is sent to a node or gateway whose map is at `known_epoch`, and the size of
+/// the response in bytes.
+fn fetch_newer_map(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
     let reply = group.query(ClusterQuery::Map { known_epoch })?;
     let ClusterResponse::Map(map) = reply.response else {
         bail!("unexpected response to a map query")
@@ -117,8 +120,8 @@ fn map_since(group: &ClusterGroup, known_epoch: Epoch) -> Result<(Arc<ClusterMap
     Ok((map.context("there is no newer map")?, reply.bytes))
 }
 
-fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> Result<u64> {
-    let disk_id = DiskId(node);
+fn send_heartbeat(group: &ClusterGroup, node_id: u32, leader_uptime: Duration) -> Result<u64> {
+    let disk_id = DiskId(node_id);
     let (used_bytes, capacity_bytes) = (12 << 40, 18 << 40);
     let status = DiskStatus {
         disk: disk_id,
@@ -141,7 +144,7 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> R
         ..DiskMetrics::default()
     };
     let heartbeat = Heartbeat {
-        node: NodeId(node),
+        node: NodeId(node_id),
         epoch: Epoch(1 << 20),
         disks: vec![status],
         clock_ms: 1_800_000_000_000,
@@ -154,10 +157,10 @@ fn send_heartbeat(group: &ClusterGroup, node: u32, leader_uptime: Duration) -> R
 /// Measures heartbeats and their processing by the leader in a healthy cluster.
 fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measurement>> {
     let total_heartbeat_bytes = (0..disk_count)
-        .map(|node| send_heartbeat(group, node, ALL_REPORTED_AT))
+        .map(|node| send_heartbeat(group, node, UPTIME_ALL_REPORTED))
         .sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_RUNS, || {
-        let (commands, elapsed) = group.run_failure_detector(ALL_REPORTED_AT)?;
+        let (commands, elapsed) = group.run_failure_detector(UPTIME_ALL_REPORTED)?;
         ensure!(
             commands.is_empty(),
             "the failure detector flagged nodes that sent heartbeats: {commands:?}"
@@ -177,7 +180,7 @@ fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measu
             GrowthLimit::Counted,
             bytes_per_second / 1e3,
         ),
-        time_measurement("a look of the failure detector", detector_time),
+        time_measurement("failure detector pass", detector_time),
         Measurement::new(
             "`status` response: kB",
             GrowthLimit::Counted,
@@ -186,30 +189,32 @@ fn measure_heartbeats(group: &ClusterGroup, disk_count: u32) -> Result<Vec<Measu
     ])
 }
 
-/// Measures a disk loss: moving its slots, distributing the map changes, and recording the
-/// completed repairs.
+/// Measures the handling of a disk loss: reassigning the disk's placement group slots, distributing
+/// the map changes, and recording the completed repairs.
 fn measure_disk_loss(
     group: &mut ClusterGroup,
     previous_map: &ClusterMap,
     disk_count: u32,
 ) -> Result<Vec<Measurement>> {
     let move_time = group.apply(&[ClusterCommand::PoisonDisk { disk: DiskId(0) }])?;
-    let refresh_time = group.refresh_view()?;
+    let refresh_time = group.measure_view_refresh()?;
     let changes_reply = group.query(ClusterQuery::MapSince {
         known_epoch: previous_map.epoch,
     })?;
     ensure!(
         matches!(changes_reply.response, ClusterResponse::MapChanges(_)),
-        "expected incremental map changes"
+        "the query for map changes did not return incremental changes"
     );
-    let (map, _) = map_since(group, previous_map.epoch)?;
+    let (map, _) = fetch_newer_map(group, previous_map.epoch)?;
     let mut slots_by_disk: BTreeMap<DiskId, Vec<(PlacementGroupId, ShardIndex)>> = BTreeMap::new();
-    for (number, row) in (0..).zip(&map.groups) {
-        for index in ShardIndex::all().filter(|index| !row.slot(*index).sources.is_empty()) {
+    for (placement_group_number, placement_group) in (0..).zip(&map.groups) {
+        for index in
+            ShardIndex::all().filter(|index| !placement_group.slot(*index).sources.is_empty())
+        {
             slots_by_disk
-                .entry(row.slot(index).disk)
+                .entry(placement_group.slot(index).disk)
                 .or_default()
-                .push((PlacementGroupId(number), index));
+                .push((PlacementGroupId(placement_group_number), index));
         }
     }
     ensure!(
@@ -224,16 +229,16 @@ fn measure_disk_loss(
         .map(|command| Ok(group.apply(&[command])?))
         .collect::<Result<Vec<_>>>()?;
     Ok(vec![
-        time_measurement("a disk is lost: its slots move", move_time),
-        time_measurement("a disk is lost: each replica follows", refresh_time),
+        time_measurement("disk loss: reassigning its slots", move_time),
+        time_measurement("disk loss: updating a replica's view", refresh_time),
         Measurement::new(
-            "a disk is lost: all nodes hear of it, MB",
+            "disk loss: map changes sent to all nodes, MB",
             GrowthLimit::Counted,
             changes_reply.bytes as f64 * f64::from(disk_count) / 1e6,
         ),
         time_measurement(
             "recording one disk's completed repair",
-            Duration::from_secs_f64(median(&mut repair_times)),
+            Duration::from_secs_f64(median_seconds(&mut repair_times)),
         ),
     ])
 }
@@ -246,10 +251,10 @@ fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Me
             nodes: vec![NodeId(disk_count)],
         },
     ])?;
-    let (map, _) = map_since(group, Epoch(0))?;
-    let started = Instant::now();
+    let (map, _) = fetch_newer_map(group, Epoch(0))?;
+    let start_time = Instant::now();
     let moves = next_moves(&map, map.max_concurrent_moves());
-    let elapsed = started.elapsed();
+    let elapsed = start_time.elapsed();
     ensure!(!moves.next.is_empty(), "no slots move to the new node");
     Ok(time_measurement(
         "node addition: one balancer step",
@@ -257,13 +262,13 @@ fn measure_node_addition(group: &mut ClusterGroup, disk_count: u32) -> Result<Me
     ))
 }
 
-/// Measures the failure detector when silent nodes are due to be marked out, so that each pass
-/// checks whether enough shards would remain.
+/// Measures the failure detector when silent nodes are due to be marked out. Each pass must then
+/// check whether enough shards would remain without those nodes.
 fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Measurement> {
-    for node in SILENT_NODES..=disk_count {
-        send_heartbeat(group, node, MARKED_DOWN_AT)?;
+    for node in SILENT_NODE_COUNT..=disk_count {
+        send_heartbeat(group, node, UPTIME_MARKED_DOWN)?;
     }
-    let (commands, _) = group.run_failure_detector(MARKED_DOWN_AT)?;
+    let (commands, _) = group.run_failure_detector(UPTIME_MARKED_DOWN)?;
     let is_mark_down = |command: &&ClusterCommand| {
         matches!(
             command,
@@ -275,23 +280,23 @@ fn measure_silent_nodes(group: &mut ClusterGroup, disk_count: u32) -> Result<Mea
     };
     let down_count = commands.iter().filter(is_mark_down).count();
     ensure!(
-        down_count == SILENT_NODES as usize,
-        "only {down_count} of {SILENT_NODES} silent nodes were marked down"
+        down_count == SILENT_NODE_COUNT as usize,
+        "only {down_count} of {SILENT_NODE_COUNT} silent nodes were marked down"
     );
     group.apply(&commands)?;
-    for node in SILENT_NODES..=disk_count {
-        send_heartbeat(group, node, MARKED_OUT_AT)?;
+    for node in SILENT_NODE_COUNT..=disk_count {
+        send_heartbeat(group, node, UPTIME_MARKED_OUT)?;
     }
-    let elapsed = median_time(REPEATS, || {
-        let (commands, elapsed) = group.run_failure_detector(MARKED_OUT_AT)?;
+    let elapsed = median_time(COMMAND_REPEATS, || {
+        let (commands, elapsed) = group.run_failure_detector(UPTIME_MARKED_OUT)?;
         ensure!(
-            commands.len() == SILENT_NODES as usize,
+            commands.len() == SILENT_NODE_COUNT as usize,
             "not all silent nodes were marked out: {commands:?}"
         );
         Ok(elapsed)
     })?;
     Ok(time_measurement(
-        &format!("failure detector pass with {SILENT_NODES} silent nodes"),
+        &format!("failure detector pass with {SILENT_NODE_COUNT} silent nodes"),
         elapsed,
     ))
 }

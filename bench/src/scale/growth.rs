@@ -10,17 +10,20 @@ pub(super) const SIZE_COUNT: usize = 3;
 /// Allowed growth of a measurement for a tenfold increase in size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum GrowthLimit {
-    /// A count that must stay constant, apart from encoded numbers that take an extra byte.
+    /// For a count that must stay constant. The 10% allowance covers variable-length integers that
+    /// need an extra byte.
     Fixed,
-    /// Time or memory of an operation whose work is constant. Small data sets fit in caches and
-    /// have fewer LSM levels, so growth below the square root of ten counts as constant.
+    /// For the time or memory of an operation whose work is constant. Small data sets are faster,
+    /// since they fit in caches and have fewer LSM levels. Growth by a factor of up to 3 (about the
+    /// square root of ten) therefore counts as constant.
     Constant,
-    /// A count that may grow linearly.
+    /// For a count that may grow linearly.
     Counted,
-    /// Time of an operation whose work is linear: a factor of ten, times the same cache allowance
-    /// as `Constant`. Quadratic work would take a hundred times as long.
+    /// For the time of an operation whose work is linear. The limit is a factor of 10, multiplied
+    /// by the factor of 3 that `Constant` allows for cache effects. Quadratic work would grow by a
+    /// factor of 100.
     Proportional,
-    /// CPU time that may grow by 50% from the smallest size to the largest.
+    /// For CPU time that may grow by at most 50% from the smallest size to the largest.
     Flat,
 }
 
@@ -55,17 +58,18 @@ pub(super) struct Measurement {
 }
 
 impl Measurement {
-    pub(super) fn new(label: impl Into<String>, growth: GrowthLimit, value: f64) -> Self {
+    pub(super) fn new(label: impl Into<String>, growth_limit: GrowthLimit, value: f64) -> Self {
         Self {
             what: label.into(),
-            growth,
+            growth: growth_limit,
             value,
             least: 0.0,
         }
     }
 
-    /// Treats smaller values as `floor` when checking growth. Times of a few microseconds reflect
-    /// CPU cache locality in a small cluster, and not the amount of work.
+    /// Sets a noise floor: the growth check treats values below `floor` as equal to `floor`. Times
+    /// of a few microseconds reflect CPU cache locality in a small cluster, and not the amount of
+    /// work.
     pub(super) fn with_floor(self, floor: f64) -> Self {
         Self {
             least: floor,
@@ -78,7 +82,7 @@ impl Measurement {
 #[derive(Clone, PartialEq, Debug)]
 struct Row {
     label: String,
-    growth: GrowthLimit,
+    growth_limit: GrowthLimit,
     values: [f64; SIZE_COUNT],
     floor: f64,
 }
@@ -86,26 +90,26 @@ struct Row {
 impl Row {
     /// Growth exponent: 0 is constant, 1 is linear.
     fn exponent(&self) -> f64 {
-        let [first, .., last] = self.values;
-        if first <= 0.0 || last <= 0.0 {
+        let [first_value, .., last_value] = self.values;
+        if first_value <= 0.0 || last_value <= 0.0 {
             return 0.0;
         }
         // Slope of the best-fit line on a log-log scale. The sizes are evenly spaced, so the middle
         // one has no effect.
-        (last / first).log10() / (SIZE_COUNT - 1) as f64
+        (last_value / first_value).log10() / (SIZE_COUNT - 1) as f64
     }
 
     /// Whether growth stays within the limit at every step.
     fn is_within_limit(&self) -> bool {
-        if self.growth == GrowthLimit::Flat {
+        if self.growth_limit == GrowthLimit::Flat {
             return self
                 .values
                 .iter()
-                .all(|value| *value <= self.values[0] * self.growth.limit());
+                .all(|value| *value <= self.values[0] * self.growth_limit.limit());
         }
         self.values.windows(2).all(|pair| match pair {
             [smaller_size_value, larger_size_value] => {
-                *larger_size_value <= smaller_size_value.max(self.floor) * self.growth.limit()
+                *larger_size_value <= smaller_size_value.max(self.floor) * self.growth_limit.limit()
             }
             _ => true,
         })
@@ -121,21 +125,21 @@ pub(super) struct ScalingTable {
 }
 
 impl ScalingTable {
-    /// `metrics` must be in the same order at each size.
+    /// `measurements` must be in the same order at each size.
     pub(super) fn new(
         dimension: &'static str,
         sizes: [u64; SIZE_COUNT],
-        metrics: [Vec<Measurement>; SIZE_COUNT],
+        measurements: [Vec<Measurement>; SIZE_COUNT],
     ) -> Self {
-        let [first_size_metrics, larger_size_metrics @ ..] = metrics;
+        let [first_size_metrics, larger_size_metrics @ ..] = measurements;
         let to_row = |(index, measurement): (usize, Measurement)| {
-            let [second, third] = larger_size_metrics
+            let [second_value, third_value] = larger_size_metrics
                 .each_ref()
                 .map(|metrics| metrics.get(index).map_or(f64::NAN, |other| other.value));
-            let values = [measurement.value, second, third];
+            let values = [measurement.value, second_value, third_value];
             Row {
                 label: measurement.what,
-                growth: measurement.growth,
+                growth_limit: measurement.growth,
                 values,
                 floor: measurement.least,
             }
@@ -164,7 +168,7 @@ impl ScalingTable {
     }
 
     pub(super) fn print(&self) {
-        let sizes = self.sizes.map(with_separators);
+        let sizes = self.sizes.map(format_with_separators);
         let header = [
             self.dimension,
             &sizes[0],
@@ -184,7 +188,7 @@ impl ScalingTable {
                 .chain(values)
                 .chain([
                     format!("{:.2}", row.exponent()),
-                    format!("{}{suffix}", row.growth.name()),
+                    format!("{}{suffix}", row.growth_limit.name()),
                 ])
                 .collect::<Vec<_>>()
         };
@@ -199,7 +203,7 @@ impl ScalingTable {
         let row_json = |row: &Row| {
             json!({
                 "what": row.label, "values": row.values, "exponent": row.exponent(),
-                "may_be": row.growth.name(), "grows_more": !row.is_within_limit(),
+                "may_be": row.growth_limit.name(), "grows_more": !row.is_within_limit(),
             })
         };
         json!({ "of": self.dimension, "sizes": self.sizes, "rows": self.rows.iter().map(row_json).collect::<Vec<_>>() })
@@ -218,7 +222,7 @@ fn format_value(value: f64) -> String {
 }
 
 /// Formats a number with thousands separators.
-pub(super) fn with_separators(number: u64) -> String {
+pub(super) fn format_with_separators(number: u64) -> String {
     let digits = number.to_string();
     let starts_group = |index: usize| index > 0 && (digits.len() - index).is_multiple_of(3);
     let characters = digits.chars().enumerate().flat_map(|(index, digit)| {
@@ -234,10 +238,10 @@ pub(super) fn with_separators(number: u64) -> String {
 mod tests {
     use super::*;
 
-    fn row(growth: GrowthLimit, values: [f64; SIZE_COUNT]) -> Row {
+    fn row(growth_limit: GrowthLimit, values: [f64; SIZE_COUNT]) -> Row {
         Row {
             label: "x".to_owned(),
-            growth,
+            growth_limit,
             values,
             floor: 0.0,
         }
@@ -259,7 +263,7 @@ mod tests {
         assert!(!row(GrowthLimit::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
         assert!(
             !row(GrowthLimit::Proportional, [1.0, 2.0, 100.0]).is_within_limit(),
-            "each step is checked"
+            "excess growth in a single step should be a violation"
         );
         assert!(
             !row(GrowthLimit::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(),
@@ -268,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn values_below_the_floor_are_ignored() {
+    fn values_below_the_noise_floor_count_as_the_floor() {
         let noisy_row = |values| Row {
             floor: 0.01,
             ..row(GrowthLimit::Proportional, values)
@@ -295,7 +299,7 @@ mod tests {
     #[test]
     fn numbers_are_formatted_readably() {
         assert_eq!(
-            [0, 999, 1000, 12_345_678].map(with_separators),
+            [0, 999, 1000, 12_345_678].map(format_with_separators),
             ["0", "999", "1,000", "12,345,678"]
         );
         assert_eq!(

@@ -1,11 +1,12 @@
 //! `tenfour bench scale`: measures on one machine how costs grow with the size of a cluster.
 //!
-//! Everything is measured at three sizes, each ten times the previous one: a metadata group by
-//! number of objects, the cluster configuration group (group 0) by number of disks or of users and
-//! buckets, and the rebuild model by number of nodes. Tables, state machines, placement and the
-//! failure detector are the production code, and use the disk as in a cluster; objects and nodes
-//! are synthetic. A measurement that grows faster than allowed is flagged in the table, and the
-//! command fails.
+//! Everything is measured at three sizes, each ten times the previous one. A metadata group is
+//! scaled by its number of objects, the cluster configuration group (group 0) by its number of
+//! disks or of users and buckets, and the rebuild model by its number of nodes.
+//!
+//! Tables, state machines, placement and the failure detector are the production code, and use the
+//! disk as in a cluster. Objects and nodes are synthetic. If a measurement grows faster than
+//! allowed, it is flagged in the table and the command fails.
 
 mod cluster;
 mod growth;
@@ -17,7 +18,7 @@ pub use reading::{ReaderArguments, run_reader};
 
 use super::repair::model;
 use anyhow::{Context, Result, bail, ensure};
-use growth::{GrowthLimit, Measurement, SIZE_COUNT, ScalingTable, with_separators};
+use growth::{GrowthLimit, Measurement, SIZE_COUNT, ScalingTable, format_with_separators};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Cluster sizes, in nodes, for the rebuild model.
-const MODEL_NODES: [u64; SIZE_COUNT] = [14, 140, 1400];
+const MODEL_NODE_COUNTS: [u64; SIZE_COUNT] = [14, 140, 1400];
 /// Redraw interval of the progress bar.
 const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(200);
 const SPINNER_TEMPLATE: &str = "{spinner} {msg}, {elapsed} elapsed";
@@ -58,11 +59,12 @@ pub struct ScaleArguments {
 /// Cancellation flag and progress bar shared by all measurements.
 struct ScaleRun<'a> {
     stop_flag: &'a AtomicBool,
-    bar: ProgressBar,
+    progress_bar: ProgressBar,
 }
 
 impl ScaleRun<'_> {
-    /// Fails if the run was interrupted, so that it unwinds and removes its temporary data.
+    /// Fails if the run was interrupted. The error ends the run, which then removes its temporary
+    /// data.
     fn check_interrupted(&self) -> Result<()> {
         ensure!(
             !self.stop_flag.load(Ordering::Relaxed),
@@ -115,17 +117,17 @@ async fn stop_and_wait(
 }
 
 fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<ScalingTable>> {
-    let parent = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
+    let parent_dir = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     if !arguments.only_users {
-        objects::check_free_space(&parent, arguments.objects)?;
+        objects::check_free_space(&parent_dir, arguments.objects)?;
     }
     let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
-        .tempdir_in(&parent)
+        .tempdir_in(&parent_dir)
         .with_context(|| {
             format!(
                 "failed to create a temporary directory in {}",
-                parent.display()
+                parent_dir.display()
             )
         })?;
     let style = ProgressStyle::with_template(
@@ -133,9 +135,9 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
     )?;
     let run = ScaleRun {
         stop_flag,
-        bar: ProgressBar::new(arguments.objects).with_style(style),
+        progress_bar: ProgressBar::new(arguments.objects).with_style(style),
     };
-    run.bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
+    run.progress_bar.enable_steady_tick(PROGRESS_TICK_INTERVAL);
 
     let mut tables = if arguments.only_users {
         Vec::new()
@@ -143,12 +145,12 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
         measure_storage(arguments, &run, dir.path())?
     };
 
-    run.bar
+    run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
-    let user_counts = three_sizes(arguments.users);
+    let user_counts = tenfold_sizes(arguments.users);
     let user_metrics = measure_each_size(user_counts, |size| {
-        run.bar
-            .set_message(format!("{} users", with_separators(size)));
+        run.progress_bar
+            .set_message(format!("{} users", format_with_separators(size)));
         settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
     })?;
     tables.push(ScalingTable::new(
@@ -156,7 +158,7 @@ fn measure(arguments: &ScaleArguments, stop_flag: &AtomicBool) -> Result<Vec<Sca
         user_counts,
         user_metrics,
     ));
-    run.bar.finish_and_clear();
+    run.progress_bar.finish_and_clear();
     dir.close()
         .context("failed to remove the temporary directory")?;
     Ok(tables)
@@ -168,59 +170,69 @@ fn measure_storage(
     run: &ScaleRun<'_>,
     dir: &Path,
 ) -> Result<Vec<ScalingTable>> {
-    run.bar.set_message("objects");
-    let (group_dir, mut stored_objects) = (dir.join("index"), 0);
-    let object_counts = three_sizes(arguments.objects);
+    run.progress_bar.set_message("objects");
+    let (group_dir, mut stored_object_count) = (dir.join("index"), 0);
+    let object_counts = tenfold_sizes(arguments.objects);
     let object_metrics = measure_each_size(object_counts, |size| {
-        let metrics = objects::measure(run, &group_dir, stored_objects, size)?;
-        stored_objects = size;
+        let metrics = objects::measure(run, &group_dir, stored_object_count, size)?;
+        stored_object_count = size;
         Ok(metrics)
     })?;
     std::fs::remove_dir_all(&group_dir)?;
 
-    run.bar
+    run.progress_bar
         .set_style(ProgressStyle::with_template(SPINNER_TEMPLATE)?);
-    let disk_counts = three_sizes(arguments.disks.into());
+    let disk_counts = tenfold_sizes(arguments.disks.into());
     let cluster_metrics = measure_each_size(disk_counts, |size| {
-        run.bar
-            .set_message(format!("a cluster of {} disks", with_separators(size)));
+        run.progress_bar.set_message(format!(
+            "a cluster of {} disks",
+            format_with_separators(size)
+        ));
         cluster::measure(run, &dir.join(format!("cluster-{size}")), size as u32)
     })?;
 
     let default_model = model::ModelArguments::with_defaults()?;
-    let model_metrics = measure_each_size(MODEL_NODES, |size| {
+    let model_metrics = measure_each_size(MODEL_NODE_COUNTS, |size| {
         run.check_interrupted()?;
-        run.bar.set_message(format!(
+        run.progress_bar.set_message(format!(
             "modelling a disk rebuild with {} nodes",
-            with_separators(size)
+            format_with_separators(size)
         ));
         let hours = default_model.rebuild_hours(size as u32);
         Ok(vec![Measurement::new(
-            "a lost disk is rebuilt after: h",
+            "time to rebuild a lost disk: h",
             GrowthLimit::Constant,
             hours,
         )])
     })?;
     Ok(vec![
         ScalingTable::new("objects in a metadata group", object_counts, object_metrics),
-        ScalingTable::new("disks, each in its own node", disk_counts, cluster_metrics),
-        ScalingTable::new("nodes with 12 disks, modelled", MODEL_NODES, model_metrics),
+        ScalingTable::new("disks, one per node", disk_counts, cluster_metrics),
+        ScalingTable::new(
+            "nodes with 12 disks, modelled",
+            MODEL_NODE_COUNTS,
+            model_metrics,
+        ),
     ])
 }
 
-fn three_sizes(max_size: u64) -> [u64; SIZE_COUNT] {
+fn tenfold_sizes(max_size: u64) -> [u64; SIZE_COUNT] {
     [max_size / 100, max_size / 10, max_size]
 }
 
 fn measure_each_size(
-    [first, second, third]: [u64; SIZE_COUNT],
+    [small_size, medium_size, large_size]: [u64; SIZE_COUNT],
     mut measure: impl FnMut(u64) -> Result<Vec<Measurement>>,
 ) -> Result<[Vec<Measurement>; SIZE_COUNT]> {
-    Ok([measure(first)?, measure(second)?, measure(third)?])
+    Ok([
+        measure(small_size)?,
+        measure(medium_size)?,
+        measure(large_size)?,
+    ])
 }
 
 /// Returns the median of `times` in seconds.
-fn median(times: &mut [Duration]) -> f64 {
+fn median_seconds(times: &mut [Duration]) -> f64 {
     times.sort_unstable();
     times
         .get(times.len() / 2)
@@ -236,7 +248,7 @@ mod tests {
         let (dir, stop_flag) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
         let run = ScaleRun {
             stop_flag: &stop_flag,
-            bar: ProgressBar::hidden(),
+            progress_bar: ProgressBar::hidden(),
         };
         let metrics = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
         assert!(metrics.len() > 10, "{metrics:?}");

@@ -4,14 +4,14 @@
 //! Ten objects share a stripe.
 
 use super::ScaleRun;
-use super::growth::{GrowthLimit, Measurement, with_separators};
+use super::growth::{GrowthLimit, Measurement, format_with_separators};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail, ensure};
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use tenfour_metadata::server::bench::{INDEX_GROUP, IndexGroup};
+use tenfour_metadata::server::bench::{IndexGroup, OBJECT_GROUP_ID};
 use tenfour_metadata_client::api::{Envelope, Fence, IndexCommand, Precondition, Watermark};
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{KEY_SLOTS, TOTAL_SHARDS};
@@ -21,13 +21,13 @@ use tenfour_types::{
 };
 
 pub(super) const BUCKET: BucketId = BucketId(1);
-pub(super) const PLACEMENT_GROUPS: u64 = 64;
+pub(super) const PLACEMENT_GROUP_COUNT: u64 = 64;
 /// Objects that share a stripe.
 pub(super) const OBJECTS_PER_STRIPE: u64 = 10;
 const LEASE: LeaseId = LeaseId(1);
 const OBJECT_BYTES: u32 = 100 << 10;
-/// Step between consecutive keys on a ring of 2³² positions. The golden ratio keeps keys distinct
-/// and evenly spread at any count.
+/// Distance between consecutive keys on a ring of 2³² positions. The value is 2³² divided by the
+/// golden ratio, which keeps any number of keys distinct and evenly spread.
 const GOLDEN_RATIO_STEP: u32 = 0x9e37_79b1;
 /// Number of commands applied together. The group's cached replies are dropped after each batch.
 const BATCH_SIZE: u64 = 4096;
@@ -38,7 +38,8 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Maximum time to wait for background compaction.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(900);
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Compaction counts as finished when a poll interval uses less CPU time than this.
+/// Compaction counts as finished once this process uses less CPU time than this in one poll
+/// interval.
 const IDLE_CPU_SECONDS: f64 = 0.1;
 
 /// Returns a key's position on the ring.
@@ -46,12 +47,12 @@ fn key_position(number: u64) -> u32 {
     (number as u32).wrapping_mul(GOLDEN_RATIO_STEP)
 }
 
-pub(super) fn key_at(position: u32) -> String {
+pub(super) fn key_at_position(position: u32) -> String {
     format!("data/{:04x}/{:04x}.jpg", position >> 16, position & 0xffff)
 }
 
 pub(super) fn key(number: u64) -> Result<ObjectKey> {
-    Ok(ObjectKey::new(&key_at(key_position(number)))?)
+    Ok(ObjectKey::new(&key_at_position(key_position(number)))?)
 }
 
 /// Fails before anything is written if the objects would not fit on the disk.
@@ -66,7 +67,7 @@ pub(super) fn check_free_space(dir: &Path, object_count: u64) -> Result<()> {
              directory on another disk",
             dir.display(),
             ByteSize(available_bytes),
-            with_separators(object_count),
+            format_with_separators(object_count),
             ByteSize(needed_bytes)
         );
     }
@@ -88,7 +89,7 @@ pub(super) fn measure(
     end: u64,
 ) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
-    let (cpu_at_start, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
+    let (initial_cpu_seconds, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
     let mut group = IndexGroup::open(dir)?;
     if start == 0 {
         group.apply(&initial_commands())?;
@@ -97,51 +98,54 @@ pub(super) fn measure(
         run.check_interrupted()?;
         ensure!(
             free_bytes(dir)? > FREE_BYTES_MIN,
-            "the disk of {} is nearly full",
+            "the file system that holds {} is nearly full",
             dir.display()
         );
         let batch_end = end.min(batch_start + BATCH_SIZE);
         elapsed += store(&mut group, batch_start, batch_end)?;
-        run.bar.inc(batch_end - batch_start);
+        run.progress_bar.inc(batch_end - batch_start);
     }
     wait_for_compaction(run)?;
     drop(group);
-    let (stored_objects, cpu_time) = ((end - start) as f64, cpu_seconds(pid)? - cpu_at_start);
-    let mut metrics = vec![
+    let (stored_object_count, cpu_time) = (
+        (end - start) as f64,
+        cpu_seconds(pid)? - initial_cpu_seconds,
+    );
+    let mut measurements = vec![
         Measurement::new(
             "PUT: µs",
             GrowthLimit::Constant,
-            elapsed.as_secs_f64() * 1e6 / stored_objects,
+            elapsed.as_secs_f64() * 1e6 / stored_object_count,
         ),
         Measurement::new(
             "PUT: CPU µs, including compaction",
             GrowthLimit::Constant,
-            cpu_time * 1e6 / stored_objects,
+            cpu_time * 1e6 / stored_object_count,
         ),
         Measurement::new(
-            "disk: bytes an object",
+            "disk: bytes per object",
             GrowthLimit::Constant,
             disk_bytes(dir)? as f64 / end as f64,
         ),
     ];
-    metrics.extend(measure_reads_in_child(run, dir, end)?);
-    Ok(metrics)
+    measurements.extend(measure_reads_in_child(run, dir, end)?);
+    Ok(measurements)
 }
 
 /// Commands that initialise a new group.
 fn initial_commands() -> Vec<Envelope<IndexCommand>> {
-    let slots = Fence::Slots(vec![INDEX_GROUP; usize::from(KEY_SLOTS)]);
+    let slots_fence = Fence::Slots(vec![OBJECT_GROUP_ID; usize::from(KEY_SLOTS)]);
     let limit = u32::MAX;
     let commands = [
         IndexCommand::Fence {
             number: 1,
-            fence: slots,
+            fence: slots_fence,
         },
         IndexCommand::Fence {
             number: 2,
             fence: Fence::LeaseGranted(LEASE),
         },
-        // Count versions, then uploads.
+        // The first `CountUsage` counts object versions, and the second counts multipart uploads.
         IndexCommand::CountUsage { limit },
         IndexCommand::CountUsage { limit },
         IndexCommand::IndexStripes { limit },
@@ -160,8 +164,8 @@ fn internal_command(command: IndexCommand) -> Envelope<IndexCommand> {
     }
 }
 
-/// Stores objects `start..end`, then advances the watermark as a gateway does, so that the group
-/// drops its cached replies.
+/// Stores objects `start..end`. Then advances the lease's watermark, as a gateway does, so that the
+/// group drops its cached replies to those commands. Returns the time spent applying the commands.
 pub(super) fn store(group: &mut IndexGroup, start: u64, end: u64) -> Result<Duration> {
     let commands = (start..end).map(put_command).collect::<Result<Vec<_>>>()?;
     let watermark = Watermark {
@@ -179,30 +183,32 @@ pub(super) fn store(group: &mut IndexGroup, start: u64, end: u64) -> Result<Dura
 
 /// Builds the PUT command for a small object that shares a stripe with its neighbours.
 fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
-    let id = CommandId {
+    let command_id = CommandId {
         lease: LEASE,
         sequence: number + 1,
     };
-    let counter = number / OBJECTS_PER_STRIPE;
+    let stripe_number = number / OBJECTS_PER_STRIPE;
     let stripe = StripeId {
-        meta_group: INDEX_GROUP,
+        meta_group: OBJECT_GROUP_ID,
         lease: LEASE,
-        counter,
+        counter: stripe_number,
     };
     let offset = (number % OBJECTS_PER_STRIPE) as u32 * OBJECT_BYTES;
-    let row = StripeRow {
+    let stripe_row = StripeRow {
         id: stripe,
-        group: PlacementGroupId((counter % PLACEMENT_GROUPS) as u32),
+        group: PlacementGroupId((stripe_number % PLACEMENT_GROUP_COUNT) as u32),
         epoch: Epoch(0),
         data_bytes: OBJECTS_PER_STRIPE as u32 * OBJECT_BYTES,
         live_bytes: 0,
         digests: std::array::from_fn(|shard| {
-            Digest(fake_digest(counter * TOTAL_SHARDS as u64 + shard as u64))
+            Digest(fake_digest(
+                stripe_number * TOTAL_SHARDS as u64 + shard as u64,
+            ))
         }),
         overrides: Vec::new(),
     };
     let manifest = Manifest {
-        version: id,
+        version: command_id,
         size: OBJECT_BYTES.into(),
         etag: ETag {
             md5: fake_digest(!number),
@@ -223,10 +229,10 @@ fn put_command(number: u64) -> Result<Envelope<IndexCommand>> {
         key,
         precondition,
         manifest,
-        stripes: vec![row],
+        stripes: vec![stripe_row],
     };
     Ok(Envelope {
-        id,
+        id: command_id,
         config: ConfigVersion(0),
         command,
     })
@@ -244,16 +250,16 @@ fn fake_digest(number: u64) -> [u8; 16] {
 
 /// Waits until compaction is idle, for at most `COMPACTION_TIMEOUT`.
 fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
-    let (started, pid) = (Instant::now(), std::process::id());
-    let mut previous_cpu = cpu_seconds(pid)?;
-    while started.elapsed() < COMPACTION_TIMEOUT {
+    let (start_time, pid) = (Instant::now(), std::process::id());
+    let mut previous_cpu_seconds = cpu_seconds(pid)?;
+    while start_time.elapsed() < COMPACTION_TIMEOUT {
         run.check_interrupted()?;
         std::thread::sleep(COMPACTION_POLL_INTERVAL);
-        let current_cpu = cpu_seconds(pid)?;
-        if current_cpu - previous_cpu < IDLE_CPU_SECONDS {
+        let current_cpu_seconds = cpu_seconds(pid)?;
+        if current_cpu_seconds - previous_cpu_seconds < IDLE_CPU_SECONDS {
             break;
         }
-        previous_cpu = current_cpu;
+        previous_cpu_seconds = current_cpu_seconds;
     }
     Ok(())
 }
@@ -274,8 +280,8 @@ fn disk_bytes(dir: &Path) -> Result<u64> {
     Ok(bytes)
 }
 
-/// Measures reads in a child process, so that caches start cold and memory use is that of a replica
-/// with this many objects.
+/// Measures reads in a child process, so that caches start cold, and memory use matches that of a
+/// replica with `object_count` objects.
 fn measure_reads_in_child(
     run: &ScaleRun<'_>,
     dir: &Path,
@@ -312,10 +318,10 @@ mod tests {
     #[test]
     fn keys_are_unique_and_evenly_spread() {
         let keys: BTreeSet<String> = (0..20_000)
-            .map(|number| key_at(key_position(number)))
+            .map(|number| key_at_position(key_position(number)))
             .collect();
         assert_eq!(keys.len(), 20_000);
-        let first_half_count = keys.range(..key_at(1 << 31)).count();
+        let first_half_count = keys.range(..key_at_position(1 << 31)).count();
         assert!(
             (9_990..10_010).contains(&first_half_count),
             "{first_half_count}"

@@ -1,15 +1,16 @@
-//! Measures the reads that clients, repair, lifecycle scans and backups make in a metadata group.
+//! Measures the metadata group queries of clients, repair, lifecycle scans and backups.
 //!
-//! The queries are the same ones that gateways and nodes send. The rows that the state machine
-//! visits are counted, which distinguishes a seek from a scan regardless of the machine's speed.
+//! The queries are the same ones that gateways and nodes send. The benchmark also counts the rows
+//! that the state machine visits. That count distinguishes a seek from a scan, regardless of the
+//! machine's speed.
 
-use super::growth::{GrowthLimit, Measurement, with_separators};
-use super::objects::{BUCKET, OBJECTS_PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
-use crate::processes::peak_kib;
+use super::growth::{GrowthLimit, Measurement, format_with_separators};
+use super::objects::{BUCKET, OBJECTS_PER_STRIPE, PLACEMENT_GROUP_COUNT, key, key_at_position};
+use crate::processes::peak_rss_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tenfour_metadata::server::bench::{IndexGroup, Measured};
+use tenfour_metadata::server::bench::{IndexGroup, MeasuredResponse};
 use tenfour_metadata_client::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::PlacementGroupId;
@@ -17,21 +18,22 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// Number of timed repetitions of opening the tables.
 const OPEN_REPEATS: usize = 3;
-/// Number of objects looked up, each once. Small enough that few are adjacent, even at the smallest
-/// size.
-const LOOKUPS: u64 = 500;
+/// Number of objects that are looked up, once each. Even at the smallest size, few of these objects
+/// are adjacent.
+const LOOKUP_COUNT: u64 = 500;
 /// Number of pages read per kind of listing.
-const PAGES: u32 = 25;
+const PAGES_PER_LISTING: u32 = 25;
 /// Expected number of keys after the start of the last page, with a margin so that the page is
 /// always full.
 const LAST_PAGE_KEYS: u64 = LIST_KEYS_MAX as u64 + 50;
 
 /// Rows read per stripe of a placement group: its index entry and the stripe row.
 const ROWS_PER_STRIPE: u64 = 2;
-/// Extra rows read per page: the index's completeness state, and the row that ends the scan.
-const ROWS_PER_PAGE: u64 = 4;
-/// Minimum time to read a row from a table on disk. A small group's stripes may still be in memory,
-/// where a lookup takes a tenth of this.
+/// Extra rows read per page: the row that says whether the stripe index is complete, and the row
+/// that ends the scan.
+const EXTRA_ROWS_PER_PAGE: u64 = 4;
+/// Noise floor for the time per row: the minimum time to read a row from disk. The stripes of a
+/// small group may still be in memory, where a lookup is ten times faster.
 const ROW_READ_FLOOR_US: f64 = 20.0;
 
 /// Options of the reader process.
@@ -64,7 +66,7 @@ struct QueryTotals {
 }
 
 impl QueryTotals {
-    fn add<A>(&mut self, reply: &Measured<A>) {
+    fn add<A>(&mut self, reply: &MeasuredResponse<A>) {
         self.queries += 1;
         self.elapsed += reply.elapsed;
         self.rows += reply.rows;
@@ -98,7 +100,7 @@ impl QueryTotals {
     }
 
     /// Returns the cost per query, which must stay constant.
-    fn per_query_metrics(&self, label: &str) -> [Measurement; 3] {
+    fn per_query_measurements(&self, label: &str) -> [Measurement; 3] {
         self.metrics(
             label,
             f64::from(self.queries),
@@ -112,72 +114,75 @@ pub(super) fn measure(dir: &Path, object_count: u64) -> Result<Vec<Measurement>>
     let (mut open_times, mut open_group) = (Vec::new(), None);
     for _ in 0..OPEN_REPEATS {
         drop(open_group.take());
-        let started = Instant::now();
+        let start_time = Instant::now();
         open_group = Some(IndexGroup::open(dir)?);
-        open_times.push(started.elapsed());
+        open_times.push(start_time.elapsed());
     }
     let Some(group) = open_group else {
-        bail!("the tables were not opened")
+        bail!("the metadata group's tables were not opened")
     };
-    let open_time = super::median(&mut open_times);
-    let mut metrics = vec![Measurement::new(
+    let open_seconds = super::median_seconds(&mut open_times);
+    let mut measurements = vec![Measurement::new(
         "opening the tables: ms",
         GrowthLimit::Proportional,
-        open_time * 1e3,
+        open_seconds * 1e3,
     )];
 
-    metrics.extend(measure_lookups(&group, object_count)?.per_query_metrics("GET"));
+    measurements.extend(measure_lookups(&group, object_count)?.per_query_measurements("GET"));
     let last_page_span = (u128::from(LAST_PAGE_KEYS) << 32) / u128::from(object_count);
     let pages = [
         ("first", None),
         ("middle", Some(1 << 31)),
         ("last", Some(u32::MAX - last_page_span as u32)),
     ];
-    for (position, start_position) in pages {
-        metrics.extend(
+    for (page_name, start_position) in pages {
+        measurements.extend(
             measure_list_pages(&group, start_position, None)?
-                .per_query_metrics(&format!("LIST, {position} page")),
+                .per_query_measurements(&format!("LIST, {page_name} page")),
         );
     }
-    metrics.extend(
+    measurements.extend(
         measure_list_pages(&group, None, Some("/"))?
-            .per_query_metrics("LIST, a page of common prefixes"),
+            .per_query_measurements("LIST, a page of common prefixes"),
     );
-    metrics.extend(measure_lifecycle_scan(&group)?);
-    metrics.extend(measure_stripe_scan(&group, object_count)?);
+    measurements.extend(measure_lifecycle_scan(&group)?);
+    measurements.extend(measure_stripe_scan(&group, object_count)?);
 
     let backup = group.measure_backup()?;
     ensure!(
         backup.rows > object_count,
-        "the snapshot has only {} rows",
-        with_separators(backup.rows)
+        "the backup snapshot has only {} rows, fewer than the stored objects need",
+        format_with_separators(backup.rows)
     );
-    metrics.extend([
+    measurements.extend([
         Measurement::new(
-            "a backup: s",
+            "backup time: s",
             GrowthLimit::Proportional,
             backup.elapsed.as_secs_f64(),
         ),
         Measurement::new(
-            "a backup: MB",
+            "backup size: MB",
             GrowthLimit::Counted,
             backup.bytes as f64 / 1e6,
         ),
     ]);
-    let peak_mib = peak_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
-    metrics.push(Measurement::new(
-        "memory of the process: MiB",
+    let peak_mib = peak_rss_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
+    measurements.push(Measurement::new(
+        "peak process memory: MiB",
         GrowthLimit::Constant,
         peak_mib,
     ));
-    Ok(metrics)
+    Ok(measurements)
 }
 
-/// Runs the lookup of a GET for objects across the whole key range.
+/// Runs the metadata lookup of a GET, for objects spread across the whole key range.
 fn measure_lookups(group: &IndexGroup, object_count: u64) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
-    for index in 0..LOOKUPS {
-        let (key, range) = (key(index * object_count / LOOKUPS)?, Some((0, u64::MAX)));
+    for index in 0..LOOKUP_COUNT {
+        let (key, range) = (
+            key(index * object_count / LOOKUP_COUNT)?,
+            Some((0, u64::MAX)),
+        );
         let reply = group.query(&IndexQuery::Object {
             bucket: BUCKET,
             key,
@@ -196,12 +201,12 @@ fn measure_list_pages(
     delimiter: Option<&str>,
 ) -> Result<QueryTotals> {
     let mut totals = QueryTotals::default();
-    for _ in 0..PAGES {
+    for _ in 0..PAGES_PER_LISTING {
         let request = ListRequest {
             bucket: BUCKET,
             prefix: "data/".to_owned(),
             delimiter: delimiter.map(str::to_owned),
-            after: start_position.map(key_at),
+            after: start_position.map(key_at_position),
             limit: LIST_KEYS_MAX as u32,
         };
         let reply = group.query(&IndexQuery::List(request))?;
@@ -210,7 +215,7 @@ fn measure_list_pages(
         };
         ensure!(
             page.entries.len() == LIST_KEYS_MAX,
-            "unexpected page size: {} keys",
+            "a LIST query returned a page of {} keys instead of a full page",
             page.entries.len()
         );
         totals.add(&reply);
@@ -218,16 +223,19 @@ fn measure_list_pages(
     Ok(totals)
 }
 
-/// Reads pages as a lifecycle scan does, starting across the whole key range. A scan visits each
-/// version once, so the cost per version is reported.
+/// Reads pages as a lifecycle scan does, from starting points spread across the key range. A scan
+/// visits each version once, so the cost per version is reported.
 fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
     let (mut totals, mut version_count) = (QueryTotals::default(), 0);
-    for index in 0..PAGES {
+    for index in 0..PAGES_PER_LISTING {
         let request = VersionsRequest {
             bucket: BUCKET,
             prefix: String::new(),
             delimiter: None,
-            after: Some((key_at(u32::MAX / (PAGES + 1) * index), None)),
+            after: Some((
+                key_at_position(u32::MAX / (PAGES_PER_LISTING + 1) * index),
+                None,
+            )),
             limit: LIST_KEYS_MAX as u32,
             with_tags: true,
         };
@@ -238,7 +246,7 @@ fn measure_lifecycle_scan(group: &IndexGroup) -> Result<[Measurement; 3]> {
         version_count += page.entries.len();
         totals.add(&reply);
     }
-    ensure!(version_count > 0, "no versions were listed");
+    ensure!(version_count > 0, "the lifecycle scan listed no versions");
     Ok(totals.metrics(
         "lifecycle scan, per version",
         version_count as f64,
@@ -258,7 +266,7 @@ fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measure
             limit: STRIPES_MAX as u32,
         })?;
         let IndexResponse::StripesAt(Some(page)) = &reply.response else {
-            bail!("the stripe index is not complete")
+            bail!("cannot list a placement group's stripes: the stripe index is not complete")
         };
         stripe_count += page.items.len() as u64;
         cursor = page.up_to;
@@ -267,16 +275,16 @@ fn measure_stripe_scan(group: &IndexGroup, object_count: u64) -> Result<[Measure
             break;
         }
     }
-    let expected = object_count
+    let expected_count = object_count
         .div_ceil(OBJECTS_PER_STRIPE)
-        .div_ceil(PLACEMENT_GROUPS);
+        .div_ceil(PLACEMENT_GROUP_COUNT);
     ensure!(
-        stripe_count == expected,
-        "found {stripe_count} stripes in a placement group; expected {expected}"
+        stripe_count == expected_count,
+        "found {stripe_count} stripes in a placement group; expected {expected_count}"
     );
-    // A full scan also reads a constant number of rows per stripe found, so the growth check alone
-    // would miss it.
-    let max_rows = stripe_count * ROWS_PER_STRIPE + u64::from(totals.queries) * ROWS_PER_PAGE;
+    // Check the row count directly. A full table scan also reads a constant number of rows per
+    // stripe found, so the growth check alone would not detect one.
+    let max_rows = stripe_count * ROWS_PER_STRIPE + u64::from(totals.queries) * EXTRA_ROWS_PER_PAGE;
     ensure!(
         totals.rows <= max_rows,
         "{} rows were read to find {stripe_count} stripes: the stripe index was not used",

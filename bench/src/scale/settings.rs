@@ -2,7 +2,7 @@
 //! users and buckets grows.
 //!
 //! A real metadata replica runs in this process, together with a gateway's metadata client and
-//! caches. Times are their combined CPU time.
+//! caches. Each reported time is the CPU time of both sides combined.
 
 use super::ScaleRun;
 use super::growth::{GrowthLimit, Measurement};
@@ -31,9 +31,10 @@ const SECRET: &str = "a secret key as long as a real one: 40 B";
 const BUCKETS_PER_USER: u64 = 2;
 /// Number of users created per command.
 const USERS_PER_BATCH: u64 = 200;
-/// Number of measured changes of each kind. An extra 10% run first, as a warm-up.
-const CHANGES: u64 = 200;
-const REQUESTS: u64 = 20_000;
+/// Number of policy changes measured for each kind of policy. An additional 10% precede them as a
+/// warm-up.
+const MEASURED_CHANGES: u64 = 200;
+const MEASURED_REQUESTS: u64 = 20_000;
 /// Number of users that send the requests.
 const ACTIVE_USERS: u64 = 20;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -43,11 +44,20 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// thread of a Tokio runtime.
 pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
-    let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-    let (cluster_key, peers) = (ClusterKey::generate(), BTreeMap::from([(1, listen)]));
-    let client_config = MetadataConfig::new(CLUSTER, cluster_key.clone(), vec![listen]);
-    let mut replica_config =
-        MetadataServerConfig::new(1, CLUSTER, cluster_key, peers, listen, dir.join("replica"));
+    let listen_address: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+    let (cluster_key, peers) = (
+        ClusterKey::generate(),
+        BTreeMap::from([(1, listen_address)]),
+    );
+    let client_config = MetadataConfig::new(CLUSTER, cluster_key.clone(), vec![listen_address]);
+    let mut replica_config = MetadataServerConfig::new(
+        1,
+        CLUSTER,
+        cluster_key,
+        peers,
+        listen_address,
+        dir.join("replica"),
+    );
     replica_config.index_group_count = 1;
     let root_user = Some(User {
         root: true,
@@ -68,46 +78,51 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
         replica_config.clone(),
         &client_config,
         async |_| {
-            let started = cpu_time();
+            let initial_cpu_time = cpu_time();
             let metadata = Metadata::connect(client_config.clone()).await?;
             ensure!(
                 may_read(&metadata.config(), 0)?,
                 "a user cannot read its own bucket"
             );
-            let gateway_start = cpu_time_measurement("a gateway starts", started);
+            let gateway_start_measurement = cpu_time_measurement("gateway start", initial_cpu_time);
             let mut measurements = vec![
                 measure_policy_change(
-                    "a user's policy changes",
+                    "user policy change",
                     &metadata,
                     user_count,
                     user_policy_command,
                 )
                 .await?,
                 measure_policy_change(
-                    "a bucket's policy changes",
+                    "bucket policy change",
                     &metadata,
                     user_count,
                     bucket_policy_command,
                 )
                 .await?,
                 measure_authorization(&metadata.config(), user_count)?,
-                gateway_start,
+                gateway_start_measurement,
             ];
             run.check_interrupted()?;
-            let started = cpu_time();
+            let initial_cpu_time = cpu_time();
             let backup = back_up(&metadata).await?;
-            measurements.push(cpu_time_measurement("a backup is read", started));
-            let bytes: u64 = backup.0.snapshots.iter().map(|part| part.bytes).sum();
+            measurements.push(cpu_time_measurement("backup", initial_cpu_time));
+            let backup_bytes: u64 = backup
+                .0
+                .snapshots
+                .iter()
+                .map(|snapshot| snapshot.bytes)
+                .sum();
             measurements.push(Measurement::new(
-                "the backup: MB",
+                "backup size: MB",
                 GrowthLimit::Counted,
-                bytes as f64 / 1e6,
+                backup_bytes as f64 / 1e6,
             ));
             Ok((measurements, backup))
         },
     ))?;
 
-    let (started, restored_config) = (
+    let (initial_cpu_time, restored_config) = (
         cpu_time(),
         MetadataServerConfig {
             dir: dir.join("restored"),
@@ -123,14 +138,14 @@ pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, user_count: u64) -> Result
             let counts = (config.users.len() as u64, config.settings.len() as u64);
             ensure!(
                 counts == (user_count + 1, user_count * BUCKETS_PER_USER),
-                "the restored replica has {counts:?} users and buckets"
+                "the restored replica has the wrong number of (users, buckets): {counts:?}"
             );
             Ok(())
         },
     ))?;
     measurements.push(cpu_time_measurement(
-        "it is restored, started and read",
-        started,
+        "restore, replica start and first read",
+        initial_cpu_time,
     ));
     std::fs::remove_dir_all(dir)?;
     Ok(measurements)
@@ -144,15 +159,15 @@ fn read_clock(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-fn cpu_time_measurement(label: &str, started: Duration) -> Measurement {
+fn cpu_time_measurement(label: &str, initial_cpu_time: Duration) -> Measurement {
     Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Proportional,
-        (cpu_time() - started).as_secs_f64() * 1e3,
+        (cpu_time() - initial_cpu_time).as_secs_f64() * 1e3,
     )
 }
 
-/// Runs a replica while `work` runs.
+/// Starts a replica, runs `work` with a client connected to it, and shuts the replica down.
 async fn with_replica<T>(
     replica_config: MetadataServerConfig,
     client_config: &MetadataConfig,
@@ -196,14 +211,14 @@ fn bucket_name(user_number: u64, bucket_number: u64) -> Result<BucketName> {
 /// Returns a policy for a user's first bucket that denies GetObject if `denies_get`, and
 /// DeleteObject otherwise. `principal` is either empty, or the `Principal` element followed by a
 /// comma.
-fn build_policy(user: u64, denies_get: bool, principal: &str) -> Result<String> {
+fn build_policy(user_number: u64, denies_get: bool, principal: &str) -> Result<String> {
     let (action, bucket) = (
         if denies_get {
             "s3:GetObject"
         } else {
             "s3:DeleteObject"
         },
-        bucket_name(user, 0)?,
+        bucket_name(user_number, 0)?,
     );
     let statement = format!(
         r#"{principal}"Effect":"Deny","Action":"{action}","Resource":"arn:aws:s3:::{bucket}/*""#
@@ -213,12 +228,12 @@ fn build_policy(user: u64, denies_get: bool, principal: &str) -> Result<String> 
     ))
 }
 
-fn bucket_policy(user: u64, denies_get: bool) -> Result<String> {
-    build_policy(user, denies_get, r#""Principal":"*","#)
+fn bucket_policy(user_number: u64, denies_get: bool) -> Result<String> {
+    build_policy(user_number, denies_get, r#""Principal":"*","#)
 }
 
 /// Creates the users and buckets, each with a policy, directly in the tables of a stopped replica.
-/// Through Raft, every bucket would wait for a flush.
+/// Creating them through Raft would be slow, because each bucket would wait for a log flush.
 fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> Result<()> {
     let (mut cluster_group, mut index_group) = (
         ClusterGroup::open(replica_dir)?,
@@ -286,19 +301,23 @@ fn populate_replica(run: &ScaleRun<'_>, replica_dir: &Path, user_count: u64) -> 
 }
 
 /// Authorizes a GET as a gateway does.
-fn may_read(config: &Config, user: u64) -> Result<bool> {
-    let access = Requester::new(&credentials_for_user(user).access_key, SECRET)
-        .access_request(bucket_name(user, 0)?, None);
-    Ok(access
+fn may_read(config: &Config, user_number: u64) -> Result<bool> {
+    let access_request = Requester::new(&credentials_for_user(user_number).access_key, SECRET)
+        .access_request(bucket_name(user_number, 0)?, None);
+    Ok(access_request
         .for_actions(&["s3:GetObject"], Some("key"))
         .check(config)
         .is_ok())
 }
 
-fn user_policy_command(config: &Config, user: u64, denies_get: bool) -> Result<ClusterCommand> {
+fn user_policy_command(
+    config: &Config,
+    user_number: u64,
+    denies_get: bool,
+) -> Result<ClusterCommand> {
     let (name, policy_text) = (
-        credentials_for_user(user).display_name,
-        build_policy(user, denies_get, "")?,
+        credentials_for_user(user_number).display_name,
+        build_policy(user_number, denies_get, "")?,
     );
     let documents = directory(config)
         .put_inline_policy(PolicyHolder::User(&name), POLICY_DOCUMENT, &policy_text)?
@@ -311,15 +330,19 @@ fn user_policy_command(config: &Config, user: u64, denies_get: bool) -> Result<C
     Ok(ClusterCommand::ChangeIdentities { change })
 }
 
-fn bucket_policy_command(config: &Config, user: u64, denies_get: bool) -> Result<ClusterCommand> {
+fn bucket_policy_command(
+    config: &Config,
+    user_number: u64,
+    denies_get: bool,
+) -> Result<ClusterCommand> {
     let bucket_id = config
         .buckets
-        .get(&bucket_name(user, 0)?)
-        .context("a bucket is missing")?
+        .get(&bucket_name(user_number, 0)?)
+        .context("a benchmark bucket is missing from the cluster configuration")?
         .id;
     let change = BucketChange::Document {
         name: POLICY_DOCUMENT.to_owned(),
-        text: Some(bucket_policy(user, denies_get)?),
+        text: Some(bucket_policy(user_number, denies_get)?),
     };
     Ok(ClusterCommand::ChangeBucket {
         bucket: bucket_id,
@@ -327,28 +350,32 @@ fn bucket_policy_command(config: &Config, user: u64, denies_get: bool) -> Result
     })
 }
 
-/// Alternately denies and allows users' GETs. Each change is timed from building the command to the
-/// first request that it affects.
+/// Alternates between a policy that denies a user's GETs and one that allows them. Each change is
+/// timed from building the command to the first request that the change affects.
 async fn measure_policy_change(
     label: &str,
     metadata: &Metadata,
     user_count: u64,
     build_command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
 ) -> Result<Measurement> {
-    let (warm_up_count, mut started) = (CHANGES / 10, Duration::ZERO);
-    for iteration in 0..warm_up_count + CHANGES {
+    let (warm_up_count, mut initial_cpu_time) = (MEASURED_CHANGES / 10, Duration::ZERO);
+    for iteration in 0..warm_up_count + MEASURED_CHANGES {
         if iteration == warm_up_count {
-            started = cpu_time();
+            initial_cpu_time = cpu_time();
         }
-        let (user, denies_get) = (iteration / 2 * user_count / CHANGES, iteration % 2 == 0);
-        let command = build_command(&metadata.config(), user, denies_get)?;
+        let (user_number, denies_get) = (
+            iteration / 2 * user_count / MEASURED_CHANGES,
+            iteration % 2 == 0,
+        );
+        let command = build_command(&metadata.config(), user_number, denies_get)?;
         metadata.cluster_command(command).await??;
         ensure!(
-            may_read(&*metadata.refresh_config().await?, user)? != denies_get,
-            "a change had no effect"
+            may_read(&*metadata.refresh_config().await?, user_number)? != denies_get,
+            "a policy change did not affect the user's access"
         );
     }
-    let milliseconds = (cpu_time() - started).as_secs_f64() * 1e3 / CHANGES as f64;
+    let milliseconds =
+        (cpu_time() - initial_cpu_time).as_secs_f64() * 1e3 / MEASURED_CHANGES as f64;
     Ok(Measurement::new(
         format!("{label}: ms"),
         GrowthLimit::Flat,
@@ -358,17 +385,20 @@ async fn measure_policy_change(
 
 /// Measures authorization, the only part of a GET that reads users and buckets.
 fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement> {
-    let started = read_clock(ClockId::ThreadCPUTime);
-    for number in 0..REQUESTS {
+    let initial_cpu_time = read_clock(ClockId::ThreadCPUTime);
+    for request_number in 0..MEASURED_REQUESTS {
         ensure!(
-            may_read(config, number % ACTIVE_USERS * user_count / ACTIVE_USERS)?,
-            "a GET was denied"
+            may_read(
+                config,
+                request_number % ACTIVE_USERS * user_count / ACTIVE_USERS
+            )?,
+            "a user was denied a GET on its own bucket"
         );
     }
-    let microseconds =
-        (read_clock(ClockId::ThreadCPUTime) - started).as_secs_f64() * 1e6 / REQUESTS as f64;
+    let microseconds = (read_clock(ClockId::ThreadCPUTime) - initial_cpu_time).as_secs_f64() * 1e6
+        / MEASURED_REQUESTS as f64;
     Ok(Measurement::new(
-        "a GET is authorized: µs",
+        "GET authorization: µs",
         GrowthLimit::Constant,
         microseconds,
     ))
@@ -376,14 +406,14 @@ fn measure_authorization(config: &Config, user_count: u64) -> Result<Measurement
 
 /// Returns a backup's catalogue and the snapshot of each group.
 async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
-    let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
+    let (mut catalogue_entries, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in metadata.export_all().await? {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next_chunk().await? {
             snapshot.extend_from_slice(&chunk);
         }
         let bytes = snapshot.len() as u64;
-        parts.push(GroupSnapshot {
+        catalogue_entries.push(GroupSnapshot {
             group: export.group,
             applied: export.applied,
             first_chunk: 1,
@@ -397,7 +427,7 @@ async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
             cluster: CLUSTER,
             number: 1,
             created_ms: 1,
-            snapshots: parts,
+            snapshots: catalogue_entries,
         },
         snapshots,
     ))
@@ -411,9 +441,9 @@ fn restore_to(
         address: replica_config.listen.into(),
         dir: replica_config.dir.clone(),
     };
-    let mut open_snapshot = |_: u64, part: &GroupSnapshot| {
+    let mut open_snapshot = |_: u64, group_snapshot: &GroupSnapshot| {
         let snapshot = snapshots
-            .get(usize::from(part.group.0))
+            .get(usize::from(group_snapshot.group.0))
             .cloned()
             .unwrap_or_default();
         Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
@@ -428,6 +458,6 @@ fn restore_to(
         shards: None,
         on_mismatch: &mut |_| {},
     };
-    let (restored, _) = restore(&BTreeMap::from([(1, location)]), restore_input)?;
-    Ok(restored.install()?)
+    let (restored_state, _) = restore(&BTreeMap::from([(1, location)]), restore_input)?;
+    Ok(restored_state.install()?)
 }

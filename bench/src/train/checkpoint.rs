@@ -33,12 +33,12 @@ impl Checkpoint {
     /// Returns the offset and content of each part of a rank's state.
     fn parts(&self, rank: u16) -> impl Iterator<Item = (u64, Pattern)> {
         let (bytes, part_bytes) = (self.bytes_per_rank, self.part_bytes.max(1));
-        (0..bytes.div_ceil(part_bytes)).map(move |number| {
-            let offset = number * part_bytes;
+        (0..bytes.div_ceil(part_bytes)).map(move |part_index| {
+            let offset = part_index * part_bytes;
             (
                 offset,
                 Pattern::new(
-                    (u64::from(rank) << 32) | number,
+                    (u64::from(rank) << 32) | part_index,
                     part_bytes.min(bytes - offset),
                 ),
             )
@@ -120,8 +120,8 @@ impl Checkpoint {
             });
         }
         let mut stats = RequestStats::new()?;
-        while let Some(result) = rank_tasks.join_next().await {
-            stats.merge(&result??)?;
+        while let Some(task_result) = rank_tasks.join_next().await {
+            stats.merge(&task_result??)?;
         }
         Ok(stats)
     }

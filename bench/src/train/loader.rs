@@ -1,8 +1,8 @@
 //! The data loader: workers that prefetch whole batches for a GPU, like PyTorch's `DataLoader`.
 //!
-//! The GPU takes batches from the workers round-robin, so a slow worker delays the others. It is
-//! simulated by a timer: it holds the next batch while it computes the current one, and each batch
-//! takes the configured step time.
+//! The GPU takes batches from the workers round-robin, so a slow worker delays the others. A timer
+//! simulates the GPU: each batch takes the configured step time, and the GPU can accept the next
+//! batch while it computes the current one.
 
 use super::read::ObjectCursor;
 use super::set::{DataSet, Object};
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-/// Number of finished batches queued per worker while it builds the next one.
+/// Number of finished batches that a worker may queue while it builds the next one.
 const PREFETCH_BATCHES: usize = 1;
 
 /// Parameters for iterating over the data set.
@@ -54,7 +54,7 @@ impl TrainingPlan {
         )
     }
 
-    /// Assigns shards to workers, in order.
+    /// Assigns tar shards to workers, in order.
     pub(super) fn assign_shards_in_order(
         &self,
         data_set: &DataSet,
@@ -74,8 +74,8 @@ impl TrainingPlan {
 fn distribute(objects: &[Object], chunk_size: usize, worker_count: usize) -> Vec<Vec<Object>> {
     let mut assignments = vec![Vec::new(); worker_count.max(1)];
     for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
-        let worker = index % assignments.len();
-        assignments[worker].extend_from_slice(chunk);
+        let worker_index = index % assignments.len();
+        assignments[worker_index].extend_from_slice(chunk);
     }
     assignments
 }
@@ -83,7 +83,7 @@ fn distribute(objects: &[Object], chunk_size: usize, worker_count: usize) -> Vec
 pub(super) struct TrainingResult {
     pub(super) images: u64,
     /// Time that the GPU spent waiting for images.
-    pub(super) gpu_idle: Duration,
+    pub(super) gpu_idle_time: Duration,
     pub(super) stats: RequestStats,
 }
 
@@ -111,33 +111,35 @@ pub(super) async fn train(
     }
     let mut gpu = Gpu {
         step_time: plan.step_time,
-        free_at: Instant::now(),
-        idle: Duration::ZERO,
+        busy_until: Instant::now(),
+        idle_time: Duration::ZERO,
     };
-    let mut images = 0;
+    let mut image_count = 0;
     while let Some(mut queue) = queues.pop_front() {
         let Some(batch_result) = queue.recv().await else {
             continue;
         };
-        let batch_images = batch_result?;
-        images += batch_images;
+        let images_in_batch = batch_result?;
+        image_count += images_in_batch;
         queues.push_back(queue);
-        sleep_until(gpu.accept_batch(Instant::now(), batch_images as f64 / plan.batch_size as f64))
-            .await;
+        sleep_until(gpu.accept_batch(
+            Instant::now(),
+            images_in_batch as f64 / plan.batch_size as f64,
+        ))
+        .await;
     }
-    sleep_until(gpu.free_at).await;
+    sleep_until(gpu.busy_until).await;
     let mut stats = RequestStats::new()?;
     while let Some(result) = tasks.join_next().await {
         stats.merge(&result??)?;
     }
     Ok(TrainingResult {
-        images,
-        gpu_idle: gpu.idle,
+        images: image_count,
+        gpu_idle_time: gpu.idle_time,
         stats,
     })
 }
 
-/// Runs one worker.
 async fn run_worker(
     data_set: Arc<DataSet>,
     mut worker: Worker,
@@ -170,8 +172,8 @@ struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    async fn add(&mut self, images: u64) {
-        self.pending_images += images;
+    async fn add(&mut self, image_count: u64) {
+        self.pending_images += image_count;
         while self.pending_images >= self.batch_size {
             self.pending_images -= self.batch_size;
             self.send(Ok(self.batch_size)).await;
@@ -186,8 +188,8 @@ impl BatchBuilder {
     }
 
     async fn send(&self, batch: Result<u64>) {
-        // The receiver is dropped if another worker has failed, in which case this task is aborted
-        // too.
+        // Sending fails only if another worker has failed, which drops the receiver and also aborts
+        // this task.
         let _ = self.sender.send(batch).await;
     }
 }
@@ -196,17 +198,18 @@ struct Gpu {
     /// Compute time for a full batch.
     step_time: Duration,
     /// When the GPU finishes all batches that it has accepted.
-    free_at: Instant,
-    idle: Duration,
+    busy_until: Instant,
+    idle_time: Duration,
 }
 
 impl Gpu {
-    /// Accepts a batch, or a `fraction` of one, that arrives at `now`. Returns the time at which
-    /// its computation starts, which is also when the next batch can be accepted.
+    /// Accepts a batch that arrives at `now`. `fraction` is its size relative to a full batch.
+    /// Returns the time at which its computation starts, which is also when the GPU can accept the
+    /// next batch.
     fn accept_batch(&mut self, now: Instant, fraction: f64) -> Instant {
-        self.idle += now.saturating_duration_since(self.free_at);
-        let starts_at = now.max(self.free_at);
-        self.free_at = starts_at + self.step_time.mul_f64(fraction);
+        self.idle_time += now.saturating_duration_since(self.busy_until);
+        let starts_at = now.max(self.busy_until);
+        self.busy_until = starts_at + self.step_time.mul_f64(fraction);
         starts_at
     }
 }
@@ -222,24 +225,24 @@ mod tests {
         let at_ms = |ms| started + Duration::from_millis(ms);
         let mut gpu = Gpu {
             step_time: Duration::from_millis(10),
-            free_at: started,
-            idle: Duration::ZERO,
+            busy_until: started,
+            idle_time: Duration::ZERO,
         };
         // The first batch arrives at 3 ms, the second while the first is computed, and a half batch
         // 5 ms after both have finished.
         assert_eq!(
-            (gpu.accept_batch(at_ms(3), 1.0), gpu.idle),
+            (gpu.accept_batch(at_ms(3), 1.0), gpu.idle_time),
             (at_ms(3), Duration::from_millis(3))
         );
         assert_eq!(
-            (gpu.accept_batch(at_ms(4), 1.0), gpu.idle),
+            (gpu.accept_batch(at_ms(4), 1.0), gpu.idle_time),
             (at_ms(13), Duration::from_millis(3))
         );
         assert_eq!(
-            (gpu.accept_batch(at_ms(28), 0.5), gpu.idle),
+            (gpu.accept_batch(at_ms(28), 0.5), gpu.idle_time),
             (at_ms(28), Duration::from_millis(8))
         );
-        assert_eq!(gpu.free_at, at_ms(33));
+        assert_eq!(gpu.busy_until, at_ms(33));
     }
 
     #[test]
@@ -260,10 +263,10 @@ mod tests {
         let two_epochs: Vec<Object> = data_set.images().flat_map(|image| [image, image]).collect();
         assert_eq!(all_images, two_epochs);
         assert_ne!(assignments[0][..4], two_epochs[..4]);
-        let shards = data_set.shards().count();
+        let shard_count = data_set.shards().count();
         assert_eq!(
             plan.assign_shards_in_order(&data_set, 3).concat().len(),
-            2 * shards
+            2 * shard_count
         );
     }
 }

@@ -1,9 +1,15 @@
 //! `tenfour bench train`: simulates ML training workloads against any S3 endpoint, and over RDMA.
 //!
-//! The workloads are: an epoch over images stored as small objects, in shuffled order; an epoch
-//! over the same images in tar shards; a multi-rank checkpoint, saved and read back; and several
-//! tenants that do all of these concurrently. Every byte read is verified. Requests are not
-//! retried: a failure ends the run, as it would end a training job.
+//! There are four workloads:
+//! - an epoch over images stored as small objects, in shuffled order;
+//! - an epoch over the same images in tar archives;
+//! - a multi-rank checkpoint, saved and read back;
+//! - several tenants that do all of the above concurrently.
+//!
+//! As in ML tools, the tar archives are called shards. They are unrelated to erasure-coded shards.
+//!
+//! Every byte read is verified. Requests are not retried: a failure ends the run, as it would end a
+//! training job.
 
 mod checkpoint;
 mod loader;
@@ -172,10 +178,10 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         data_set: Arc::new(data_set),
     };
     let routes = bench.connect_routes().await?;
-    let uploaded_objects =
+    let upload_result =
         store::upload_missing_objects(&bench.data_set, &gateway.ensure_bucket_client().await?)
             .await;
-    let uploaded_objects = uploaded_objects
+    let uploaded_count = upload_result
         .with_context(|| format!("failed to store the data set at {}", gateway.http_endpoint))?;
     let mut rows = Vec::new();
     for workload in Workload::ALL
@@ -187,9 +193,10 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
             let address = route
                 .as_ref()
                 .map_or_else(|| gateway.http_endpoint.clone(), Endpoint::to_string);
-            let row = row.with_context(|| format!("{} at {address}", workload.name()))?;
+            let row = row
+                .with_context(|| format!("the {} workload failed at {address}", workload.name()))?;
             eprintln!(
-                "{} over {}: {} in {:.1} s",
+                "{} over {}: {} operations in {:.1} s",
                 workload.name(),
                 row.transport,
                 row.operations,
@@ -201,7 +208,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
     report::print(&rows, &gateway.processes);
     if let Some(path) = &arguments.json {
         let rows: Vec<Value> = rows.iter().map(report::to_json).collect();
-        let document = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_objects, "rows": rows });
+        let document = json!({ "endpoint": gateway.http_endpoint, "stored_objects": uploaded_count, "rows": rows });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("failed to write {}", path.display()))?;
     }
@@ -242,11 +249,12 @@ impl Bench<'_> {
         let Some(endpoint) = route else {
             return Ok(Transport::http(self.gateway.ensure_bucket_client().await?));
         };
-        let workers_and_buffer_size = (worker_count, self.arguments.max_buffer_size().as_usize());
+        let worker_count_and_buffer_bytes =
+            (worker_count, self.arguments.max_buffer_size().as_usize());
         Transport::connect_native(
             self.gateway,
             endpoint,
-            workers_and_buffer_size,
+            worker_count_and_buffer_bytes,
             WireEncryption::Auto,
         )
         .await
@@ -309,9 +317,9 @@ impl Bench<'_> {
             bytes: training_result.stats.bytes,
             latency: training_result.stats,
             cost,
-            gpu_idle: (step_time > Duration::ZERO).then_some(training_result.gpu_idle),
+            gpu_idle_time: (step_time > Duration::ZERO).then_some(training_result.gpu_idle_time),
             cache_hits: hits.filter(|_| workload == Workload::Images),
-            tenants: Vec::new(),
+            tenant_stats: Vec::new(),
         })
     }
 
@@ -332,47 +340,47 @@ impl Bench<'_> {
             bytes: stats.bytes,
             latency: stats,
             cost,
-            gpu_idle: None,
+            gpu_idle_time: None,
             cache_hits: None,
-            tenants: Vec::new(),
+            tenant_stats: Vec::new(),
         })
     }
 
     async fn measure_tenants(&self, route: &Route, transport: &Transport) -> Result<Row> {
         let mut transports = Vec::new();
         for _ in 0..self.arguments.tenants {
-            transports.push(self.connect(route, tenants::WORKERS).await?);
+            transports.push(self.connect(route, tenants::WORKERS_PER_TENANT).await?);
         }
         let checkpoint = self.checkpoint_named("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
         let run_future = tenants::run(&self.data_set, &checkpoint, &transports, duration);
-        let (tenants, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
-        let mut total = RequestStats::new()?;
-        for tenant in &tenants {
-            total.merge(&tenant.images)?;
-            total.merge(&tenant.other_requests)?;
+        let (tenant_stats, cost) = Cost::measure(&self.gateway.processes, run_future).await?;
+        let mut total_stats = RequestStats::new()?;
+        for tenant in &tenant_stats {
+            total_stats.merge(&tenant.images)?;
+            total_stats.merge(&tenant.other_requests)?;
         }
-        let image_stats = tenants.iter().map(|tenant| &tenant.images);
-        let slowest = image_stats
+        let image_stats = tenant_stats.iter().map(|tenant| &tenant.images);
+        let slowest_tenant_stats = image_stats
             .max_by(|left, right| left.quantile_ms(0.99).total_cmp(&right.quantile_ms(0.99)));
         Ok(Row {
             workload: Workload::Tenants,
             transport: transport.name.clone(),
-            operations: total.requests(),
-            bytes: total.bytes,
-            latency: slowest.context("there is no tenant")?.clone(),
+            operations: total_stats.requests(),
+            bytes: total_stats.bytes,
+            latency: slowest_tenant_stats.context("there is no tenant")?.clone(),
             cost,
-            gpu_idle: None,
+            gpu_idle_time: None,
             cache_hits: None,
-            tenants,
+            tenant_stats,
         })
     }
 
     fn checkpoint_named(&self, name: &str) -> Checkpoint {
-        let (bytes, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
+        let (bytes_per_rank, part_bytes) = (self.arguments.checkpoint.0, self.arguments.part.0);
         Checkpoint {
             prefix: format!("train/{name}/"),
-            bytes_per_rank: bytes,
+            bytes_per_rank,
             part_bytes,
         }
     }

@@ -1,5 +1,5 @@
-//! Reads and verifies objects of the data set: an image with one GET, a shard with sequential range
-//! requests, as libraries read large objects.
+//! Reads and verifies objects of the data set. An image is read with one GET. A tar shard is read
+//! with sequential range requests, which is how ML libraries read large objects.
 
 use super::set::{DataSet, Object};
 use super::shard::ShardVerifier;
@@ -11,7 +11,7 @@ use std::time::Instant;
 /// Size of each range request for a shard.
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
-/// An object that is being read.
+/// The read position in an object of the data set.
 pub(super) struct ObjectCursor<'a> {
     data_set: &'a DataSet,
     object: Object,
@@ -37,8 +37,8 @@ impl<'a> ObjectCursor<'a> {
         }
     }
 
-    /// Sends the next GET. Returns the number of images completed by the response, or `None` at the
-    /// end of the object.
+    /// Sends the next GET. Returns the number of images that are fully received with its response,
+    /// or `None` at the end of the object.
     pub(super) async fn next(
         &mut self,
         worker: &mut Worker,
@@ -50,12 +50,12 @@ impl<'a> ObjectCursor<'a> {
         }
         let key = &self.key;
         let started = Instant::now();
-        let (bytes, images) = match self.object {
+        let (bytes, completed_images) = match self.object {
             Object::Image(number) => {
                 let data = worker.read(key, None, remaining).await?;
                 ensure!(
-                    self.data_set.image(number).matches(0, data),
-                    "{key} does not match the stored data"
+                    self.data_set.image_content(number).matches(0, data),
+                    "{key} was read back with different data than was written"
                 );
                 (remaining, 1)
             }
@@ -70,6 +70,6 @@ impl<'a> ObjectCursor<'a> {
         };
         stats.record(started.elapsed(), bytes)?;
         self.position += bytes;
-        Ok(Some(images))
+        Ok(Some(completed_images))
     }
 }

@@ -14,17 +14,18 @@ pub(super) struct Row {
     pub(super) workload: Workload,
     /// Name of the transport.
     pub(super) transport: String,
-    /// Number of images for an epoch, and of requests for the other workloads.
+    /// Number of images for an epoch workload; number of requests for the other workloads.
     pub(super) operations: u64,
-    /// Latency of all requests. For tenants, the image GETs of the tenant with the highest p99.
+    /// Latency of all requests. For the tenant workload, only that of the image GETs of the tenant
+    /// with the highest p99.
     pub(super) latency: RequestStats,
     pub(super) bytes: u64,
     pub(super) cost: Cost,
     /// Set only for epochs with a non-zero step time.
-    pub(super) gpu_idle: Option<Duration>,
+    pub(super) gpu_idle_time: Option<Duration>,
     /// Number of image GETs served from the gateways' cache, if known.
     pub(super) cache_hits: Option<u64>,
-    pub(super) tenants: Vec<TenantStats>,
+    pub(super) tenant_stats: Vec<TenantStats>,
 }
 
 impl Row {
@@ -42,7 +43,7 @@ impl Row {
     }
 
     fn gpu_idle_percent(&self) -> Option<f64> {
-        Some(self.gpu_idle?.as_secs_f64() * 100.0 / self.cost.elapsed_seconds)
+        Some(self.gpu_idle_time?.as_secs_f64() * 100.0 / self.cost.elapsed_seconds)
     }
 
     fn cached_percent(&self) -> Option<f64> {
@@ -52,11 +53,11 @@ impl Row {
 
 pub(super) fn print(rows: &[Row], processes: &Processes) {
     let mut header = vec![
-        "load",
-        "over",
+        "workload",
+        "transport",
         "operations",
-        "s",
-        "per s",
+        "seconds",
+        "ops/s",
         "MB/s",
         "GPU idle %",
         "p50 ms",
@@ -84,14 +85,14 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
             format!("{:.3}", row.ms_per_op(row.cost.client_cpu_seconds)),
         ];
         if !processes.is_empty() {
-            let by_role = row.cost.cpu_seconds_by_role.iter();
-            let by_role =
-                by_role.map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
+            let cpu_seconds_by_role = row.cost.cpu_seconds_by_role.iter();
+            let role_cells = cpu_seconds_by_role
+                .map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
             cells.push(format!(
                 "{:.3}",
                 row.ms_per_op(row.cost.total_server_cpu_seconds())
             ));
-            cells.push(by_role.collect::<Vec<_>>().join(", "));
+            cells.push(role_cells.collect::<Vec<_>>().join(", "));
         }
         cells
     };
@@ -129,6 +130,6 @@ pub(super) fn to_json(row: &Row) -> Value {
         "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_cpu_seconds),
         "server_cpu_ms_per_operation": row.ms_per_op(row.cost.total_server_cpu_seconds()),
         "cpu_seconds_by_role": row.cost.cpu_seconds_by_role,
-        "tenants": row.tenants.iter().map(tenant_to_json).collect::<Vec<_>>(),
+        "tenants": row.tenant_stats.iter().map(tenant_to_json).collect::<Vec<_>>(),
     })
 }

@@ -15,12 +15,12 @@ pub(super) enum Object {
     Shard(usize),
 }
 
-/// The data set. Keys encode every parameter that the content depends on, so existing objects can
-/// be reused.
+/// The data set. Each object key encodes every parameter that determines the object's content, so
+/// objects from earlier runs can be reused.
 pub(super) struct DataSet {
     seed: u64,
     prefix: String,
-    image_bytes: Vec<u64>,
+    image_sizes: Vec<u64>,
     /// The range of images in each shard.
     shards: Vec<Range<usize>>,
 }
@@ -36,14 +36,14 @@ impl DataSet {
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let (min_bytes, max_bytes) = ((image_size.0 / 2).max(1), image_size.0 + image_size.0 / 2);
-        let image_bytes: Vec<u64> = (0..image_count)
+        let image_sizes: Vec<u64> = (0..image_count)
             .map(|_| rng.random_range(min_bytes..=max_bytes))
             .collect();
-        let shards = split_into_shards(&image_bytes, shard_size.0);
+        let shards = split_into_shards(&image_sizes, shard_size.0);
         Self {
             seed,
             prefix: format!("train/{seed}-{}/", image_size.0),
-            image_bytes,
+            image_sizes,
             shards,
         }
     }
@@ -54,7 +54,7 @@ impl DataSet {
     }
 
     pub(super) fn images(&self) -> impl Iterator<Item = Object> {
-        (0..self.image_bytes.len()).map(Object::Image)
+        (0..self.image_sizes.len()).map(Object::Image)
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = Object> {
@@ -66,20 +66,20 @@ impl DataSet {
         match object {
             Object::Image(number) => format!("{prefix}images/{number:08}"),
             Object::Shard(number) => {
-                let (images, shards) = (self.image_bytes.len(), self.shards.len());
-                format!("{prefix}shards/{images}-in-{shards}/{number:05}.tar")
+                let (image_count, shard_count) = (self.image_sizes.len(), self.shards.len());
+                format!("{prefix}shards/{image_count}-in-{shard_count}/{number:05}.tar")
             }
         }
     }
 
     pub(super) fn object_size(&self, object: Object) -> u64 {
         match object {
-            Object::Image(number) => self.image(number).len(),
+            Object::Image(number) => self.image_content(number).len(),
             Object::Shard(number) => {
                 let members = self.shards.get(number).cloned().unwrap_or_default();
                 shard_bytes(
                     members
-                        .map(|number| member_bytes(self.image(number).len()))
+                        .map(|number| member_bytes(self.image_content(number).len()))
                         .sum(),
                 )
             }
@@ -87,34 +87,34 @@ impl DataSet {
     }
 
     /// The content of an image.
-    pub(super) fn image(&self, number: usize) -> Pattern {
-        let bytes = self.image_bytes.get(number).copied().unwrap_or(0);
+    pub(super) fn image_content(&self, number: usize) -> Pattern {
+        let bytes = self.image_sizes.get(number).copied().unwrap_or(0);
         Pattern::new(self.seed.rotate_left(32) ^ number as u64, bytes)
     }
 
     /// Returns the images in a shard.
-    pub(super) fn members(&self, shard: usize) -> Vec<Member> {
-        let images = self.shards.get(shard).cloned().unwrap_or_default();
+    pub(super) fn members(&self, shard_number: usize) -> Vec<Member> {
+        let images = self.shards.get(shard_number).cloned().unwrap_or_default();
         images
             .map(|number| Member {
                 name: format!("{number:08}"),
-                content: self.image(number),
+                content: self.image_content(number),
             })
             .collect()
     }
 }
 
 /// Splits the images into shards of about the given size, as equal in size as whole images allow.
-fn split_into_shards(image_bytes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
-    let total: u64 = image_bytes.iter().copied().map(member_bytes).sum();
-    let shard_count = (total.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
+fn split_into_shards(image_sizes: &[u64], shard_size: u64) -> Vec<Range<usize>> {
+    let total_bytes: u64 = image_sizes.iter().copied().map(member_bytes).sum();
+    let shard_count = (total_bytes.saturating_add(shard_size / 2) / shard_size.max(1)).max(1);
     let mut shards = Vec::new();
     let (mut first_image, mut cumulative_bytes) = (0, 0);
-    for (number, image_size) in image_bytes.iter().enumerate() {
+    for (number, image_size) in image_sizes.iter().enumerate() {
         cumulative_bytes += member_bytes(*image_size);
         // The offset at which this shard would end in an exactly even split.
         let even_split_offset =
-            u128::from(total) * (shards.len() as u128 + 1) / u128::from(shard_count);
+            u128::from(total_bytes) * (shards.len() as u128 + 1) / u128::from(shard_count);
         if u128::from(cumulative_bytes) >= even_split_offset {
             shards.push(first_image..number + 1);
             first_image = number + 1;
@@ -130,18 +130,18 @@ mod tests {
     #[test]
     fn image_sizes_depend_on_seed_but_not_on_image_count() {
         let new_data_set =
-            |seed, images| DataSet::new(seed, images, ByteSize(1000), ByteSize(10_000));
+            |seed, image_count| DataSet::new(seed, image_count, ByteSize(1000), ByteSize(10_000));
         assert_eq!(
-            new_data_set(1, 50).image_bytes,
-            new_data_set(1, 100).image_bytes[..50]
+            new_data_set(1, 50).image_sizes,
+            new_data_set(1, 100).image_sizes[..50]
         );
         assert_ne!(
-            new_data_set(1, 50).image_bytes,
-            new_data_set(2, 50).image_bytes
+            new_data_set(1, 50).image_sizes,
+            new_data_set(2, 50).image_sizes
         );
         assert!(
             new_data_set(1, 100)
-                .image_bytes
+                .image_sizes
                 .iter()
                 .all(|bytes| (500..=1500).contains(bytes))
         );
@@ -153,10 +153,10 @@ mod tests {
         let images: Vec<usize> = data_set.shards.iter().cloned().flatten().collect();
         assert_eq!(images, (0..1000).collect::<Vec<_>>());
         for shard in data_set.shards() {
-            let mib = data_set.object_size(shard) >> 20;
+            let size_mib = data_set.object_size(shard) >> 20;
             assert!(
-                (9..=11).contains(&mib),
-                "{} has {mib} MiB",
+                (9..=11).contains(&size_mib),
+                "{} has {size_mib} MiB",
                 data_set.key(shard)
             );
         }

@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use tenfour_client::Pattern;
 use tenfour_daemon::tar::{BLOCK_BYTES, header};
 
-const BLOCK: u64 = BLOCK_BYTES as u64;
+const TAR_BLOCK_BYTES: u64 = BLOCK_BYTES as u64;
 /// Size of the tar end-of-archive marker.
-const END_MARKER_BYTES: u64 = 2 * BLOCK;
+const END_MARKER_BYTES: u64 = 2 * TAR_BLOCK_BYTES;
 
 /// An image in a shard.
 #[derive(Clone, Debug)]
@@ -18,21 +18,21 @@ pub(super) struct Member {
 
 /// Returns the size of an image in a shard, including its header and the padding to a whole block.
 pub(super) fn member_bytes(image_bytes: u64) -> u64 {
-    BLOCK + image_bytes.next_multiple_of(BLOCK)
+    TAR_BLOCK_BYTES + image_bytes.next_multiple_of(TAR_BLOCK_BYTES)
 }
 
 /// Returns the size of a shard, given the total size of its members.
-pub(super) fn shard_bytes(members_bytes: u64) -> u64 {
-    members_bytes + END_MARKER_BYTES
+pub(super) fn shard_bytes(total_member_bytes: u64) -> u64 {
+    total_member_bytes + END_MARKER_BYTES
 }
 
 /// Builds a shard in memory.
 pub(super) fn build_shard(members: &[Member]) -> Result<Vec<u8>> {
-    let members_bytes = members
+    let total_member_bytes = members
         .iter()
         .map(|member| member_bytes(member.content.len()))
         .sum();
-    let mut shard = vec![0; usize::try_from(shard_bytes(members_bytes))?];
+    let mut shard = vec![0; usize::try_from(shard_bytes(total_member_bytes))?];
     let mut rest = shard.as_mut_slice();
     for Member { name, content } in members {
         let (member, remainder) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
@@ -48,7 +48,7 @@ pub(super) fn build_shard(members: &[Member]) -> Result<Vec<u8>> {
 pub(super) struct ShardVerifier {
     /// Members that have not been received completely.
     members: VecDeque<Member>,
-    /// Bytes received of the first member.
+    /// Number of bytes of the first entry in `members` that have been received.
     position: u64,
 }
 
@@ -60,7 +60,7 @@ impl ShardVerifier {
         }
     }
 
-    /// Verifies the next chunk, and returns the number of images that it completed.
+    /// Verifies the next chunk, and returns the number of images that end in it.
     pub(super) fn verify(&mut self, mut chunk: &[u8]) -> Result<u64> {
         let mut completed_images = 0;
         while !chunk.is_empty() {
@@ -73,25 +73,30 @@ impl ShardVerifier {
             };
             let member_size = member_bytes(content.len());
             let section_end = match self.position {
-                ..BLOCK => BLOCK,
-                position if position < BLOCK + content.len() => BLOCK + content.len(),
+                ..TAR_BLOCK_BYTES => TAR_BLOCK_BYTES,
+                position if position < TAR_BLOCK_BYTES + content.len() => {
+                    TAR_BLOCK_BYTES + content.len()
+                }
                 _ => member_size,
             };
             let (section, remainder) =
                 chunk.split_at(usize::try_from(section_end - self.position)?.min(chunk.len()));
-            let matches = match self.position {
-                ..BLOCK => {
+            let is_intact = match self.position {
+                ..TAR_BLOCK_BYTES => {
                     let header = header(name, usize::try_from(content.len())?, 0)?;
                     header
                         .get(usize::try_from(self.position)?..)
                         .is_some_and(|rest| rest.starts_with(section))
                 }
-                position if position < BLOCK + content.len() => {
-                    content.matches(position - BLOCK, section)
+                position if position < TAR_BLOCK_BYTES + content.len() => {
+                    content.matches(position - TAR_BLOCK_BYTES, section)
                 }
                 _ => is_zero(section),
             };
-            ensure!(matches, "{name} does not match the stored data");
+            ensure!(
+                is_intact,
+                "image {name} in the tar shard differs from the data that was written"
+            );
             self.position += section.len() as u64;
             if self.position == member_size {
                 (self.position, completed_images) = (0, completed_images + 1);
@@ -154,10 +159,12 @@ mod tests {
         let shard = build_shard(&members()).unwrap();
         // Offsets in a header, an image, its padding, and the end marker.
         for offset in [0, 512, 600, shard.len() - 1] {
-            let mut damaged = shard.clone();
-            damaged[offset] ^= 1;
+            let mut damaged_shard = shard.clone();
+            damaged_shard[offset] ^= 1;
             assert!(
-                ShardVerifier::new(members()).verify(&damaged).is_err(),
+                ShardVerifier::new(members())
+                    .verify(&damaged_shard)
+                    .is_err(),
                 "{offset}"
             );
         }

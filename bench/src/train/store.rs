@@ -15,7 +15,7 @@ const SHARD_CONCURRENCY: usize = 2;
 
 /// Uploads the missing objects, and returns their number.
 pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> Result<usize> {
-    let existing_sizes = sizes_by_key(bucket, data_set.prefix()).await?;
+    let existing_sizes = list_object_sizes(bucket, data_set.prefix()).await?;
     let is_missing = |object: &Object| {
         existing_sizes.get(&data_set.key(*object)) != Some(&data_set.object_size(*object))
     };
@@ -30,11 +30,11 @@ pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> R
         images.len(),
         shards.len()
     );
-    let bar = ProgressBar::new(missing_count as u64);
+    let progress_bar = ProgressBar::new(missing_count as u64);
     for (objects, concurrency) in [(images, IMAGE_CONCURRENCY), (shards, SHARD_CONCURRENCY)] {
         let upload_object = |object: Object| async move {
             let body = match object {
-                Object::Image(number) => Body::from(data_set.image(number)),
+                Object::Image(number) => Body::from(data_set.image_content(number)),
                 Object::Shard(number) => {
                     Body::from(Bytes::from(build_shard(&data_set.members(number))?))
                 }
@@ -46,14 +46,14 @@ pub(super) async fn upload_missing_objects(data_set: &DataSet, bucket: &S3) -> R
             .map(upload_object)
             .buffer_unordered(concurrency);
         while uploads.try_next().await?.is_some() {
-            bar.inc(1);
+            progress_bar.inc(1);
         }
     }
-    bar.finish_and_clear();
+    progress_bar.finish_and_clear();
     Ok(missing_count)
 }
 
-async fn sizes_by_key(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
+async fn list_object_sizes(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
     let (mut sizes, mut continuation_token) = (HashMap::new(), None);
     loop {
         let page = bucket
@@ -61,7 +61,7 @@ async fn sizes_by_key(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>>
             .await?;
         sizes.extend(page.objects);
         match page.next {
-            Some(next) => continuation_token = Some(next),
+            Some(next_token) => continuation_token = Some(next_token),
             None => return Ok(sizes),
         }
     }

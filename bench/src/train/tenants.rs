@@ -24,8 +24,7 @@ enum Job {
 
 /// The job of each of a tenant's workers.
 const JOBS: [Job; 4] = [Job::Images, Job::Images, Job::Shards, Job::Checkpoints];
-/// Number of workers per tenant.
-pub(super) const WORKERS: usize = JOBS.len();
+pub(super) const WORKERS_PER_TENANT: usize = JOBS.len();
 
 pub(super) struct TenantStats {
     pub(super) images: RequestStats,
@@ -48,7 +47,7 @@ pub(super) async fn run(
             images: RequestStats::new()?,
             other_requests: RequestStats::new()?,
         });
-        for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS)) {
+        for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS_PER_TENANT)) {
             let (data_set, checkpoint) = (data_set.clone(), checkpoint.clone());
             tasks.spawn(async move {
                 let stats = match job {
@@ -101,17 +100,23 @@ async fn read_random_objects(
 
 async fn save_and_resume(
     checkpoint: &Checkpoint,
-    tenant: u16,
+    tenant_index: u16,
     mut worker: Worker,
     deadline: Instant,
 ) -> Result<RequestStats> {
     let mut stats = RequestStats::new()?;
     while Instant::now() < deadline {
         let parts_saved = checkpoint
-            .save(tenant, Some(deadline), &mut worker, &mut stats)
+            .save(tenant_index, Some(deadline), &mut worker, &mut stats)
             .await?;
         checkpoint
-            .resume(tenant, parts_saved, Some(deadline), &mut worker, &mut stats)
+            .resume(
+                tenant_index,
+                parts_saved,
+                Some(deadline),
+                &mut worker,
+                &mut stats,
+            )
             .await?;
     }
     Ok(stats)

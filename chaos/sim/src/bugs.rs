@@ -1,6 +1,6 @@
-//! `tenfour-sim bugs`: checks that the simulation detects the planted bugs (`types/src/bugs.rs`).
-//! Each bug is run with successive seeds until the expected invariant is violated. A failing seed
-//! must pass without the bug.
+//! `tenfour-sim bugs`: checks that the simulation detects the deliberately planted bugs
+//! (`types/src/bugs.rs`). Each bug is enabled and run with successive seeds until the expected
+//! invariant is violated. The same seed must then pass with the bug disabled.
 
 use crate::Arguments;
 use crate::kernel::host::{CpuList, disable_aslr};
@@ -13,14 +13,14 @@ use std::time::Instant;
 use tempfile::NamedTempFile;
 use tenfour_types::bugs::{Bug, COMPILED_IN};
 
-/// A bug, the options that trigger it, and the invariants that it may violate (or
-/// [`CORRUPTION_LOG`]).
+/// A bug, the simulator options that trigger it, and the violations that count as detecting it:
+/// invariant ids or [`CORRUPTION_LOG`].
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
-/// The message that a gateway logs when data is corrupted after it was read. Digests keep such
-/// corruption from reaching clients. Simulated memory and links never corrupt data, so the message
-/// indicates a bug.
-const CORRUPTION_LOG: &str = "check memory and the network";
+/// Part of the message that a gateway logs when data was corrupted after it was read from disk.
+/// Digests keep such corruption from reaching clients, so only the log reveals it. Simulated memory
+/// and links never corrupt data, so in a simulation this message indicates a bug.
+const CORRUPTION_LOG: &str = "shards arrived damaged but are intact";
 
 const SCENARIOS: [BugScenario; 17] = [
     (
@@ -28,7 +28,7 @@ const SCENARIOS: [BugScenario; 17] = [
         "--plain --load-s 1 --faults blackout",
         &["I2", "I7"],
     ),
-    // Nodes roll over to new segments before the power fails.
+    // The load is large enough for nodes to roll over to new segment files before the power fails.
     (
         Bug::DirectoryNotFsynced,
         "--plain --load-s 2.5 --bytes-max 11MiB --faults blackout@1:2400+100",
@@ -39,7 +39,8 @@ const SCENARIOS: [BugScenario; 17] = [
         "--plain --load-s 1 --faults flip-bits@4:300+10,flip-bits@5:400+10,flip-bits@6:500+10",
         &["I3", "I7"],
     ),
-    // A replica is partitioned from the others, and restarted gateways query it first.
+    // A replica is partitioned from the other replicas, and restarted gateways query that replica
+    // first.
     (
         Bug::FollowerRead,
         "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100",
@@ -48,7 +49,7 @@ const SCENARIOS: [BugScenario; 17] = [
     // Responses arrive seconds late, and other clients write the same keys before the command is
     // retried.
     (
-        Bug::NoReplyCache,
+        Bug::NoCommandDeduplication,
         "--plain --load-s 2 --bytes-max 10KiB --clients 8 --timeout-scale 0.2 --faults \
          late@1:300+1700,late@2:300+1700,late@3:300+1700",
         &["I2"],
@@ -62,12 +63,13 @@ const SCENARIOS: [BugScenario; 17] = [
     ),
     // A gateway stores shards, but cannot commit until seconds later.
     (
-        Bug::CollectByClock,
+        Bug::GcByTimeout,
         "--plain --load-s 3 --bytes-max 100KiB --clients 8 --timeout-scale 0.2 --faults \
          no-metadata@18:500+2300",
         &["I5", "I7"],
     ),
-    // The same delayed commit, while most of a placement group's shards move.
+    // A commit is delayed as in the previous scenario, and most of a placement group's shards move
+    // in the meantime.
     (
         Bug::NoEpochCheck,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --nodes 24 \
@@ -75,17 +77,17 @@ const SCENARIOS: [BugScenario; 17] = [
          no-metadata@28:500+2300,drain@4:520+3000,drain@5:520+3000,drain@6:520+3000,drain@7:520+3000,drain@8:520+3000,drain@9:520+3000,drain@10:520+3000,drain@11:520+3000,drain@12:520+3000,drain@13:520+3000",
         &["I5", "I7"],
     ),
-    // Shards written to substitute disks move back to their home disks slowly, overlapping a
-    // garbage collection scan.
+    // Shards written to substitute disks move back to their assigned disks. The move is so slow
+    // that it overlaps a garbage collection scan.
     (
-        Bug::NoPin,
+        Bug::VerifiedCopyNotPinned,
         "--plain --load-s 3 --bytes-max 100KiB --clients 6 --timeout-scale 0.2 --faults \
          kill@4:400+900,kill@5:400+900,kill@6:400+900,kill@7:400+900,slow@4:1300+3500,slow@5:1300+3500,slow@6:1300+3500,slow@7:1300+3500,pause@8:1350+1500,pause@9:1350+1500",
         &["I5"],
     ),
     // Small objects share stripes, and some are replaced.
     (
-        Bug::SubtractTwice,
+        Bug::LiveBytesSubtractedTwice,
         "--plain --load-s 1 --bytes-max 10KiB --clients 8 --faults none",
         &["I7"],
     ),
@@ -96,13 +98,14 @@ const SCENARIOS: [BugScenario; 17] = [
         &["I11"],
     ),
     (
-        Bug::MarkerLost,
+        Bug::DeleteMarkerLost,
         "--load-s 1 --bytes-max 10KiB --clients 4 --faults none",
         &["I2"],
     ),
-    // A new object is stored between the lifecycle scan of an expired object and its removal.
+    // An expired object is overwritten after the lifecycle scan has found it, but before lifecycle
+    // deletes it.
     (
-        Bug::ExpireByName,
+        Bug::ExpireByKey,
         "--load-s 5 --bytes-max 10KiB --clients 4 --faults slow@18:1000+4000",
         &["I2"],
     ),
@@ -118,9 +121,10 @@ const SCENARIOS: [BugScenario; 17] = [
         "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none",
         &["I12"],
     ),
-    // A replica's Raft cores panic, while its heartbeats keep the others from electing a leader.
+    // A replica's Raft core tasks panic, but the replica keeps sending heartbeats, which keeps the
+    // other replicas from electing a new leader.
     (
-        Bug::DeadCoreIgnored,
+        Bug::DeadRaftCoreIgnored,
         "--plain --load-s 1 --bytes-max 10KiB --clients 1 --faults raft-panic@2:300+0",
         &["I7"],
     ),
@@ -138,12 +142,13 @@ pub struct BugsArguments {
     /// Number of seeds to try for each bug; a bug that is not found counts as a failure.
     #[arg(long, value_name = "N", default_value_t = 100)]
     seeds: u64,
-    /// Search for this bug only.
+    /// Search only for this bug.
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     only: Option<Bug>,
 }
 
-/// Searches for the planted bugs, one per CPU at a time. Returns whether all were detected.
+/// Searches for the planted bugs in parallel, with one worker per CPU. Returns whether all were
+/// detected.
 pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
     if !COMPILED_IN {
         bail!("this build has no planted bugs: rebuild with --features planted-bugs");
@@ -162,28 +167,31 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
             .unwrap_or_else(PoisonError::into_inner)
             .next()
     };
-    let run_worker = |slot| {
-        cpus.pin(slot);
-        let mut all_found = true;
+    let run_worker = |cpu_index| {
+        cpus.pin(cpu_index);
+        let mut are_all_found = true;
         while let Some(scenario) = next_scenario() {
-            let started = Instant::now();
+            let started_at = Instant::now();
             let report_line = find_failing_seed(scenario, arguments.seeds)?;
-            all_found &= report_line.is_some();
+            are_all_found &= report_line.is_some();
             let text = report_line.unwrap_or_else(|| {
-                format!("NOT FOUND with {} seeds: {}", arguments.seeds, scenario.1)
+                format!(
+                    "NOT FOUND with {} seeds; options: {}",
+                    arguments.seeds, scenario.1
+                )
             });
             println!(
                 "{:<18} {:>3} s  {text}",
                 scenario.0.name(),
-                started.elapsed().as_secs()
+                started_at.elapsed().as_secs()
             );
         }
-        Ok(all_found)
+        Ok(are_all_found)
     };
     std::thread::scope(|scope| {
         let run_worker = &run_worker;
         let workers: Vec<_> = (0..cpus.count())
-            .map(|slot| scope.spawn(move || run_worker(slot)))
+            .map(|cpu_index| scope.spawn(move || run_worker(cpu_index)))
             .collect();
         let results = workers.into_iter().map(|worker| {
             worker
@@ -191,13 +199,16 @@ pub fn search_for_bugs(arguments: &BugsArguments) -> Result<bool> {
                 .unwrap_or_else(|_| bail!("a worker thread panicked"))
         });
         let worker_results: Vec<bool> = results.collect::<Result<_>>()?;
-        Ok(worker_results.into_iter().all(|all_found| all_found))
+        Ok(worker_results
+            .into_iter()
+            .all(|are_all_found| are_all_found))
     })
 }
 
-/// Returns a report line with the first seed that exposes the bug, and the violation.
+/// Returns a report line with the first seed that exposes the bug and the violation that it causes,
+/// or `None` if no seed does.
 fn find_failing_seed(
-    (bug, options, invariants): &BugScenario,
+    (bug, options, expected_violations): &BugScenario,
     seed_count: u64,
 ) -> Result<Option<String>> {
     let arguments =
@@ -210,7 +221,7 @@ fn find_failing_seed(
                     ..arguments.clone()
                 },
                 seed,
-                invariants.contains(&CORRUPTION_LOG),
+                expected_violations.contains(&CORRUPTION_LOG),
             )
         };
         let outcome_with_bug = run_with_bug(Some(*bug))?;
@@ -220,12 +231,12 @@ fn find_failing_seed(
         let outcome_without_bug = run_with_bug(None)?;
         if !outcome_without_bug.passed {
             bail!(
-                "{options}: seed {seed} violates an invariant without any planted bug:\n{}",
+                "with options {options}, seed {seed} violates an invariant even though no planted bug is enabled:\n{}",
                 outcome_without_bug.text
             );
         }
         let is_expected = |line: &&str| {
-            invariants
+            expected_violations
                 .iter()
                 .any(|invariant| line.starts_with(invariant))
         };
@@ -241,15 +252,15 @@ fn find_failing_seed(
     Ok(None)
 }
 
-/// Runs one seed. With `count_corruption_logs`, a gateway's corruption message counts as a
+/// Runs one seed. With `fail_on_corruption_log`, a gateway's corruption message counts as a
 /// violation.
-fn run_seed(arguments: &Arguments, seed: u64, count_corruption_logs: bool) -> Result<Outcome> {
-    if !count_corruption_logs {
+fn run_seed(arguments: &Arguments, seed: u64, fail_on_corruption_log: bool) -> Result<Outcome> {
+    if !fail_on_corruption_log {
         return SeedProcess::start(arguments, seed, None)?.wait();
     }
-    let trace = NamedTempFile::new()?;
-    let mut outcome = SeedProcess::start(arguments, seed, Some(trace.path()))?.wait()?;
-    if String::from_utf8_lossy(&fs::read(trace.path())?).contains(CORRUPTION_LOG) {
+    let trace_file = NamedTempFile::new()?;
+    let mut outcome = SeedProcess::start(arguments, seed, Some(trace_file.path()))?.wait()?;
+    if String::from_utf8_lossy(&fs::read(trace_file.path())?).contains(CORRUPTION_LOG) {
         outcome.passed = false;
         outcome.text += &format!("\n{CORRUPTION_LOG} (logged by a gateway)");
     }

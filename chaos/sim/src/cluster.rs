@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 
 /// The port on which every server listens.
 const PORT: u16 = 9000;
-/// The `[cluster]` section that all configurations share.
-const SECTION_FILE: &str = "/common/cluster.toml";
+/// File with the `[cluster]` section that all configurations share.
+const CLUSTER_SECTION_FILE: &str = "/common/cluster.toml";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before an exited server is restarted.
 const RESTART_DELAY: Duration = Duration::from_millis(500);
@@ -39,9 +39,9 @@ pub enum Role {
 /// Number of machines in each role.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterSize {
-    pub meta_replicas: usize,
-    /// Adds a spare metadata replica to which groups can move. It is the last machine, so that the
-    /// others keep their numbers.
+    pub meta_replica_count: usize,
+    /// Whether there is a spare metadata replica to which metadata groups can move. The spare is
+    /// the last machine, so that adding it does not renumber the other machines.
     pub has_spare_meta: bool,
     pub nodes: usize,
     pub gateways: usize,
@@ -67,7 +67,7 @@ impl Cluster {
         };
         write_private(Path::new("/common/credentials"), &credentials)?;
         write_private_text(Path::new("/common/master.key"), &"a5".repeat(32))?;
-        let replica_addresses: Vec<String> = (1..=size.meta_replicas)
+        let replica_addresses: Vec<String> = (1..=size.meta_replica_count)
             .map(|machine| format!("\"{}\"", address(machine, PORT)))
             .collect();
         let section = format!(
@@ -77,7 +77,7 @@ impl Cluster {
             replica_addresses.join(", "),
             f64::from(time_scale)
         );
-        write_private_text(Path::new(SECTION_FILE), &section)?;
+        write_private_text(Path::new(CLUSTER_SECTION_FILE), &section)?;
         let cluster = Self {
             size,
             section,
@@ -87,8 +87,8 @@ impl Cluster {
             std::fs::create_dir(cluster.dir(machine))?;
             cluster.write_config(machine)?;
         }
-        (1..=size.meta_replicas).for_each(|machine| cluster.boot(machine));
-        let metadata = connect_within(&Self::read_section()?, START_TIMEOUT).await?;
+        (1..=size.meta_replica_count).for_each(|machine| cluster.boot(machine));
+        let metadata = connect_within(&Self::read_cluster_section()?, START_TIMEOUT).await?;
         cluster
             .machines_of(Role::Node)
             .for_each(|machine| cluster.boot(machine));
@@ -119,7 +119,7 @@ impl Cluster {
     }
 
     /// Adds the spare replica. Disables automatic rebalancing of metadata groups, so that groups
-    /// move to the spare only on command.
+    /// move to the spare only when a test requests it.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
         let (machine, deadline) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
@@ -127,10 +127,10 @@ impl Cluster {
             .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
             .await?
         {
-            bail!("failed to turn off the spreading of groups: {rejection}");
+            bail!("failed to disable automatic rebalancing of metadata groups: {rejection}");
         }
         while let Err(error) = metadata
-            .add_host(self.id_in_role(machine) as u64, address(machine, PORT))
+            .add_non_voting_replica(self.id_in_role(machine) as u64, address(machine, PORT))
             .await
         {
             if Instant::now() > deadline {
@@ -143,11 +143,11 @@ impl Cluster {
 
     /// Returns the number of voters in each metadata group.
     pub fn voter_count(&self) -> usize {
-        self.size.meta_replicas
+        self.size.meta_replica_count
     }
 
     pub fn machines(&self) -> std::ops::RangeInclusive<Machine> {
-        1..=self.size.meta_replicas
+        1..=self.size.meta_replica_count
             + self.size.nodes
             + self.size.gateways
             + usize::from(self.size.has_spare_meta)
@@ -155,8 +155,8 @@ impl Cluster {
 
     pub fn role(&self, machine: Machine) -> Role {
         match machine {
-            machine if machine <= self.size.meta_replicas => Role::Meta,
-            machine if machine <= self.size.meta_replicas + self.size.nodes => Role::Node,
+            machine if machine <= self.size.meta_replica_count => Role::Meta,
+            machine if machine <= self.size.meta_replica_count + self.size.nodes => Role::Node,
             machine if self.size.has_spare_meta && machine == *self.machines().end() => Role::Meta,
             _ => Role::Gateway,
         }
@@ -170,7 +170,7 @@ impl Cluster {
     /// Returns the machine's 1-based index within its role, which is also its node or replica id.
     pub fn id_in_role(&self, machine: Machine) -> usize {
         self.machines_of(self.role(machine))
-            .take_while(|other| *other <= machine)
+            .take_while(|other_machine| *other_machine <= machine)
             .count()
     }
 
@@ -181,8 +181,8 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns the machine's directory. The disk audit relies on the names of the nodes'
-    /// directories.
+    /// Returns the machine's directory. The final disk check finds the nodes' directories by their
+    /// `node-` prefix.
     pub fn dir(&self, machine: Machine) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
@@ -197,8 +197,8 @@ impl Cluster {
     }
 
     /// Reads the shared `[cluster]` section.
-    pub fn read_section() -> Result<ClusterSection> {
-        Ok(config::read::<CommonConfig>(Path::new(SECTION_FILE))?.cluster)
+    pub fn read_cluster_section() -> Result<ClusterSection> {
+        Ok(config::read::<CommonConfig>(Path::new(CLUSTER_SECTION_FILE))?.cluster)
     }
 
     /// Marks a machine as deliberately stopped, so that it is not restarted until
@@ -217,17 +217,18 @@ impl Cluster {
 
     /// Deletes the nodes' indexes, which they can rebuild from their segments.
     pub fn delete_indexes(&self) -> Result<()> {
-        for node in self.machines_of(Role::Node) {
-            std::fs::remove_dir_all(Path::new(&self.dir(node)).join("target/index"))?;
+        for machine in self.machines_of(Role::Node) {
+            std::fs::remove_dir_all(Path::new(&self.dir(machine)).join("target/index"))?;
         }
         Ok(())
     }
 
-    /// Restarts servers that exit on their own, and records each exit in `exits`. Never returns.
-    pub async fn supervise(&self, exits: &RefCell<Vec<(Machine, i32)>>) {
+    /// Restarts servers that exit by themselves, and records each exit in `exit_log`. Never
+    /// returns.
+    pub async fn supervise(&self, exit_log: &RefCell<Vec<(Machine, i32)>>) {
         loop {
-            for (machine, status) in kernel::take_exited() {
-                exits.borrow_mut().push((machine, status));
+            for (machine, status) in kernel::take_exited_processes() {
+                exit_log.borrow_mut().push((machine, status));
                 if self.stopped_machines.borrow().contains(&machine) {
                     continue;
                 }
@@ -242,10 +243,10 @@ impl Cluster {
     /// Starts a machine's server.
     pub fn boot(&self, machine: Machine) {
         self.stopped_machines.borrow_mut().remove(&machine);
-        let (role, config) = (self.role(machine), self.config_file(machine));
+        let (role, config_path) = (self.role(machine), self.config_file(machine));
         kernel::start_process(machine, move || {
             let arguments = ProcessArguments {
-                config: Some(config),
+                config: Some(config_path),
                 host: None,
                 end_with_stdin: false,
             };
@@ -268,29 +269,29 @@ impl Cluster {
     /// defaults.
     fn write_config(&self, machine: Machine) -> Result<()> {
         let id = self.id_in_role(machine);
-        let (listen, dir) = (address(machine, PORT), self.dir(machine));
+        let (listen_address, dir) = (address(machine, PORT), self.dir(machine));
         let peers = self
             .machines_of(Role::Meta)
-            .filter(|peer| *peer <= self.size.meta_replicas || *peer == machine);
-        let peers =
+            .filter(|peer| *peer <= self.size.meta_replica_count || *peer == machine);
+        let peer_lines =
             peers.map(|peer| format!("{} = \"{}\"\n", self.id_in_role(peer), address(peer, PORT)));
         let role_section = match self.role(machine) {
             Role::Meta => format!(
-                "id = {id}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = \
+                "id = {id}\nlisten = \"{listen_address}\"\nfolder = \"{dir}/data\"\nbootstrap = \
                  {}\nnode_out_after_ms = 0\ncredentials_file = \
                  \"/common/credentials\"\n[peers]\n{}",
                 id == 1,
-                peers.collect::<String>()
+                peer_lines.collect::<String>()
             ),
             Role::Node => format!(
-                "id = {id}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \
+                "id = {id}\nlisten = [\"{listen_address}\"]\nfabric = \"tcp\"\nstaging = \
                  \"64MiB\"\nsegment = \"8MiB\"\n[[target]]\nid = {id}\nfolder = \
                  \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
             // Only odd-numbered gateways encrypt, so that encrypting and non-encrypting gateways
             // read each other's objects.
             Role::Gateway => format!(
-                "name = \"gateway-{id}\"\nlisten = \"{listen}\"\nfabric = \"tcp\"\npool = \
+                "name = \"gateway-{id}\"\nlisten = \"{listen_address}\"\nfabric = \"tcp\"\npool = \
                  \"128MiB\"\ncache = \"16MiB\"\ncodec = \"cpu\"\nmetadata_backup_every = \
                  \"0s\"\nlifecycle_day = \"{}s\"\nmaster_key_file = \
                  \"/common/master.key\"\nencrypt = {}\n",

@@ -19,17 +19,17 @@ use tenfour_types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Injects all faults, and waits until the last is healed. Returns the errors of faults that could
-/// not be completed.
-pub async fn inject(
+/// Injects all faults, and waits until the last one has ended. Returns an error for each fault
+/// whose injection failed.
+pub async fn inject_faults(
     cluster: &Rc<Cluster>,
     metadata: &Metadata,
     planned_faults: &[Fault],
-    start: Instant,
+    load_start: Instant,
 ) -> Vec<anyhow::Error> {
     let mut tasks = JoinSet::new();
     for fault in planned_faults {
-        sleep_until(start + fault.start_offset).await;
+        sleep_until(load_start + fault.start_offset).await;
         kernel::trace_message(&fault.to_string());
         let (task, fault) = (
             apply_fault(Rc::clone(cluster), metadata.clone(), *fault),
@@ -84,8 +84,8 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
                     .machines_of(Role::Meta)
                     .filter(|replica| *replica != machine)
                 {
-                    faults::cut_link(machine, replica, is_cut);
-                    faults::cut_link(replica, machine, is_cut);
+                    faults::set_link_cut(machine, replica, is_cut);
+                    faults::set_link_cut(replica, machine, is_cut);
                 }
             };
             set_links_cut(true);
@@ -93,10 +93,16 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             set_links_cut(false);
         }
         Kind::Drain => {
-            let node = NodeId(cluster.id_in_role(machine) as u32);
-            run_admin_command(&metadata, ClusterCommand::DrainNode { node }).await;
+            let node_id = NodeId(cluster.id_in_role(machine) as u32);
+            run_admin_command(&metadata, ClusterCommand::DrainNode { node: node_id }).await;
             sleep(fault.duration).await;
-            run_admin_command(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
+            run_admin_command(
+                &metadata,
+                ClusterCommand::AdmitNodes {
+                    nodes: vec![node_id],
+                },
+            )
+            .await;
         }
         Kind::Split => split_group(&metadata, fault.parameter).await,
         Kind::Move => replicas::move_group(&cluster, &metadata, fault.parameter).await?,
@@ -108,14 +114,14 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::throttle(machine, 0);
         }
         Kind::Slow => {
-            faults::slow_down(machine, 1_000_000 + fault.parameter % 100_000_000);
+            faults::set_extra_latency(machine, 1_000_000 + fault.parameter % 100_000_000);
             sleep(fault.duration).await;
-            faults::slow_down(machine, 0);
+            faults::set_extra_latency(machine, 0);
         }
         Kind::Late => {
-            faults::delay_segments(machine, true);
+            faults::set_tcp_segments_delayed(machine, true);
             sleep(fault.duration).await;
-            faults::delay_segments(machine, false);
+            faults::set_tcp_segments_delayed(machine, false);
         }
         Kind::Reset => {
             let (deadline, reset_interval) = (
@@ -176,8 +182,8 @@ async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     }
 }
 
-/// Splits a metadata group and waits for completion, which may require all other faults to be
-/// healed.
+/// Splits a metadata group and waits for the split to complete. This wait can last until all other
+/// faults have ended.
 async fn split_group(metadata: &Metadata, random_value: u64) {
     let groups = metadata.index_groups();
     let Some(group) = groups
@@ -198,15 +204,15 @@ async fn split_group(metadata: &Metadata, random_value: u64) {
     }
 }
 
-/// Partitions a machine from all others, or reconnects it. `directions % 3` is 0 for both
+/// Partitions a machine from all others, or reconnects it. `direction_selector % 3` is 0 for both
 /// directions, 1 for inbound only and 2 for outbound only.
-fn set_reachable(cluster: &Cluster, machine: Machine, directions: u64, is_reachable: bool) {
-    for other in (0..=*cluster.machines().end()).filter(|other| *other != machine) {
-        if directions % 3 != 1 {
-            faults::cut_link(machine, other, !is_reachable);
+fn set_reachable(cluster: &Cluster, machine: Machine, direction_selector: u64, is_reachable: bool) {
+    for other_machine in (0..=*cluster.machines().end()).filter(|other| *other != machine) {
+        if direction_selector % 3 != 1 {
+            faults::set_link_cut(machine, other_machine, !is_reachable);
         }
-        if directions % 3 != 2 {
-            faults::cut_link(other, machine, !is_reachable);
+        if direction_selector % 3 != 2 {
+            faults::set_link_cut(other_machine, machine, !is_reachable);
         }
     }
 }

@@ -3,8 +3,9 @@
 //! The parent process starts a fresh child for each seed and reports the results, so that no state
 //! of an earlier run, not even its memory layout, can affect the next run.
 //!
-//! Start reading at `run`, which runs one seed: `cluster` starts the servers, `plan` generates the
-//! fault schedule, and `inject` applies it. `world` spawns the child process.
+//! Start reading at the module `run`, which runs one seed. `cluster` starts the servers, `plan`
+//! generates the fault schedule, and `inject` applies the schedule. `world` spawns the child
+//! process.
 //!
 //! On architectures other than x86-64 the crate is empty, because the simulated kernel does not
 //! support them.
@@ -62,22 +63,22 @@ struct Arguments {
     /// Maximum object size; 11MiB spans two stripes.
     #[arg(long, value_name = "SIZE", default_value = "1MiB")]
     bytes_max: ByteSize,
-    /// Do not use the versioned bucket.
+    /// Use only the unversioned bucket.
     #[arg(long)]
     plain: bool,
     /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`,
-    /// `throttle` and `raft-panic`]. `kill@18:500+200` injects one fixed fault with every seed:
-    /// machine, start and duration in milliseconds.
+    /// `throttle` and `raft-panic`]. An entry KIND@MACHINE:START+DURATION (times in milliseconds),
+    /// such as `kill@18:500+200`, injects the same fault with every seed.
     #[arg(long, value_name = "LIST", value_parser = parse_faults)]
     faults: Option<(String, FaultSpec)>,
-    /// Factor for the servers' timeouts and delays. Simulated machines compute instantly, so they
-    /// can use shorter timeouts.
+    /// Factor applied to the servers' timeouts and delays. Computation takes no simulated time, so
+    /// shorter timeouts are safe.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     timeout_scale: TimeScale,
     /// Enable a planted bug (requires a build with planted bugs).
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     bug: Option<Bug>,
-    /// Write every step of the first seed to this file: system calls, server logs and faults.
+    /// Write a trace of the first seed's run to this file: system calls, server logs and faults.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
     /// Number of seeds to run in parallel [default: the number of CPUs].
@@ -86,7 +87,6 @@ struct Arguments {
     /// Run the seed in this process (internal).
     #[arg(long, hide = true)]
     world: bool,
-    /// Optional subcommand.
     #[command(subcommand)]
     other: Option<SimCommand>,
 }
@@ -110,8 +110,8 @@ impl Arguments {
 }
 
 /// Parses `--faults`, and keeps the original text to pass to child processes.
-fn parse_faults(list: &str) -> Result<(String, FaultSpec), String> {
-    Ok((list.to_owned(), list.parse()?))
+fn parse_faults(fault_list: &str) -> Result<(String, FaultSpec), String> {
+    Ok((fault_list.to_owned(), fault_list.parse()?))
 }
 
 /// Entry point of `tenfour-sim`.
@@ -119,7 +119,7 @@ pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = match &arguments.other {
         _ if arguments.world => world::run_in_process(&arguments),
-        Some(SimCommand::Bugs(options)) => bugs::search_for_bugs(options),
+        Some(SimCommand::Bugs(bugs_arguments)) => bugs::search_for_bugs(bugs_arguments),
         None => run_seeds(&arguments),
     };
     match outcome {
@@ -141,7 +141,7 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         );
     }
     if arguments.fault_spec().includes(Kind::RaftPanic) && !COMPILED_IN {
-        bail!("the fault raft-panic needs a build with --features planted-bugs");
+        bail!("the fault kind raft-panic requires a build with --features planted-bugs");
     }
     let first_seed = arguments
         .seed
@@ -153,10 +153,10 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
              may differ"
         );
     }
-    let (started, cpus) = (Instant::now(), CpuList::for_process());
-    let spawn_seed = |seed, slot, trace| {
-        cpus.pin(slot);
-        SeedProcess::start(arguments, seed, trace)
+    let (started_at, cpus) = (Instant::now(), CpuList::for_process());
+    let spawn_seed = |seed, cpu_index, trace_path| {
+        cpus.pin(cpu_index);
+        SeedProcess::start(arguments, seed, trace_path)
     };
     // Check determinism first, by running the first seed twice.
     let duplicate_runs = [
@@ -167,13 +167,13 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     let (first_run, second_run) = (first_run?, second_run?);
     if first_run.digest != second_run.digest {
         bail!(
-            "two runs of seed {first_seed} differ ({} and {}): the simulation is not \
+            "two runs of seed {first_seed} gave different digests ({} and {}): the simulation is not \
              deterministic, so its results cannot be reproduced",
             first_run.digest,
             second_run.digest
         );
     }
-    println!("both runs match: {}", first_run.digest);
+    println!("two runs of the first seed match: {}", first_run.digest);
     let (mut failed_count, mut incomplete_count) = (0, 0);
     let mut report_outcome = |outcome: Result<Outcome>| match outcome {
         Ok(outcome) => {
@@ -188,23 +188,24 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     report_outcome(Ok(first_run));
     let (next_seed, end_seed) = (AtomicU64::new(first_seed + 1), first_seed + arguments.seeds);
     std::thread::scope(|scope| {
-        let (sender, outcomes) = mpsc::channel();
-        for slot in 0..arguments.jobs.map_or(cpus.count(), usize::from) {
+        let (sender, outcome_receiver) = mpsc::channel();
+        for cpu_index in 0..arguments.jobs.map_or(cpus.count(), usize::from) {
             let (sender, next_seed, spawn_seed) = (sender.clone(), &next_seed, &spawn_seed);
             scope.spawn(move || {
                 let seeds = std::iter::repeat_with(|| next_seed.fetch_add(1, Ordering::Relaxed));
                 for seed in seeds.take_while(|seed| *seed < end_seed) {
                     // The receiver outlives all senders, so this cannot fail.
-                    let _ = sender.send(spawn_seed(seed, slot, None).and_then(SeedProcess::wait));
+                    let _ =
+                        sender.send(spawn_seed(seed, cpu_index, None).and_then(SeedProcess::wait));
                 }
             });
         }
         drop(sender);
-        outcomes.into_iter().for_each(&mut report_outcome);
+        outcome_receiver.into_iter().for_each(&mut report_outcome);
     });
-    let (seed_count, seconds) = (arguments.seeds, started.elapsed().as_secs());
+    let (seed_count, elapsed_seconds) = (arguments.seeds, started_at.elapsed().as_secs());
     println!(
-        "{seed_count} seeds in {seconds} s: {failed_count} violated an invariant, {incomplete_count} did not finish"
+        "{seed_count} seeds in {elapsed_seconds} s: {failed_count} violated an invariant, {incomplete_count} did not finish"
     );
     Ok(failed_count + incomplete_count == 0)
 }

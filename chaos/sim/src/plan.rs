@@ -1,5 +1,5 @@
-//! The fault schedule of a run. It is generated from the seed, and stays within the fault budget:
-//! the set of concurrent faults that the store must survive.
+//! The fault schedule of a run. The schedule is generated from the seed and stays within the fault
+//! budget, which is the set of concurrent faults that the store must survive.
 //!
 //! At any time, faults affect at most [`FAULTY_NODES_MAX`] nodes, a minority of the metadata
 //! replicas, and all gateways but one. All faults end together with the client load; after that,
@@ -17,14 +17,14 @@ use tenfour_chaos::schedule::is_small;
 
 /// Up to 4 of a stripe's 14 shards may be unavailable.
 pub const FAULTY_NODES_MAX: usize = 4;
-/// Maximum number of nodes that lose data. Lower than the parity count, because one node may
-/// receive two shards of a stripe while other nodes are down.
+/// Maximum number of nodes that lose data in one run. It is less than the number of parity shards
+/// (4), because a node may receive two shards of a stripe while other nodes are down.
 const DATA_LOSS_NODES_MAX: usize = 2;
 /// Duration of the load before the first fault.
-const WARM_UP: Duration = Duration::from_millis(300);
+const WARM_UP_DURATION: Duration = Duration::from_millis(300);
 
-/// The `parameter` of faults given on the command line. Yields a 50 ms delay for `slow`, and both
-/// directions for `partition`.
+/// The `Fault::parameter` of faults given on the command line. This value yields a 50 ms delay for
+/// `slow`, and both directions for `partition`.
 const EXPLICIT_FAULT_PARAMETER: u64 = 48_999_999;
 
 /// A kind of fault.
@@ -40,10 +40,11 @@ pub enum Kind {
     Partition,
     /// Delay all of the machine's traffic.
     Slow,
-    /// Delay some of the machine's traffic by seconds, so that it arrives after its retry.
+    /// Delay some of the machine's traffic by seconds, so that a request may arrive after the
+    /// sender has retried it.
     Late,
-    /// Reset the machine's connections repeatedly: requests are executed, their responses are lost,
-    /// and they are retried.
+    /// Reset the machine's connections repeatedly, so that requests are executed but lose their
+    /// responses, and are retried.
     Reset,
     /// Make the machine's wall clock jump, and its clocks run too fast or too slow.
     Clock,
@@ -57,22 +58,22 @@ pub enum Kind {
     LostWrite,
     /// Misdirect some of a node's writes to another place on its disk.
     StrayWrite,
-    /// Partition the machine from the metadata replicas only. If it is a replica, partition it from
-    /// the other replicas.
+    /// Partition the machine from the metadata replicas only. If the machine is itself a replica,
+    /// it is partitioned from the other replicas.
     NoMetadata,
     /// Cut the power of all machines at once.
     Blackout,
     /// Start draining a node, then put it back in service.
     Drain,
-    /// Split a metadata group. Injected only if named in `--faults`, so that known seeds keep their
-    /// faults.
+    /// Split a metadata group. Injected only if named in `--faults`, so that existing seeds keep
+    /// producing the same default faults.
     Split,
     /// Move a metadata group to a spare replica, which is added as the last machine. Like the kinds
     /// below, injected only if named in `--faults`.
     Move,
     /// Restart a metadata replica from a volume snapshot that is as old as the fault's duration.
     Rollback,
-    /// Limit the links of a metadata replica to 16 to 512 kB/s.
+    /// Limit the bandwidth of a metadata replica's links to between 16 and 512 kB/s.
     Throttle,
     /// Make the Raft cores of a metadata replica panic. Requires a build with planted bugs.
     RaftPanic,
@@ -99,7 +100,8 @@ impl Kind {
     /// Returns how long a machine still counts as faulty after the fault has ended.
     fn recovery_time(self) -> Duration {
         match self {
-            // If the replica was the leader, it recovers the lost entries only after an election.
+            // If the replica was the leader, it gets the lost log entries back only after a new
+            // election.
             Self::Rollback => 5 * RECOVERY_TIME,
             Self::RaftPanic => PANIC_RESTART_TIME + RECOVERY_TIME,
             _ => RECOVERY_TIME,
@@ -151,7 +153,8 @@ impl fmt::Display for Fault {
 pub struct FaultSpec {
     /// Kinds from which random faults are drawn.
     pub kinds: Vec<Kind>,
-    /// Fixed faults, injected with every seed regardless of the budget.
+    /// Faults given explicitly on the command line. They are injected with every seed, even if they
+    /// exceed the fault budget.
     pub fixed_faults: Vec<Fault>,
 }
 
@@ -165,16 +168,16 @@ impl FaultSpec {
 impl FromStr for FaultSpec {
     type Err = String;
 
-    fn from_str(list: &str) -> Result<Self, String> {
+    fn from_str(fault_list: &str) -> Result<Self, String> {
         let mut spec = Self::default();
-        for item in list.split(',').filter(|item| *item != "none") {
+        for item in fault_list.split(',').filter(|item| *item != "none") {
             match item.split_once('@') {
                 None => spec.kinds.push(parse_kind(item)?),
                 Some((kind, schedule)) => {
                     let fault = parse_fault(parse_kind(kind)?, schedule);
                     spec.fixed_faults.push(fault.ok_or_else(|| {
                         format!(
-                            "invalid fault {item:?}: expected KIND@MACHINE:AT+FOR in \
+                            "invalid fault {item:?}: expected KIND@MACHINE:START+DURATION with times in \
                              milliseconds, such as kill@18:500+200"
                         )
                     })?);
@@ -192,7 +195,7 @@ fn parse_kind(name: &str) -> Result<Kind, String> {
             .filter_map(ValueEnum::to_possible_value);
         let known_kinds: Vec<String> = known_kinds.map(|kind| kind.get_name().to_owned()).collect();
         format!(
-            "unknown fault {name:?}: expected {}, or none",
+            "unknown fault kind {name:?}: expected {}, or none",
             known_kinds.join(", ")
         )
     })
@@ -237,10 +240,10 @@ fn random_faults(
 ) -> Vec<Fault> {
     let mut random = Random::new(seed ^ 0x666c_7475);
     let mut faults: Vec<Fault> = Vec::new();
-    let mut start_offset = WARM_UP;
+    let mut start_offset = WARM_UP_DURATION;
     let random_millis =
         |random: &mut Random, min_ms, end_ms| Duration::from_millis(random.between(min_ms, end_ms));
-    while let Some(kind) = pick(&mut random, kinds) {
+    while let Some(kind) = pick_random(&mut random, kinds) {
         start_offset += random_millis(&mut random, 20, 700);
         if start_offset >= load_duration {
             break;
@@ -264,7 +267,7 @@ fn random_faults(
             .copied()
             .filter(|candidate| cluster.role(*candidate) == role)
             .collect();
-        let Some(machine) = pick(&mut random, &candidates) else {
+        let Some(machine) = pick_random(&mut random, &candidates) else {
             continue;
         };
         let duration =
@@ -283,17 +286,19 @@ fn random_faults(
     faults
 }
 
-/// Time for a machine to recover from a fault, during which it still counts against the budget.
+/// Time for a machine to recover after a fault. The machine counts against the fault budget until
+/// then.
 const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
 fn is_within_budget(
     faults: &[Fault],
     candidate: &Fault,
     role: Role,
-    role_size: usize,
+    machines_in_role: usize,
     cluster: &Cluster,
 ) -> bool {
-    // A move does not reduce availability, and is meant to overlap with faults that do.
+    // Moving a metadata group does not reduce availability, and is meant to overlap with faults
+    // that do.
     if candidate.kind == Kind::Move {
         return true;
     }
@@ -334,19 +339,19 @@ fn is_within_budget(
     if is_small && is_losing_data && may_displace_shards(candidate) {
         return false;
     }
-    let max_faulty = match role {
+    let max_faulty_machines = match role {
         Role::Node if is_small => 1,
         Role::Node => FAULTY_NODES_MAX,
-        // A sole replica or gateway may fail too; the cluster is then unavailable until that
-        // machine recovers.
+        // For a single replica or gateway, these limits are 0. They are raised to 1 below, so that
+        // machine may fail too; the cluster is then unavailable until it recovers.
         Role::Meta => (cluster.voter_count() - 1) / 2,
-        Role::Gateway => role_size - 1,
+        Role::Gateway => machines_in_role - 1,
     };
     !affected_machines.contains(&candidate.machine)
-        && affected_machines.len() < max_faulty.max(1)
+        && affected_machines.len() < max_faulty_machines.max(1)
         && data_loss_nodes.len() <= DATA_LOSS_NODES_MAX
 }
 
-fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> Option<T> {
+fn pick_random<T: Copy>(random: &mut Random, choices: &[T]) -> Option<T> {
     (!choices.is_empty()).then(|| choices[random.below(choices.len() as u64) as usize])
 }

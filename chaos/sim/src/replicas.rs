@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::bugs::RAFT_PANIC_FILE;
 use tokio::time::{Instant, sleep};
 
-/// A move that takes longer than this is considered stalled.
+/// A metadata group move that takes longer than this is considered stalled.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a replica to notice an injected panic, exit and be restarted.
@@ -27,23 +27,23 @@ fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
 /// restarts it from the snapshot.
 pub async fn roll_back(cluster: &Cluster, machine: Machine, snapshot_age: Duration) -> Result<()> {
     let data_dir = data_directory(cluster, machine);
-    let snapshot = data_dir.with_extension("snapshot");
+    let snapshot_dir = data_dir.with_extension("snapshot");
     faults::freeze(machine, true);
-    let copy_result = copy_durably(&data_dir, &snapshot);
+    let copy_result = copy_durably(&data_dir, &snapshot_dir);
     faults::freeze(machine, false);
-    copy_result.context("failed to take the snapshot")?;
+    copy_result.context("failed to snapshot the replica's data directory")?;
     sleep(snapshot_age).await;
     cluster.mark_stopped(machine);
     faults::kill(machine);
     fs::remove_dir_all(&data_dir)?;
-    fs::rename(&snapshot, &data_dir)?;
+    fs::rename(&snapshot_dir, &data_dir)?;
     File::open(cluster.dir(machine))?.sync_all()?;
     cluster.boot(machine);
     Ok(())
 }
 
-/// Copies and flushes a file or directory tree. Preserves holes, because the stores preallocate
-/// large files.
+/// Copies and flushes a file or directory tree. Preserves holes, because the replica's storage
+/// engines preallocate large files.
 fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
     let metadata = fs::metadata(source_path)?;
     if metadata.is_dir() {
@@ -58,11 +58,11 @@ fn copy_durably(source_path: &Path, destination_path: &Path) -> io::Result<()> {
     destination.set_len(metadata.len())?;
     let zeros = vec![0; 64 << 10];
     let (mut buffer, mut offset) = (zeros.clone(), 0);
-    while let count @ 1.. = source.read_at(&mut buffer, offset)? {
-        if buffer[..count] != zeros[..count] {
-            destination.write_all_at(&buffer[..count], offset)?;
+    while let bytes_read @ 1.. = source.read_at(&mut buffer, offset)? {
+        if buffer[..bytes_read] != zeros[..bytes_read] {
+            destination.write_all_at(&buffer[..bytes_read], offset)?;
         }
-        offset += count as u64;
+        offset += bytes_read as u64;
     }
     destination.sync_all()
 }
@@ -75,13 +75,13 @@ pub async fn panic_raft_cores(cluster: &Cluster, machine: Machine) -> Result<()>
     Ok(())
 }
 
-/// Moves a metadata group to the replica that does not host it, and waits for the move to finish.
+/// Moves a metadata group to a replica that does not host it, and waits for the move to finish.
 /// Does nothing if another move is in progress.
 pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u64) -> Result<()> {
     let (groups, deadline) = (metadata.index_groups(), Instant::now() + MOVE_TIMEOUT);
     let group = *groups
         .get(random_value as usize % groups.len().max(1))
-        .context("there are no groups")?;
+        .context("there is no metadata group to move")?;
     let mut is_requested = false;
     while Instant::now() < deadline {
         if let Ok(Some(locations)) = metadata.locations().await {
@@ -89,20 +89,24 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
                 return Ok(());
             }
             if !is_requested && let Some(location) = locations.groups.get(&group) {
-                let replicas = cluster
+                let replica_ids = cluster
                     .machines_of(Role::Meta)
                     .map(|machine| cluster.id_in_role(machine) as u64);
                 let (voters, non_voters): (Vec<u64>, Vec<u64>) =
-                    replicas.partition(|id| location.replicas.contains(id));
-                let from = voters[(random_value >> 8) as usize % voters.len()];
-                let to = *non_voters
+                    replica_ids.partition(|id| location.replicas.contains(id));
+                let source_replica = voters[(random_value >> 8) as usize % voters.len()];
+                let destination_replica = *non_voters
                     .first()
                     .context("the group is already on every replica")?;
                 let outcome = metadata
-                    .cluster_command(ClusterCommand::MoveGroup { group, from, to })
+                    .cluster_command(ClusterCommand::MoveGroup {
+                        group,
+                        from: source_replica,
+                        to: destination_replica,
+                    })
                     .await;
                 kernel::trace_message(&format!(
-                    "move of {group} from replica {from} to {to}: {outcome:?}"
+                    "move of {group} from replica {source_replica} to {destination_replica}: {outcome:?}"
                 ));
                 if matches!(outcome, Ok(Err(_))) {
                     return Ok(());
@@ -113,7 +117,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, random_value: u6
         sleep(POLL_INTERVAL).await;
     }
     anyhow::bail!(
-        "timed out moving {group} after {} s",
+        "the move of metadata group {group} timed out after {} s",
         MOVE_TIMEOUT.as_secs()
     )
 }

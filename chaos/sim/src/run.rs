@@ -2,7 +2,7 @@
 //! the faults, and verifies all data.
 
 use crate::cluster::{Cluster, ClusterSize};
-use crate::inject::inject;
+use crate::inject::inject_faults;
 use crate::kernel;
 use crate::plan::{Fault, FaultSpec, Kind, plan_faults};
 use anyhow::{Context, Result};
@@ -14,7 +14,7 @@ use std::time::Duration;
 use tenfour_chaos::checks::availability::{RECOVERY_TIMEOUT, read_all, write_all};
 use tenfour_chaos::checks::convergence::{REPAIR_TIMEOUT, converge, convergence_violation};
 use tenfour_chaos::checks::disks;
-use tenfour_chaos::checks::replicas::Elections;
+use tenfour_chaos::checks::replicas::ElectionMonitor;
 use tenfour_chaos::checks::{self, Violation};
 use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
@@ -39,9 +39,7 @@ pub struct RunOptions {
     /// Duration of the client load, in simulated time.
     pub load_duration: Duration,
     pub size: ClusterSize,
-    /// Number of clients per gateway.
     pub clients_per_gateway: usize,
-    /// Maximum object size.
     pub bytes_max: u64,
     /// Whether clients also use a versioned bucket.
     pub use_versioned_bucket: bool,
@@ -60,8 +58,8 @@ pub struct RunResult {
 
 /// Runs one seed. Must be called from a simulated thread.
 pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
-    std::panic::set_hook(Box::new(|panic| {
-        let text = panic.to_string();
+    std::panic::set_hook(Box::new(|panic_info| {
+        let text = panic_info.to_string();
         kernel::trace_message(&text);
         PANICS
             .lock()
@@ -82,8 +80,8 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (cluster, metadata) = Cluster::start(options.size, options.time_scale).await?;
     let cluster = Rc::new(cluster);
     let exits = Rc::new(RefCell::new(Vec::new()));
-    let (supervised_cluster, exit_log) = (Rc::clone(&cluster), Rc::clone(&exits));
-    tokio::task::spawn_local(async move { supervised_cluster.supervise(&exit_log).await });
+    let (supervised_cluster, supervisor_exits) = (Rc::clone(&cluster), Rc::clone(&exits));
+    tokio::task::spawn_local(async move { supervised_cluster.supervise(&supervisor_exits).await });
     let endpoints = open_endpoints(&cluster, options.use_versioned_bucket).await?;
     kernel::trace_message("the cluster is up; starting the load");
     let (journal, load_start) = (Journal::default(), Instant::now());
@@ -91,57 +89,59 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let client_endpoints = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients_per_gateway));
-    for (client, endpoint) in (0..).zip(client_endpoints) {
-        let worker = Worker::new(client, endpoint.clone(), journal.clone(), seed)
-            .with_bytes_max(options.bytes_max);
+    for (client_id, endpoint) in (0..).zip(client_endpoints) {
+        let worker = Worker::new(client_id, endpoint.clone(), journal.clone(), seed)
+            .with_max_object_bytes(options.bytes_max);
         workers.spawn_local(worker.run(load_start + options.load_duration));
     }
     let load_end = load_start + options.load_duration;
-    // A shorter load phase would end before any object expires.
-    let expiry_enabled = options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
-    let mut day_ticker = JoinSet::new();
-    if expiry_enabled {
+    // Test lifecycle expiry only if the load lasts long enough for objects to expire.
+    let is_expiry_enabled =
+        options.use_versioned_bucket && options.load_duration >= 2 * expiry::DAY;
+    let mut lifecycle_day_task = JoinSet::new();
+    if is_expiry_enabled {
         let address = cluster
             .endpoints()
             .into_iter()
             .next()
-            .context("no gateway")?;
+            .context("the cluster has no gateway")?;
         expiry::put_lifecycle_rule(&address).await?;
-        day_ticker.spawn_local(expiry::advance_days(metadata.clone()));
+        lifecycle_day_task.spawn_local(expiry::advance_days(metadata.clone()));
     }
     let mut permission_tasks = JoinSet::new();
     if options.use_versioned_bucket {
-        let gateways = || cluster.endpoints();
+        let gateway_endpoints = || cluster.endpoints();
         permission_tasks.spawn_local(permissions::run(
             metadata.clone(),
-            gateways(),
+            gateway_endpoints(),
             journal.clone(),
             seed,
             load_end,
         ));
         permission_tasks.spawn_local(sharing::run(
             metadata.clone(),
-            gateways(),
+            gateway_endpoints(),
             journal.clone(),
             seed,
             load_end,
         ));
     }
-    let election_watch = Elections::watch(
+    let election_monitor_future = ElectionMonitor::watch(
         metadata.clone(),
-        options.size.meta_replicas,
+        options.size.meta_replica_count,
         journal.clone(),
         load_end,
     );
-    let election_task = tokio::task::spawn_local(election_watch);
+    let election_task = tokio::task::spawn_local(election_monitor_future);
     let faults = plan_faults(seed, options.load_duration, &options.faults, &cluster);
-    let injection_errors = inject(&cluster, &metadata, &faults, load_start).await;
+    let injection_errors = inject_faults(&cluster, &metadata, &faults, load_start).await;
     workers.join_all().await;
-    // Wait for permission changes in flight: gateways may already apply them, but they are not in
-    // the history yet.
+    // Wait for permission changes in flight. Gateways may already enforce such a change before the
+    // history records it.
     permission_tasks.join_all().await;
     kernel::trace_message("all faults have ended; reading everything back");
-    // An object's age depends on the clock of the gateway that stored it.
+    // An object's age depends on the clock of the gateway that stored it, so expiry times can be
+    // predicted only if no clock was skewed.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
     let check_history = || {
         let mut history = journal.records();
@@ -162,29 +162,32 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     // would only time out.
     if violations.is_empty() {
         kernel::trace_message("everything was read back; waiting for all stripes to be intact");
-        day_ticker.abort_all();
+        lifecycle_day_task.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
-        // An object whose stripes were collected by mistake has no stripe rows to check, so only a
-        // read detects the loss.
+        // If an object's stripes were garbage-collected by mistake, their metadata entries are gone
+        // too. The stripe checks then find nothing wrong, so only reading the object detects the
+        // loss.
         let read_back = async || {
             read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed)
                 .await
                 .1
         };
-        let final_checks = verify_quiescent(
+        let final_check_result = verify_quiescent(
             &cluster,
-            options.size.meta_replicas,
+            options.size.meta_replica_count,
             may_have_lost_data,
             read_back,
         )
         .await;
-        violations.extend(final_checks.unwrap_or_else(|error| vec![convergence_violation(&error)]));
+        violations
+            .extend(final_check_result.unwrap_or_else(|error| vec![convergence_violation(&error)]));
         violations.extend(check_history());
     }
     let history = journal.records();
     let mut panics = std::mem::take(&mut *PANICS.lock().unwrap_or_else(PoisonError::into_inner));
     let mut exits = std::mem::take(&mut *exits.borrow_mut());
-    // Each injected panic explains one exit of its replica.
+    // An injected Raft panic is expected, and so is the single replica exit that it causes. Report
+    // neither.
     panics.retain(|text| !text.ends_with(RAFT_PANIC_FILE));
     for fault in faults.iter().filter(|fault| fault.kind == Kind::RaftPanic) {
         if let Some(index) = exits.iter().position(|exit| *exit == (fault.machine, 1)) {
@@ -213,16 +216,17 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
 /// Waits for the cluster to converge, calls `read_back` once more, stops the cluster, and compares
 /// its disks with the metadata.
 ///
-/// A disk that corrupted its log may have lost tombstones. The shards that those tombstones deleted
-/// are in no index, but reappear when the node rebuilds its index, and must then be
-/// garbage-collected again.
+/// A corrupted disk may have lost tombstones from its log. The deleted shards are then still on
+/// disk but not in the node's index, and show up as uncollected garbage. In that case this function
+/// rebuilds the nodes' indexes, so that the shards are garbage-collected again, and repeats the
+/// checks once.
 async fn verify_quiescent(
     cluster: &Cluster,
     meta_replica_count: usize,
     may_have_lost_data: bool,
     read_back: impl AsyncFn() -> Vec<Violation>,
 ) -> Result<Vec<Violation>> {
-    let gateway = start_internal_gateway(&Cluster::read_section()?, "tcp".parse()?).await?;
+    let gateway = start_internal_gateway(&Cluster::read_cluster_section()?, "tcp".parse()?).await?;
     let mut shards_may_reappear = may_have_lost_data;
     loop {
         let convergence = converge(&gateway, meta_replica_count, REPAIR_TIMEOUT, true).await;
@@ -230,10 +234,10 @@ async fn verify_quiescent(
         violations.extend(read_back().await);
         kernel::trace_message("the cluster is quiescent; checking its disks");
         cluster.shutdown();
-        let Ok(table) = convergence.table else {
+        let Ok(stripe_table) = convergence.table else {
             return Ok(violations);
         };
-        let (report, disk_violations) = disks::check(Path::new("/"), &table, true);
+        let (report, disk_violations) = disks::check(Path::new("/"), &stripe_table, true);
         violations.extend(disk_violations);
         if !shards_may_reappear || !is_only_garbage(&violations) {
             return Ok(violations);
@@ -245,8 +249,8 @@ async fn verify_quiescent(
     }
 }
 
-/// Returns whether there are violations and all of them are uncollected garbage (I6). Only these
-/// may be retried, because a retry would hide other violations.
+/// Returns whether there are violations and all of them are uncollected garbage (invariant I6). The
+/// checks are repeated only in that case, because repeating them could hide any other violation.
 fn is_only_garbage(violations: &[Violation]) -> bool {
     !violations.is_empty()
         && violations
@@ -257,25 +261,31 @@ fn is_only_garbage(violations: &[Violation]) -> bool {
 /// Waits until every gateway serves, creates the buckets, and returns an endpoint for each gateway.
 async fn open_endpoints(cluster: &Cluster, use_versioned_bucket: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
-    let (versions, mut endpoints) = (VersionRegistry::default(), Vec::new());
+    let (version_registry, mut endpoints) = (VersionRegistry::default(), Vec::new());
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for (number, address) in (1..).zip(cluster.endpoints()) {
+    for (gateway_number, address) in (1..).zip(cluster.endpoints()) {
         loop {
-            let gateway = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
-            match gateway.create_bucket().await {
+            let client = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
+            match client.create_bucket().await {
                 Err(_) if Instant::now() < deadline => sleep(Duration::from_millis(50)).await,
                 result => {
-                    break result.with_context(|| format!("gateway {number} is not serving"))?;
+                    break result.with_context(|| {
+                        format!("failed to create the bucket through gateway {gateway_number}")
+                    })?;
                 }
             }
         }
-        let endpoint =
-            Endpoint::open(format!("gateway-{number}"), &address, versions.clone()).await?;
+        let endpoint = Endpoint::open(
+            format!("gateway-{gateway_number}"),
+            &address,
+            version_registry.clone(),
+        )
+        .await?;
         if !use_versioned_bucket {
             endpoints.push(endpoint);
             continue;
         }
-        if number == 1 {
+        if gateway_number == 1 {
             VersionedBucket::create(&address).await?;
         }
         endpoints.push(endpoint.with_versioned_bucket(&address));
@@ -288,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_garbage_violations_are_retried() {
+    fn checks_are_repeated_only_if_all_violations_are_garbage() {
         let is_retried = |invariants: &[&'static str]| {
             let to_violation = |invariant: &&'static str| Violation::new(invariant, String::new());
             is_only_garbage(&invariants.iter().map(to_violation).collect::<Vec<_>>())

@@ -16,11 +16,12 @@ use std::time::Duration;
 use tenfour_chaos::load::history::{Outcome as Saw, Record};
 use tenfour_types::bugs::ENV_VAR;
 
-/// Prefix of the output line that carries the digest.
+/// Prefix of the output line with the hash of the simulation's steps, which is used to check
+/// determinism.
 const DIGEST_PREFIX: &str = "digest ";
-/// CPU time limit of a run, as a fixed part and a multiple of the load duration. A run that exceeds
-/// it is considered stuck.
-const CPU_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
+/// CPU time limit of a run: a fixed allowance, plus a factor that is multiplied by the load
+/// duration. A run that exceeds the limit is considered stuck.
+const CPU_TIME_BASE_AND_LOAD_FACTOR: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Maximum number of history records printed per key.
 const MAX_PRINTED_RECORDS: usize = 40;
 
@@ -34,7 +35,8 @@ pub struct SeedProcess {
 pub struct Outcome {
     /// Human-readable report: one line, plus details of any violations.
     pub text: String,
-    /// Number of steps and their digest.
+    /// The number of steps and their hash, as printed by the child. Two runs of one seed must print
+    /// the same value.
     pub digest: String,
     /// Whether all invariants held.
     pub passed: bool,
@@ -45,8 +47,8 @@ impl SeedProcess {
     /// to that file.
     pub fn start(arguments: &Arguments, seed: u64, trace_path: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        // Use fixed-length arguments and an empty environment, because stack and heap addresses
-        // depend on their size.
+        // Keep the arguments' length the same for every seed, and clear the environment, because
+        // stack and heap addresses depend on the size of both.
         command
             .env_clear()
             .args(["--world", "--seed", &format!("{seed:020}")]);
@@ -72,8 +74,8 @@ impl SeedProcess {
         if arguments.plain {
             command.arg("--plain");
         }
-        if let Some((faults, _)) = &arguments.faults {
-            command.args(["--faults", faults]);
+        if let Some((fault_list, _)) = &arguments.faults {
+            command.args(["--faults", fault_list]);
         }
         if let Some(bug) = arguments.bug {
             command.env(ENV_VAR, bug.name());
@@ -99,7 +101,7 @@ impl SeedProcess {
         let digest = stdout
             .lines()
             .find_map(|line| line.strip_prefix(DIGEST_PREFIX));
-        let (Some(digest), Some(status @ 0..=1)) = (digest, output.status.code()) else {
+        let (Some(digest), Some(exit_code @ 0..=1)) = (digest, output.status.code()) else {
             let stderr = String::from_utf8_lossy(&output.stderr);
             bail!(
                 "seed {} failed to run ({}): {}{}",
@@ -117,7 +119,7 @@ impl SeedProcess {
         Ok(Outcome {
             text,
             digest: digest.to_owned(),
-            passed: status == 0,
+            passed: exit_code == 0,
         })
     }
 }
@@ -128,7 +130,7 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let options = RunOptions {
         load_duration: Duration::from_secs_f64(arguments.load_s),
         size: ClusterSize {
-            meta_replicas: arguments.metas.into(),
+            meta_replica_count: arguments.metas.into(),
             has_spare_meta: arguments.fault_spec().includes(Kind::Move),
             nodes: arguments.nodes.into(),
             gateways: arguments.gateways.into(),
@@ -139,17 +141,19 @@ pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
         faults: arguments.fault_spec(),
         time_scale: arguments.timeout_scale,
     };
-    kernel::host::set_limits(CPU_TIME_MAX.0 + options.load_duration * CPU_TIME_MAX.1);
+    kernel::host::set_limits(
+        CPU_TIME_BASE_AND_LOAD_FACTOR.0 + options.load_duration * CPU_TIME_BASE_AND_LOAD_FACTOR.1,
+    );
     tenfour_daemon::log::init("info")?;
-    // Seed AWS-LC before the simulation starts. It seeds itself from CPU jitter on first use, under
-    // a process-wide lock that a killed machine would never release. Its output differs between
-    // runs, but affects only fixed-length TLS key shares.
+    // Seed AWS-LC before the simulation starts. Otherwise it would seed itself on first use, under
+    // a process-wide lock that a killed machine would never release. Its random output differs
+    // between runs, but is used only for fixed-length TLS key shares, so runs stay deterministic.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
     kernel::init(seed).map_err(anyhow::Error::msg)?;
     let result = run_seed(seed, &options);
-    let (elapsed, steps, digest) = kernel::finish();
+    let (elapsed, step_count, digest) = kernel::finish();
     let result = result?;
-    println!("{DIGEST_PREFIX}{steps} steps, {digest:016x}");
+    println!("{DIGEST_PREFIX}{step_count} steps, {digest:016x}");
     print!("{}", format_summary(seed, &result, elapsed, arguments));
     Ok(result.violations.is_empty())
 }
@@ -168,7 +172,7 @@ fn format_summary(
         .filter(|record| matches!(record.outcome, Saw::Unknown(_)))
         .count();
     let mut text = format!(
-        "seed {seed}: {} operations, {unknown_count} unknown, {} faults, {:.1} s, {}\n",
+        "seed {seed}: {} operations, {unknown_count} with unknown outcome, {} faults, {:.1} s, {}\n",
         result.history.len(),
         result.faults.len(),
         elapsed.as_secs_f64(),
@@ -207,7 +211,7 @@ fn format_summary(
         else {
             continue;
         };
-        let _ = writeln!(text, "  history of {key} up to that point:");
+        let _ = writeln!(text, "  history of {key} up to the violation:");
         let mut earlier_records: Vec<_> = records
             .into_iter()
             .filter(|record| record.began <= violation.at)
@@ -215,11 +219,11 @@ fn format_summary(
         earlier_records.sort_by_key(|record| record.began);
         for record in &earlier_records[earlier_records.len().saturating_sub(MAX_PRINTED_RECORDS)..]
         {
-            let (started, ended, client, endpoint) =
+            let (start_us, end_us, client, endpoint) =
                 (record.began, record.ended, record.client, &record.endpoint);
             let _ = writeln!(
                 text,
-                "    {started:>9} - {ended:>9} client {client} {endpoint}: {:?} -> {:?}",
+                "    {start_us:>9} - {end_us:>9} client {client} {endpoint}: {:?} -> {:?}",
                 record.action, record.outcome
             );
         }
@@ -241,8 +245,8 @@ fn format_summary(
     if let Some(bug) = arguments.bug {
         let _ = write!(options, " --bug {}", bug.name());
     }
-    if let Some((faults, _)) = &arguments.faults {
-        let _ = write!(options, " --faults {faults}");
+    if let Some((fault_list, _)) = &arguments.faults {
+        let _ = write!(options, " --faults {fault_list}");
     }
     let _ = writeln!(
         text,

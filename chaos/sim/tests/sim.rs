@@ -7,7 +7,7 @@ fn run_sim(arguments: &[&str]) -> (bool, String) {
     let output = Command::new(env!("CARGO_BIN_EXE_tenfour-sim"))
         .args(arguments)
         .output()
-        .expect("failed to start");
+        .expect("failed to run tenfour-sim");
     let text = String::from_utf8_lossy(&output.stdout).into_owned()
         + &String::from_utf8_lossy(&output.stderr);
     (output.status.success(), text)
@@ -16,7 +16,7 @@ fn run_sim(arguments: &[&str]) -> (bool, String) {
 /// Runs a seed twice, and compares the traces byte for byte.
 #[test]
 fn same_seed_gives_identical_trace() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let trace_paths = ["one", "other"].map(|name| dir.path().join(name));
     for path in &trace_paths {
         let (passed, text) = run_sim(&[
@@ -25,22 +25,25 @@ fn same_seed_gives_identical_trace() {
             "--load-s",
             "0.5",
             "--trace",
-            path.to_str().expect("a name"),
+            path.to_str().expect("the path should be UTF-8"),
         ]);
         assert!(passed, "{text}");
     }
     let [first_trace, second_trace] =
-        trace_paths.map(|path| std::fs::read(path).expect("the steps"));
+        trace_paths.map(|path| std::fs::read(path).expect("failed to read the trace"));
     assert!(
         first_trace.len() > 100_000,
         "the trace is too short: {} bytes",
         first_trace.len()
     );
-    assert!(first_trace == second_trace, "the traces differ");
+    assert!(
+        first_trace == second_trace,
+        "two runs of the same seed produced different traces"
+    );
 }
 
-/// Cuts power to all machines at once, which exposes any write acknowledged before it was durable
-/// on 14 nodes and a majority of the metadata replicas.
+/// Cuts power to all machines at once. This exposes any write that was acknowledged before it was
+/// durable on 14 nodes and on a majority of the metadata replicas.
 #[test]
 fn blackout_loses_no_data() {
     let (passed, text) = run_sim(&[

@@ -1,9 +1,10 @@
-//! Checks availability (I7). While faults stay within the tolerated budget, requests through a
-//! healthy gateway must succeed. After all faults are healed, all data must be readable, and every
-//! endpoint must accept a write.
+//! Checks availability (invariant I7). The fault budget is the set of concurrent faults that the
+//! store must tolerate. While the faults stay within it, requests through a healthy gateway must
+//! succeed. After all faults have ended, all data must be readable, and every endpoint must accept
+//! a write.
 //!
-//! Failures through a faulted gateway are excused until it has had time to recover. All failures
-//! are excused while the faults exceed the budget.
+//! A failed request is not a violation if its gateway had a fault and has not had time to recover,
+//! or if the faults exceeded the budget at the time.
 
 use crate::checks::Violation;
 use crate::faults::InjectedFault;
@@ -19,25 +20,27 @@ use tokio::time::{Instant, sleep};
 
 /// Time after the last fault within which all requests must be served again.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Minimum time for which each request is retried, even after the deadline of the whole pass has
-/// expired.
+/// Minimum time for which each request of the final read and write passes is retried, even after
+/// the deadline of the whole pass has expired.
 const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a fault during which the affected process may still fail requests. A process that
-/// exited twice is restarted only after several seconds.
+/// Time after a fault during which the affected process may still fail requests. It allows for the
+/// supervisor's backoff: if a process exits twice, its restart is delayed by several seconds.
 const RESTART_GRACE_US: u64 = 25_000_000;
-/// Grace period for a gateway that exits once more after its restart.
+/// Like `RESTART_GRACE_US`, for a gateway that exits once more after its restart.
 const DOUBLE_RESTART_GRACE_US: u64 = 60_000_000;
-/// Grace period for all gateways after a fault that exceeds the budget.
+/// Like `RESTART_GRACE_US`, for all gateways after a fault that exceeds the budget.
 const FULL_RESTART_GRACE_US: u64 = 40_000_000;
-/// Clients with this id or higher use a faulty connection, or are not part of the load.
+/// Clients with this id or higher are exempt from the check: they either connect through the
+/// fault-injecting proxy or are not part of the load.
 pub const FIRST_PROXIED_CLIENT: u16 = 900;
-/// First client numbers of the final read pass and the final write pass.
-const FIRST_READER: u16 = 1000;
-const FIRST_WRITER: u16 = 1500;
+/// First client ids of the final read pass and the final write pass.
+const FIRST_READER_ID: u16 = 1000;
+const FIRST_WRITER_ID: u16 = 1500;
 /// Delay between retries in the final passes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Reports all unexcused request failures as one violation, which describes the first failure.
+/// Finds the request failures that no fault explains. If there are any, returns one violation that
+/// gives their number and describes the first.
 pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
     let is_failure = |record: &&Record| {
         record.client < FIRST_PROXIED_CLIENT
@@ -51,7 +54,7 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
         .collect();
     let first_failure = failures.iter().min_by_key(|record| record.began)?;
     let text = format!(
-        "{} requests failed through healthy gateways; the first: {} {} through {}, {:?}",
+        "{} requests failed through healthy gateways; the first was {} {} through {}, with outcome {:?}",
         failures.len(),
         first_failure.action.kind(),
         first_failure.key,
@@ -73,12 +76,13 @@ fn is_excused(record: &Record, faults: &[InjectedFault]) -> bool {
         )
 }
 
-/// Whether the request's gateway was the victim of a fault, and may not have recovered yet.
+/// Whether a fault hit the request's gateway, and the gateway may not have recovered by the time of
+/// the request.
 pub fn is_gateway_faulted(record: &Record, faults: &[InjectedFault]) -> bool {
-    let gateway = record.endpoint.split(' ').next().unwrap_or_default();
+    let gateway_name = record.endpoint.split(' ').next().unwrap_or_default();
     overlaps(
         record,
-        faults.iter().filter(|fault| fault.victim == gateway),
+        faults.iter().filter(|fault| fault.victim == gateway_name),
     )
 }
 
@@ -103,28 +107,28 @@ pub async fn read_all(
 ) -> (usize, Vec<Violation>) {
     let (mut verified_count, mut violations) = (0, Vec::new());
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for (number, endpoint) in (0..).zip(endpoints) {
+    for (endpoint_index, endpoint) in (0..).zip(endpoints) {
         let mut reader = Worker::new(
-            FIRST_READER + number,
+            FIRST_READER_ID + endpoint_index,
             endpoint.clone(),
             journal.clone(),
             seed,
         );
         let gets = keys().into_iter().map(|key| (key, Action::Get));
-        let mut pending: VecDeque<(String, Action)> =
+        let mut pending_reads: VecDeque<(String, Action)> =
             gets.chain([(String::new(), Action::List)]).collect();
         if endpoint.versioned_bucket.is_some() {
-            pending.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
-            pending.extend(
+            pending_reads.extend(versioned::keys().into_iter().map(|key| (key, Action::Get)));
+            pending_reads.extend(
                 [Action::ListLatest, Action::ListVersions].map(|action| (String::new(), action)),
             );
         }
-        while let Some((key, action)) = pending.pop_front() {
+        while let Some((key, action)) = pending_reads.pop_front() {
             let deadline = pass_deadline.max(Instant::now() + REQUEST_RETRY_TIMEOUT);
-            match retry_until(&mut reader, &key, |_| action.clone(), deadline).await {
+            match retry_until_deadline(&mut reader, &key, |_| action.clone(), deadline).await {
                 Ok(outcome) => {
                     verified_count += 1;
-                    pending.extend(version_reads(outcome));
+                    pending_reads.extend(reads_of_listed_versions(outcome));
                 }
                 Err(violation) => violations.push(violation),
             }
@@ -133,8 +137,8 @@ pub async fn read_all(
     (verified_count, violations)
 }
 
-/// Returns a read action for each listed version.
-fn version_reads(outcome: Outcome) -> Vec<(String, Action)> {
+/// If `outcome` is a version listing, returns a read action for each listed version.
+fn reads_of_listed_versions(outcome: Outcome) -> Vec<(String, Action)> {
     let Outcome::ListedVersions(listed_versions) = outcome else {
         return Vec::new();
     };
@@ -146,21 +150,21 @@ fn version_reads(outcome: Outcome) -> Vec<(String, Action)> {
         .collect()
 }
 
-/// Stores an object through every endpoint, since a read-only cluster has not recovered. Returns a
-/// violation for each write that did not succeed in time.
+/// Stores an object through every endpoint, since a cluster that can only serve reads has not fully
+/// recovered. Returns a violation for each write that did not succeed in time.
 pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> Vec<Violation> {
     let mut violations = Vec::new();
     let pass_deadline = Instant::now() + RECOVERY_TIMEOUT;
-    for ((number, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
+    for ((endpoint_index, endpoint), key) in (0..).zip(endpoints).zip(keys().iter().cycle()) {
         let mut writer = Worker::new(
-            FIRST_WRITER + number,
+            FIRST_WRITER_ID + endpoint_index,
             endpoint.clone(),
             journal.clone(),
             seed,
         );
         let make_put = |writer: &mut Worker| writer.small_put_action(Condition::None);
         violations.extend(
-            retry_until(
+            retry_until_deadline(
                 &mut writer,
                 key,
                 make_put,
@@ -174,7 +178,7 @@ pub async fn write_all(endpoints: &[Endpoint], journal: &Journal, seed: u64) -> 
 }
 
 /// Retries an action until it succeeds or the deadline passes.
-async fn retry_until(
+async fn retry_until_deadline(
     worker: &mut Worker,
     key: &str,
     mut make_action: impl FnMut(&mut Worker) -> Action,
@@ -205,14 +209,14 @@ mod tests {
     use crate::load::sent::VersionRegistry;
 
     #[test]
-    fn only_faulted_gateways_are_excused() {
-        let record = |endpoint: &str, started| Record {
+    fn failure_is_tolerated_only_during_gateway_fault_or_outage() {
+        let failed_record = |endpoint: &str, start_us| Record {
             client: 1,
             endpoint: endpoint.to_owned(),
             key: "k".to_owned(),
             action: Action::Get,
-            began: started,
-            ended: started + 10,
+            began: start_us,
+            ended: start_us + 10,
             outcome: Outcome::Failed("no".to_owned()),
         };
         let injected_fault = |kind: FaultKind, victim: &str| InjectedFault {
@@ -223,8 +227,9 @@ mod tests {
             note: String::new(),
             happened: true,
         };
-        let is_violation =
-            |endpoint, started, fault| check(&[record(endpoint, started)], &[fault]).is_some();
+        let is_violation = |endpoint, start_us, fault| {
+            check(&[failed_record(endpoint, start_us)], &[fault]).is_some()
+        };
         assert!(!is_violation(
             "gateway-1 http",
             2_000_000,
@@ -250,11 +255,11 @@ mod tests {
             2_000_000,
             injected_fault(FaultKind::KillMany, "node-01")
         ));
-        let intruder = Record {
+        let exempt_client_record = Record {
             client: 2000,
-            ..record("gateway-1 http", 1)
+            ..failed_record("gateway-1 http", 1)
         };
-        assert!(check(&[intruder], &[]).is_none());
+        assert!(check(&[exempt_client_record], &[]).is_none());
     }
 
     #[tokio::test]
@@ -268,9 +273,9 @@ mod tests {
         let endpoint = Endpoint::open("gateway-1".to_owned(), &address, VersionRegistry::default())
             .await
             .unwrap();
-        let mut writer = Worker::new(FIRST_WRITER, endpoint, Journal::default(), 1);
+        let mut writer = Worker::new(FIRST_WRITER_ID, endpoint, Journal::default(), 1);
         let make_put = |writer: &mut Worker| writer.small_put_action(Condition::None);
-        let violation = retry_until(&mut writer, "hot/0", make_put, Instant::now())
+        let violation = retry_until_deadline(&mut writer, "hot/0", make_put, Instant::now())
             .await
             .unwrap_err();
         assert!(

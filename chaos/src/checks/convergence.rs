@@ -6,7 +6,7 @@
 
 use crate::checks::Violation;
 use crate::checks::replicas;
-use crate::cluster::{Cluster, META_REPLICAS};
+use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,16 +24,17 @@ use tenfour_types::limits::PARITY_SHARDS;
 use tenfour_types::{NodeId, StripeRow};
 use tokio::time::{Instant, sleep};
 
-/// Number of GC rounds after which a node has certainly scanned all its shards. Allows for one
-/// round that was already in progress and one that was not yet reported.
-const GC_ROUNDS_PER_FULL_SCAN: u64 = 3;
-/// Time after the last fault within which every stripe must be back to full width.
+/// Once a node's count of garbage collection passes has grown by this much, the node has certainly
+/// run one complete new pass. Of the three passes, one may already have been in progress, and one
+/// may have finished without being reported yet.
+const GC_PASSES_PER_FULL_SCAN: u64 = 3;
+/// Time after the last fault within which every stripe must have all 14 shards again.
 pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time after the last write within which garbage must be collected.
 const GC_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// A snapshot of the cluster map and all stripe rows.
+/// A snapshot of the cluster map and of every stripe's metadata entry (row).
 pub struct StripeTable {
     pub map: ClusterMap,
     pub rows: Vec<StripeRow>,
@@ -52,9 +53,10 @@ impl StripeTable {
 
 /// The result of waiting for a cluster to converge.
 pub struct Convergence {
-    /// The final stripe table, or the error from reading it.
+    /// The final stripe table, or the error that prevented reading it.
     pub table: Result<StripeTable>,
-    /// Time until every stripe was intact, or the reason for the timeout.
+    /// Time until every stripe was intact or, on timeout, an error that describes the remaining
+    /// damage.
     pub repair_result: Result<Duration>,
     /// The result of waiting for garbage collection; `Ok` if the wait was not requested.
     pub gc_result: Result<()>,
@@ -65,16 +67,16 @@ pub struct Convergence {
 impl Convergence {
     pub fn violations(&self) -> Vec<Violation> {
         let repair_error = self.repair_result.as_ref().err();
-        let repair_violation = repair_error.map(|reason| {
-            Violation::new("I5", format!("some stripes are still degraded {reason:#}"))
+        let repair_violation = repair_error.map(|error| {
+            Violation::new("I5", format!("some stripes are still degraded: {error:#}"))
         });
         let gc_error = self.gc_result.as_ref().err();
-        let gc_violation = gc_error.map(|reason| {
-            Violation::new("I6", format!("garbage is still not collected {reason:#}"))
+        let gc_violation = gc_error.map(|error| {
+            Violation::new("I6", format!("garbage has not been collected: {error:#}"))
         });
         let table_error = self.table.as_ref().err();
-        let table_violation = table_error.map(|reason| {
-            Violation::new("I7", format!("failed to read the stripe table: {reason:#}"))
+        let table_violation = table_error.map(|error| {
+            Violation::new("I7", format!("failed to read the stripe table: {error:#}"))
         });
         self.replica_mismatches
             .iter()
@@ -93,59 +95,60 @@ pub fn convergence_violation(error: &anyhow::Error) -> Violation {
 
 /// Polls `check_pending` until it returns `None`, and returns the elapsed time. On timeout, fails
 /// with the last reason that `check_pending` returned.
-async fn wait_while(
+async fn wait_while_pending(
     timeout: Duration,
     mut check_pending: impl AsyncFnMut() -> Result<Option<String>>,
 ) -> Result<Duration> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         let reason = match check_pending().await {
-            Ok(None) => return Ok(started.elapsed()),
+            Ok(None) => return Ok(started_at.elapsed()),
             Ok(Some(reason)) => reason,
             Err(error) => format!("{error:#}"),
         };
-        if started.elapsed() > timeout {
-            bail!("after {} s: {reason}", timeout.as_secs());
+        if started_at.elapsed() > timeout {
+            bail!("timed out after {} s: {reason}", timeout.as_secs());
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Waits until garbage is collected: no overwritten data is still retained for readers, and every
-/// node has then scanned all its shards.
+/// Waits until garbage is collected. First the metadata groups must release all overwritten data
+/// that they retain for readers. Then every node must scan all its shards.
 async fn wait_for_gc_completion(metadata: &Metadata) -> Result<Duration> {
-    let mut initial_rounds = BTreeMap::new();
-    wait_while(GC_TIMEOUT, async || {
+    let mut initial_pass_counts = BTreeMap::new();
+    wait_while_pending(GC_TIMEOUT, async || {
         let pending_reason = describe_pending_release(metadata).await?;
         if pending_reason.is_some() {
-            initial_rounds.clear();
+            initial_pass_counts.clear();
             return Ok(pending_reason);
         }
         Ok(describe_lagging_node(
-            &mut initial_rounds,
-            &gc_rounds(metadata).await?,
+            &mut initial_pass_counts,
+            &fetch_gc_pass_counts(metadata).await?,
         ))
     })
     .await
 }
 
-/// Describes a node that has not completed a full scan since its round count in `initial_rounds`,
-/// if there is one.
+/// Describes a node that has not yet completed a full garbage collection pass, or returns `None` if
+/// all have. `initial_pass_counts` holds each node's pass count from when the wait started.
 fn describe_lagging_node(
-    initial_rounds: &mut BTreeMap<NodeId, u64>,
-    current_rounds: &BTreeMap<NodeId, u64>,
+    initial_pass_counts: &mut BTreeMap<NodeId, u64>,
+    current_pass_counts: &BTreeMap<NodeId, u64>,
 ) -> Option<String> {
-    let describe_lag = |(node, rounds): (&NodeId, &u64)| {
-        let initial_rounds = initial_rounds.entry(*node).or_insert(*rounds);
+    let describe_lag = |(node_id, pass_count): (&NodeId, &u64)| {
+        let initial_count = initial_pass_counts.entry(*node_id).or_insert(*pass_count);
         // A restarted node counts from zero again.
-        *initial_rounds = *rounds.min(initial_rounds);
-        (*rounds < *initial_rounds + GC_ROUNDS_PER_FULL_SCAN)
-            .then(|| format!("{node} has not finished scanning its shards"))
+        *initial_count = *pass_count.min(initial_count);
+        (*pass_count < *initial_count + GC_PASSES_PER_FULL_SCAN).then(|| {
+            format!("node {node_id} has not finished a garbage collection pass over its shards")
+        })
     };
-    if current_rounds.is_empty() {
-        Some("no node has reported".to_owned())
+    if current_pass_counts.is_empty() {
+        Some("no node has reported its garbage collection progress".to_owned())
     } else {
-        current_rounds.iter().filter_map(describe_lag).last()
+        current_pass_counts.iter().filter_map(describe_lag).last()
     }
 }
 
@@ -154,14 +157,14 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
     for group in metadata.index_groups() {
         let response = metadata.query(group, IndexQuery::PendingRelease).await?;
         if let IndexResponse::PendingRelease(Some(PendingRelease {
-            replaced_at_index: replaced_at,
+            replaced_at_index: replaced_log_index,
             is_releasable: can_release,
         })) = response.response
         {
             let blocker = if can_release { "watermarks" } else { "readers" };
             let applied_index = response.applied;
             return Ok(Some(format!(
-                "{group} is holding data replaced at entry {replaced_at} for {blocker}, and is at entry \
+                "{group} has not released the data replaced at log index {replaced_log_index} (waiting for {blocker}); its applied index is \
                  {applied_index}"
             )));
         }
@@ -169,8 +172,8 @@ async fn describe_pending_release(metadata: &Metadata) -> Result<Option<String>>
     Ok(None)
 }
 
-/// Returns the number of GC rounds that each node has completed.
-async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
+/// Returns the number of garbage collection passes that each node has completed.
+async fn fetch_gc_pass_counts(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(status
             .gc
@@ -188,7 +191,7 @@ pub async fn wait_for_convergence(
     wait_for_gc: bool,
 ) -> Result<Convergence> {
     let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let convergence = converge(&gateway, META_REPLICAS as usize, timeout, wait_for_gc).await;
+    let convergence = converge(&gateway, META_REPLICA_COUNT as usize, timeout, wait_for_gc).await;
     gateway.shutdown().await;
     Ok(convergence)
 }
@@ -196,19 +199,20 @@ pub async fn wait_for_convergence(
 /// Waits until every stripe has all its shards intact on their home disks. Returns the elapsed time.
 pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
     let gateway = start_internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
-    let elapsed = wait_while(timeout, async || describe_pending_repair(&gateway).await).await;
+    let wait_result =
+        wait_while_pending(timeout, async || describe_pending_repair(&gateway).await).await;
     gateway.shutdown().await;
-    elapsed
+    wait_result
 }
 
 /// Waits until the stripe table can be read and the reachable nodes verify enough shards of each
 /// stripe. No cache is involved.
 pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
-    let section = cluster_section_of(&cluster.dir)?;
-    wait_while(timeout, async || {
+    let cluster_config = cluster_section_of(&cluster.dir)?;
+    wait_while_pending(timeout, async || {
         // Start a new gateway in each attempt, because gateway startup also needs the metadata
         // service and may fail.
-        let gateway = start_internal_gateway(&section, Fabric::Auto).await?;
+        let gateway = start_internal_gateway(&cluster_config, Fabric::Auto).await?;
         let stats =
             async { verify_widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
@@ -228,7 +232,8 @@ pub async fn converge(
     timeout: Duration,
     wait_for_gc: bool,
 ) -> Convergence {
-    let repair_result = wait_while(timeout, async || describe_pending_repair(gateway).await).await;
+    let repair_result =
+        wait_while_pending(timeout, async || describe_pending_repair(gateway).await).await;
     let gc_result = if wait_for_gc {
         wait_for_gc_completion(gateway.metadata()).await.map(drop)
     } else {
@@ -246,16 +251,16 @@ pub async fn converge(
 /// Describes the outstanding repair work, if there is any.
 async fn describe_pending_repair(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
-    let (full_groups, total_groups) = (map.groups_at_full_width(), map.groups.len());
-    if full_groups < total_groups {
+    let (healthy_group_count, total_group_count) = (map.groups_at_full_width(), map.groups.len());
+    if healthy_group_count < total_group_count {
         return Ok(Some(format!(
-            "{full_groups} of {total_groups} placement groups are at full width"
+            "only {healthy_group_count} of {total_group_count} placement groups have all 14 disks available"
         )));
     }
     let misplaced_count = rows.iter().filter(|row| !row.overrides.is_empty()).count();
     if misplaced_count > 0 {
         return Ok(Some(format!(
-            "{misplaced_count} stripes have misplaced shards"
+            "{misplaced_count} stripes have shards that are not on their assigned disks"
         )));
     }
     let widths = verify_widths(gateway, &rows).await?;

@@ -1,8 +1,8 @@
 //! Compares the disks with the metadata after all processes have stopped: every live stripe must
 //! have its 14 shards (I5), and no other shard may take up space (I6).
 //!
-//! Segment files are scanned in full, following `docs/ON_DISK.md`. Indexes are ignored, so state
-//! that exists only in an index does not count.
+//! Segment files are scanned in full, according to the format in `docs/ON_DISK.md`. The nodes'
+//! indexes are ignored, so state that exists only in an index does not count.
 
 use crate::checks::Violation;
 use crate::checks::convergence::StripeTable;
@@ -21,7 +21,7 @@ use tenfour_types::record::{ShardHeader, Stamp, header_bytes};
 /// Alignment of records and segments.
 const BLOCK_BYTES: usize = 4096;
 /// Maximum number of missing or damaged shards that are reported individually.
-const REPORTED_MAX: usize = 8;
+const REPORTED_PROBLEMS_MAX: usize = 8;
 
 /// A copy of a shard on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +40,7 @@ pub struct DiskReport {
     pub stripe_count: usize,
     /// Number of stripes with all their shards intact on the expected disks.
     pub intact_stripes: usize,
-    /// Shard copies that the metadata does not reference.
+    /// Number of shard copies that the metadata does not reference.
     pub orphan_count: usize,
     pub orphan_bytes: u64,
     /// Total size of all shard copies.
@@ -49,14 +49,14 @@ pub struct DiskReport {
     pub shard_problems: Vec<String>,
 }
 
-/// Compares the disks of the cluster in `dir` with `table`, and returns the report and its
-/// violations. An unreadable disk is a violation too.
+/// Compares the disks of the cluster in `cluster_dir` with the stripe table, and returns the report
+/// and its violations. An unreadable disk is a violation too.
 pub fn check(
-    dir: &Path,
+    cluster_dir: &Path,
     table: &StripeTable,
     forbid_orphans: bool,
 ) -> (DiskReport, Vec<Violation>) {
-    match compare_disks(dir, table) {
+    match compare_disks(cluster_dir, table) {
         Ok(report) => {
             let violations = report.violations(forbid_orphans);
             (report, violations)
@@ -68,11 +68,11 @@ pub fn check(
     }
 }
 
-/// Reads all disks of the cluster in `dir`, and compares them with `table`.
-pub fn compare_disks(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
+/// Reads all disks of the cluster in `cluster_dir`, and compares them with `table`.
+pub fn compare_disks(cluster_dir: &Path, table: &StripeTable) -> Result<DiskReport> {
     let mut copies_by_disk: BTreeMap<DiskId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
     std::thread::scope(|scope| {
-        let readers: Vec<_> = disk_dirs(dir)?
+        let readers: Vec<_> = disk_dirs(cluster_dir)?
             .into_iter()
             .filter_map(|dir| Some((read_superblock_in(&dir).ok()??, dir)))
             .map(|(superblock, dir)| {
@@ -152,9 +152,9 @@ fn evaluate(
                 }
                 Some(Some(_)) => "is damaged",
                 Some(None) => "is missing",
-                None => "has no disk",
+                None => "cannot be checked, because that disk was not found",
             };
-            if report.shard_problems.len() < REPORTED_MAX {
+            if report.shard_problems.len() < REPORTED_PROBLEMS_MAX {
                 report.shard_problems.push(format!(
                     "shard {} of stripe {:?} on {disk_id} {problem}",
                     index.get(),
@@ -164,9 +164,10 @@ fn evaluate(
         }
         report.intact_stripes += usize::from(intact_shards == row.shape().total_shards());
     }
-    // A lost disk gets no more writes, not even tombstones, so its leftover shards are not orphans.
+    // A disk that is marked as lost gets no more writes, not even tombstones, so its leftover
+    // shards do not count as orphans.
     copies_by_disk.retain(|disk_id, _| !table.map.is_lost(*disk_id));
-    // Metadata backups have no stripe rows, and are not orphans.
+    // Shards of metadata backups have no stripe rows, but do not count as orphans.
     let orphans = copies_by_disk
         .values()
         .flatten()
@@ -179,14 +180,14 @@ fn evaluate(
 }
 
 impl fmt::Display for DiskReport {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let to_mib = |bytes: u64| bytes >> 20;
         let (stripes, intact_count, orphans) =
             (self.stripe_count, self.intact_stripes, self.orphan_count);
         let (total_mib, orphaned_mib) = (to_mib(self.total_bytes), to_mib(self.orphan_bytes));
         write!(
-            out,
-            "on disk: {intact_count} of {stripes} stripes intact; {orphans} orphaned shards, \
+            formatter,
+            "on disk: {intact_count} of {stripes} stripes intact; {orphans} orphaned shards occupy \
              {orphaned_mib} of {total_mib} MiB"
         )
     }
@@ -256,14 +257,16 @@ fn read_disk_shards(dir: &Path, superblock: &Superblock) -> Result<HashMap<Shard
     Ok(copies)
 }
 
-/// Collects a segment's events by sequence number. Skips records with a damaged header, as nodes
-/// do: they cannot be found, and their space is freed with the segment.
+/// Adds a segment's entries to `events`, keyed by sequence number. Skips records with a damaged
+/// header, as a node does. A node can no longer find such a record, and its space is freed when the
+/// segment is.
 fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u64, SegmentEvent>) {
     let headers = [0, BLOCK_BYTES]
         .into_iter()
         .filter_map(|offset| SegmentHeader::from_bytes(segment.get(offset..)?));
-    let own_headers = headers.filter(|header| header.disk_generation == superblock.generation);
-    let Some(header) = own_headers.max_by_key(|header| header.order) else {
+    let current_generation_headers =
+        headers.filter(|header| header.disk_generation == superblock.generation);
+    let Some(header) = current_generation_headers.max_by_key(|header| header.order) else {
         return;
     };
     let (mut next_offset, mut last_sequence) = (
@@ -288,19 +291,19 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
         }
         let event = if let Some(tombstones) = decode_tombstones(record) {
             SegmentEvent::Tombstoned(tombstones)
-        } else if let Ok(shard) = ShardHeader::read(record, crc64)
-            && shard.read_table(record).is_ok()
+        } else if let Ok(shard_header) = ShardHeader::read(record, crc64)
+            && shard_header.read_table(record).is_ok()
         {
             let copy = ShardCopy {
                 generation: header.generation_id,
                 sequence: stamp.sequence,
-                record_bytes: shard.record_bytes(),
-                is_intact: is_intact(&shard, record),
+                record_bytes: shard_header.record_bytes(),
+                is_intact: is_intact(&shard_header, record),
             };
             if copy.is_intact {
                 next_offset = offset + copy.record_bytes;
             }
-            SegmentEvent::Stored(ShardKey::from(&shard), copy)
+            SegmentEvent::Stored(ShardKey::from(&shard_header), copy)
         } else {
             continue;
         };
@@ -309,11 +312,11 @@ fn read_segment(segment: &[u8], superblock: &Superblock, events: &mut BTreeMap<u
     }
 }
 
-fn is_intact(shard: &ShardHeader, record: &[u8]) -> bool {
-    let payload_len = shard.payload_bytes as usize;
+fn is_intact(shard_header: &ShardHeader, record: &[u8]) -> bool {
+    let payload_len = shard_header.payload_bytes as usize;
     let payload_start = header_bytes(payload_len);
     match (
-        shard.read_table(record),
+        shard_header.read_table(record),
         record.get(payload_start..payload_start + payload_len),
     ) {
         (Ok(checksums), Some(payload)) => verify_blocks(payload, 0, &checksums).is_ok(),

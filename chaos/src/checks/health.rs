@@ -1,17 +1,20 @@
-//! Checks the health model (I13): it never overstates how many losses the cluster survives, and is
-//! never `ok` while all writes fail.
+//! Checks the health model, from which `tenfour status` reports (invariant I13). The model must
+//! never overstate how many losses the cluster survives, and must never be `ok` while all writes
+//! fail.
 //!
-//! [`watch`] samples the model during the faults. Each sample includes an independent upper bound,
-//! computed from the stripe table and from the processes that `/proc` shows as dead or stopped.
-//! [`check`] compares the model with the bound. Slowness can only make the model more pessimistic
-//! and the bound more generous, so a loaded machine raises no false alarm.
-//! [`verify_claimed_tolerance`] then stops as many processes as the model claims the cluster can
-//! tolerate.
+//! [`watch`] samples the model during the faults. Each sample includes an independent upper bound
+//! on the fault tolerance. The bound is computed from the stripe table and from the processes that
+//! `/proc` shows as dead or stopped. [`check`] compares the model with that bound. A heavily loaded
+//! machine causes no false alarms, because delays can only lower the model's figure and raise the
+//! bound.
+//!
+//! After the run, [`verify_claimed_tolerance`] stops as many processes as the model claims the
+//! cluster can tolerate.
 
 use crate::checks::Violation;
 use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
 use crate::checks::convergence::{self, StripeTable};
-use crate::cluster::{Cluster, META_REPLICAS};
+use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use crate::faults::InjectedFault;
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::workload::Journal;
@@ -31,11 +34,11 @@ use tenfour_types::{DiskId, NodeId, Shape, StripeRow};
 use tokio::time::{Instant, sleep};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Number of consecutive overstating samples that count as a violation. A single sample can be
-/// wrong because of a heartbeat that was in flight when its node died.
-const CONSECUTIVE_SAMPLES: usize = 3;
-/// Minimum time, in µs, for which all writes must fail to count as an outage. Gateways need a
-/// moment to reconnect after a fault.
+/// Number of consecutive samples that must overstate the fault tolerance to count as a violation. A
+/// single sample can be wrong if a heartbeat was in flight when its node died.
+const OVERSTATED_SAMPLES_MIN: usize = 3;
+/// All writes must fail for at least this long to count as an outage, since gateways need a moment
+/// to reconnect after a fault.
 const MIN_OUTAGE_US: u64 = 10_000_000;
 
 /// Number of additional failures of each kind that the cluster can tolerate; `None` if too many
@@ -48,16 +51,16 @@ pub struct FailureTolerance {
 }
 
 impl FailureTolerance {
-    /// No tolerance for any kind of failure.
+    /// Too many failures of every kind have already occurred.
     pub const NONE: Self = Self {
         nodes: None,
         disks: None,
         replicas: None,
     };
 
-    fn claimed_by(health: &Health) -> Self {
-        // Ignore the tolerance after an incomplete scan, because the model then reports that it may
-        // be too high.
+    fn from_health(health: &Health) -> Self {
+        // Ignore the tolerance if the model's scan of the stripes was incomplete, because the model
+        // then warns that the figure may be too high.
         let tolerance = health.tolerance.filter(|_| health.stripes.is_complete);
         let (nodes, disks) = tolerance
             .map(|tolerance| (tolerance.nodes, tolerance.disks))
@@ -69,18 +72,18 @@ impl FailureTolerance {
         }
     }
 
-    /// Computes an upper bound for these stripes while the named processes are down. Shares no code
-    /// with the health model.
+    /// Computes an upper bound on the fault tolerance of the stripes in `rows` while
+    /// `down_processes` are down. Deliberately shares no code with the health model.
     pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
         down_processes: &BTreeSet<String>,
     ) -> Self {
-        let replicas_down = down_processes
+        let down_replica_count = down_processes
             .iter()
             .filter(|name| name.starts_with("meta-"))
             .count();
-        let tolerated_replicas = (META_REPLICAS as usize / 2).checked_sub(replicas_down);
+        let tolerated_replicas = (META_REPLICA_COUNT as usize / 2).checked_sub(down_replica_count);
         let parse_node_id = |name: &String| Some(NodeId(name.strip_prefix("node-")?.parse().ok()?));
         let nodes_down: BTreeSet<NodeId> =
             down_processes.iter().filter_map(parse_node_id).collect();
@@ -134,10 +137,10 @@ fn tolerated_losses<D: Ord>(
             *shards_per_domain.entry(domain_of(only_copy)).or_default() += 1;
         }
     }
-    let mut shards_per_domain: Vec<usize> = shards_per_domain.into_values().collect();
-    shards_per_domain.sort_unstable();
+    let mut sorted_shard_counts: Vec<usize> = shards_per_domain.into_values().collect();
+    sorted_shard_counts.sort_unstable();
     let shards_remaining_after = |losses| {
-        copies_per_shard.len() - shards_per_domain.iter().rev().take(losses).sum::<usize>()
+        copies_per_shard.len() - sorted_shard_counts.iter().rev().take(losses).sum::<usize>()
     };
     (0..=PARITY_SHARDS)
         .take_while(|losses| shards_remaining_after(*losses) >= shape.data_shards())
@@ -151,11 +154,11 @@ pub struct Sample {
     pub started_us: u64,
     /// When the query ended, in µs.
     pub ended_us: u64,
-    /// Whether the state was `ok`.
+    /// Whether the reported health state was `ok`.
     pub is_ok: bool,
-    /// The losses that the model claimed to tolerate.
+    /// The fault tolerance that the model reported.
     pub claimed_tolerance: FailureTolerance,
-    /// An upper bound that held throughout the query.
+    /// An upper bound on the actual fault tolerance, valid throughout the query.
     pub upper_bound: FailureTolerance,
 }
 
@@ -169,39 +172,39 @@ pub async fn watch(
     let mut samples = Vec::new();
     let mut earlier_table = StripeTable::read(metadata).await.ok();
     while Instant::now() < deadline {
-        let (started, down_before) = (journal.now_us(), down_processes(cluster));
+        let (query_start_us, down_before_query) = (journal.now_us(), down_processes(cluster));
         let health = Health::collect(metadata, TimeBudget::for_check())
             .await
             .ok();
-        let (ended, down_after) = (journal.now_us(), down_processes(cluster));
+        let (query_end_us, down_after_query) = (journal.now_us(), down_processes(cluster));
         let later_table = StripeTable::read(metadata).await.ok();
-        let down_throughout = down_before
-            .intersection(&down_after)
+        let processes_down_throughout = down_before_query
+            .intersection(&down_after_query)
             .map(|(name, _)| name.clone())
             .collect();
         let bound = match (&earlier_table, &later_table) {
             (Some(earlier_table), Some(later_table)) => FailureTolerance::upper_bound(
                 &earlier_table.map,
                 unchanged_stripes(earlier_table, later_table),
-                &down_throughout,
+                &processes_down_throughout,
             ),
             _ => FailureTolerance::upper_bound(
                 &ClusterMap::default(),
                 std::iter::empty(),
-                &down_throughout,
+                &processes_down_throughout,
             ),
         };
         let is_ok = health
             .as_ref()
             .is_some_and(|health| Verdict::new(health).state == State::Ok);
-        let claimed = health
+        let reported_tolerance = health
             .as_ref()
-            .map_or(FailureTolerance::NONE, FailureTolerance::claimed_by);
+            .map_or(FailureTolerance::NONE, FailureTolerance::from_health);
         samples.push(Sample {
-            started_us: started,
-            ended_us: ended,
+            started_us: query_start_us,
+            ended_us: query_end_us,
             is_ok,
-            claimed_tolerance: claimed,
+            claimed_tolerance: reported_tolerance,
             upper_bound: bound,
         });
         earlier_table = later_table;
@@ -218,7 +221,7 @@ fn unchanged_stripes<'a>(
     earlier_table.rows.iter().filter(move |row| {
         let later_row = later_table
             .rows
-            .binary_search_by_key(&row.id, |other| other.id)
+            .binary_search_by_key(&row.id, |candidate| candidate.id)
             .ok()
             .map(|index| &later_table.rows[index]);
         later_row.is_some_and(|later_row| {
@@ -229,8 +232,8 @@ fn unchanged_stripes<'a>(
     })
 }
 
-/// Returns the dead or stopped processes. Each stopped process is paired with its context switch
-/// counts, which reveal whether it ran between two samples.
+/// Returns the names of the dead or stopped processes. A stopped process is paired with its context
+/// switch counts, so that comparing two results reveals whether the process ran in between.
 fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
     let pids = cluster.pids();
     let entry_if_down = |name: &String| {
@@ -253,38 +256,38 @@ fn down_processes(cluster: &Cluster) -> BTreeSet<(String, String)> {
         .collect()
 }
 
-/// Reports the first time the model overstated the tolerance, and the first outage during which the
-/// model was `ok`.
+/// Reports the first time that the model overstated the fault tolerance, and the first write outage
+/// during which the model reported `ok`.
 pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
-    let overstates = |window: &&[Sample]| {
+    let is_overstated_throughout = |window: &&[Sample]| {
         window
             .iter()
             .all(|sample| sample.claimed_tolerance.exceeds(sample.upper_bound))
     };
     let overstatement = samples
-        .windows(CONSECUTIVE_SAMPLES)
-        .find(overstates)
+        .windows(OVERSTATED_SAMPLES_MIN)
+        .find(is_overstated_throughout)
         .map(|window| {
             let Sample {
-                started_us: started,
-                claimed_tolerance: claimed,
+                started_us: first_start_us,
+                claimed_tolerance,
                 upper_bound: bound,
                 ..
             } = &window[0];
             let text = format!(
-                "the health model claimed {claimed:?}, but at most {bound:?} could be lost"
+                "the reported fault tolerance {claimed_tolerance:?} exceeds the upper bound on the actual tolerance {bound:?}"
             );
             Violation {
                 invariant: "I13",
                 text,
-                at: *started,
+                at: *first_start_us,
             }
         });
     let mut healthy_periods = samples.split(|sample| !sample.is_ok);
-    let outage = healthy_periods.find_map(|window| {
+    let outage = healthy_periods.find_map(|healthy_samples| {
         find_outage(
-            window.first()?.ended_us,
-            window.last()?.started_us,
+            healthy_samples.first()?.ended_us,
+            healthy_samples.last()?.started_us,
             history,
             faults,
         )
@@ -323,7 +326,7 @@ fn find_outage(
             let (first_failure, last_failure) = (failed_puts.first()?, failed_puts.last()?);
             let duration_us = last_failure.began.saturating_sub(first_failure.ended);
             let text = format!(
-                "the health model was ok while all {} PUTs in {} s failed; the first: {:?}",
+                "the cluster's health was reported as ok while all {} PUTs in {} s failed; the first failure was {:?}",
                 failed_puts.len(),
                 duration_us / 1_000_000,
                 first_failure.outcome
@@ -347,10 +350,10 @@ pub async fn verify_claimed_tolerance(
     let (node_count, replica_count) = wait_for_claimed_tolerance(metadata).await?;
     let (pids, mut random) = (cluster.pids(), StdRng::seed_from_u64(seed ^ 0xd211));
     let mut victims = Vec::new();
-    for (role, count) in [("node-", node_count), ("meta-", replica_count)] {
+    for (name_prefix, count) in [("node-", node_count), ("meta-", replica_count)] {
         victims.extend(
             pids.iter()
-                .filter(|(name, _)| name.starts_with(role))
+                .filter(|(name, _)| name.starts_with(name_prefix))
                 .sample(&mut random, count),
         );
     }
@@ -362,14 +365,16 @@ pub async fn verify_claimed_tolerance(
     let stopped_count = signal_all(Signal::STOP);
     let read_result = convergence::wait_until_readable(cluster, RECOVERY_TIMEOUT).await;
     signal_all(Signal::CONT);
-    let names: Vec<String> = victims.iter().map(|(name, _)| (*name).clone()).collect();
+    let victim_names: Vec<String> = victims.iter().map(|(name, _)| (*name).clone()).collect();
     if stopped_count < node_count + replica_count {
-        bail!("only {stopped_count} processes of {names:?} could be stopped");
+        bail!(
+            "failed to stop all of the processes {victim_names:?}: only {stopped_count} were stopped"
+        );
     }
     read_result.with_context(|| {
-        format!("the health model allowed the loss of {names:?}, but data was unreadable")
+        format!("data was unreadable with {victim_names:?} stopped, although that is within the reported fault tolerance")
     })?;
-    Ok(names)
+    Ok(victim_names)
 }
 
 /// Waits until the model reports a tolerance for both nodes and metadata replicas, and returns the
@@ -379,15 +384,17 @@ async fn wait_for_claimed_tolerance(metadata: &Metadata) -> Result<(usize, usize
     loop {
         let claimed_tolerance = Health::collect(metadata, TimeBudget::for_check())
             .await
-            .map(|health| FailureTolerance::claimed_by(&health));
+            .map(|health| FailureTolerance::from_health(&health));
         match claimed_tolerance {
             Ok(FailureTolerance {
                 nodes: Some(nodes),
                 replicas: Some(replicas),
                 ..
             }) => return Ok((nodes, replicas)),
-            other if Instant::now() > deadline => {
-                bail!("all stripes are intact, but the health model reports {other:?}")
+            last_result if Instant::now() > deadline => {
+                bail!(
+                    "all stripes are intact, but the health model still reports no fault tolerance: {last_result:?}"
+                )
             }
             _ => sleep(SAMPLE_INTERVAL).await,
         }

@@ -1,9 +1,9 @@
-//! Misbehaving clients ("intruders"). Requests with a wrong secret or an expired URL must be
-//! rejected by every gateway (I10). Uploads that are aborted mid-body, or trickled a byte at a time
-//! and never finished, must never become visible (I4).
+//! Misbehaving clients ("intruders"), which check two invariants. Requests with a wrong secret or
+//! an expired URL must be rejected by every gateway (I10). An unfinished upload must never become
+//! visible (I4), whether it is aborted mid-body or trickled a byte at a time.
 //!
-//! Each client talks to one gateway over plain HTTP, alongside the load and under the same faults.
-//! An unreachable gateway is not a violation.
+//! Each intruder talks to one gateway over plain HTTP, at the same time as the regular load and
+//! under the same faults. An unreachable gateway is not a violation.
 
 use crate::checks::Violation;
 use crate::cluster::KEYS;
@@ -23,17 +23,16 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Range of pauses between an intruder's requests.
-const PAUSE_MS: std::ops::Range<u64> = 100..600;
-/// Delay before using a presigned URL that is valid for one second.
+const PAUSE_RANGE_MS: std::ops::Range<u64> = 100..600;
+/// Delay after which a presigned URL that is valid for one second has expired.
 const URL_EXPIRY_DELAY: Duration = Duration::from_millis(2500);
-/// Request timeout.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum declared size of an aborted upload.
-const BYTES_MAX: u64 = 3 << 20;
+const ABORTED_UPLOAD_BYTES_MAX: u64 = 3 << 20;
 /// Maximum number of bytes trickled one at a time, and the pause after each.
-const TRICKLE: (u32, Duration) = (6, Duration::from_secs(1));
-/// Client number of the first intruder.
-const FIRST_CLIENT: u16 = 2000;
+const TRICKLE_BYTES_AND_PAUSE: (u32, Duration) = (6, Duration::from_secs(1));
+/// Client id of the first intruder.
+const FIRST_INTRUDER_ID: u16 = 2000;
 
 #[derive(Clone, Debug, Default)]
 pub struct IntruderReport {
@@ -70,17 +69,17 @@ impl Intruder {
         number: u16,
         address: &str,
         journal: Journal,
-        versions: VersionRegistry,
+        version_registry: VersionRegistry,
         seed: u64,
     ) -> Result<Self> {
         let bucket = Bucket::new(address.parse()?, UrlStyle::Path, BUCKET, "us-east-1")?;
-        let client_id = FIRST_CLIENT + number;
+        let client_id = FIRST_INTRUDER_ID + number;
         let random = StdRng::seed_from_u64(seed ^ u64::from(client_id) << 40);
         Ok(Self {
             client_id,
             bucket,
             journal,
-            versions,
+            versions: version_registry,
             random,
             sequence: 0,
             report: IntruderReport::default(),
@@ -101,7 +100,10 @@ impl Intruder {
                         .await;
                 }
             }
-            sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
+            sleep(Duration::from_millis(
+                self.random.random_range(PAUSE_RANGE_MS),
+            ))
+            .await;
         }
         self.report
     }
@@ -111,9 +113,9 @@ impl Intruder {
     }
 
     /// Sends a request with an invalid presigned URL, and checks that it is rejected.
-    async fn send_unauthorized(&mut self, description: &str, secret: &str, delay: Duration) {
+    async fn send_unauthorized(&mut self, description: &str, secret: &str, send_delay: Duration) {
         let (key, credentials) = (self.random_key(), Credentials::new(KEYS.0, secret));
-        let validity = Duration::from_secs(if delay.is_zero() { 60 } else { 1 });
+        let validity = Duration::from_secs(if send_delay.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"]
             .choose(&mut self.random)
             .unwrap_or(&"GET");
@@ -131,7 +133,7 @@ impl Intruder {
                 .delete_object(Some(&credentials), &key)
                 .sign(validity),
         };
-        sleep(delay).await;
+        sleep(send_delay).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
         let request = async {
             let mut stream = send_request_head(method, url.as_str(), body.len() as u64).await?;
@@ -142,12 +144,14 @@ impl Intruder {
             // A 404 is a violation too: an unauthorized client must not learn whether the object
             // exists.
             Ok(Ok(status)) if status < 400 || status == 404 => {
-                let text = format!("{method} {key} {description} returned status {status}");
-                let at = self.journal.now_us();
+                let text = format!(
+                    "{method} {key} {description} should have been denied, but returned status {status}"
+                );
+                let violation_time_us = self.journal.now_us();
                 self.report.violations.push(Violation {
                     invariant: "I10",
                     text,
-                    at,
+                    at: violation_time_us,
                 });
             }
             Ok(Ok(403)) => self.report.rejected_requests += 1,
@@ -158,7 +162,10 @@ impl Intruder {
     /// Starts a PUT, and disconnects before the body is complete. The object must never appear.
     async fn abort_upload(&mut self) {
         self.sequence += 1;
-        let (key, object_size) = (self.random_key(), self.random.random_range(1000..BYTES_MAX));
+        let (key, object_size) = (
+            self.random_key(),
+            self.random.random_range(1000..ABORTED_UPLOAD_BYTES_MAX),
+        );
         let value = Value::new(self.client_id, self.sequence, object_size);
         self.versions.add(&key, value, value.etag());
         let url = self
@@ -168,11 +175,11 @@ impl Intruder {
         let content = value.pattern().to_bytes();
         let prefix_len = self.random.random_range(0..content.len());
         let trickled_bytes = if self.random.random_ratio(1, 4) {
-            TRICKLE.0
+            TRICKLE_BYTES_AND_PAUSE.0
         } else {
             0
         };
-        let started = self.journal.now_us();
+        let start_us = self.journal.now_us();
         let request = async {
             let mut stream = send_request_head("PUT", url.as_str(), object_size).await?;
             stream
@@ -186,7 +193,7 @@ impl Intruder {
                 .take(trickled_bytes as usize)
             {
                 stream.write_all(&[*byte]).await?;
-                sleep(TRICKLE.1).await;
+                sleep(TRICKLE_BYTES_AND_PAUSE.1).await;
             }
             anyhow::Ok(())
         };
@@ -201,7 +208,7 @@ impl Intruder {
                 condition: Condition::None,
                 parts: false,
             },
-            began: started,
+            began: start_us,
             ended: self.journal.now_us(),
             outcome: Outcome::Failed("aborted".to_owned()),
         });
@@ -213,7 +220,7 @@ async fn send_request_head(method: &str, url: &str, content_length: u64) -> Resu
     let (host, path) = url
         .strip_prefix("http://")
         .and_then(|rest| rest.split_once('/'))
-        .context("not an HTTP URL")?;
+        .context("the presigned URL is not a plain HTTP URL")?;
     let mut stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
     let head = format!(
@@ -226,11 +233,12 @@ async fn send_request_head(method: &str, url: &str, content_length: u64) -> Resu
 
 /// Reads the response's status code.
 async fn read_status(stream: &mut TcpStream) -> Result<u16> {
-    let mut line = [0; 12];
-    stream.read_exact(&mut line).await?;
-    let text = line
+    let mut status_line_prefix = [0; 12];
+    stream.read_exact(&mut status_line_prefix).await?;
+    let status_digits = status_line_prefix
         .get(9..)
         .and_then(|digits| std::str::from_utf8(digits).ok());
-    text.and_then(|digits| digits.parse().ok())
-        .context("malformed HTTP response")
+    status_digits
+        .and_then(|digits| digits.parse().ok())
+        .context("the gateway's response has no valid HTTP status line")
 }

@@ -1,10 +1,15 @@
 //! Checks listings key by key against the history of writes.
 //!
-//! Only definite errors are reported. A key must be listed if its PUT was acknowledged before the
-//! listing started and no DELETE can have followed it. It must not be listed if its DELETE was
-//! acknowledged and no PUT can have followed it. A listed version must have been stored under that
-//! key, and not definitely replaced before the listing started. Concurrent operations, and those
-//! with an unknown outcome, allow either result.
+//! Only definite errors are reported:
+//!
+//! - A key must be listed if its PUT was acknowledged before the listing started, and no DELETE can
+//!   have followed that PUT.
+//! - A key must not be listed if its DELETE was acknowledged, and no PUT can have followed that
+//!   DELETE.
+//! - A listed version must have been stored under that key, and not definitely replaced before the
+//!   listing started.
+//!
+//! Concurrent operations, and those with an unknown outcome, allow either result.
 
 use crate::checks::versions::{
     is_ineffective_removal, is_removed, latest_effect_time, may_be_removed,
@@ -18,7 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// record.
 pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    for record in history.iter().filter(|record| may_have_happened(record)) {
+    for record in history
+        .iter()
+        .filter(|record| is_possibly_applied_write(record))
+    {
         writes_by_key.entry(&record.key).or_default().push(record);
     }
     let mut problems = Vec::new();
@@ -40,8 +48,8 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
         for key in keys {
             let writes = writes_by_key.get(key).map_or(&[][..], Vec::as_slice);
             let problem = match listed_versions.get(key) {
-                None => check_missing(writes, listing),
-                Some(value) => check_listed(writes, listing, *value),
+                None => check_unlisted_key(writes, listing),
+                Some(value) => check_listed_key(writes, listing, *value),
             };
             problems.extend(problem.map(|problem| (format!("{key}: {problem}"), listing.clone())));
         }
@@ -49,38 +57,41 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
     problems
 }
 
-fn may_have_happened(record: &Record) -> bool {
-    let is_possible = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
-    record.action.is_write() && is_possible && !is_ineffective_removal(record)
+fn is_possibly_applied_write(record: &Record) -> bool {
+    let may_have_succeeded = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
+    record.action.is_write() && may_have_succeeded && !is_ineffective_removal(record)
 }
 
 /// Returns an error description if a key that the listing omits should have been listed.
-fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
-    let is_retained = |put: &&&Record| match put.action {
+fn check_unlisted_key(writes: &[&Record], listing: &Record) -> Option<String> {
+    let is_stored_before_listing_and_not_removed = |put: &&&Record| match put.action {
         Action::Put { value, .. } => {
             latest_effect_time(put) < listing.began && !may_be_removed(writes, value, listing)
         }
         _ => false,
     };
-    let put = writes
+    let latest_put = writes
         .iter()
-        .filter(is_retained)
+        .filter(is_stored_before_listing_and_not_removed)
         .max_by_key(|put| put.began)?;
-    let may_hide = |write: &&Record| match write.action {
+    let may_hide_put = |write: &&Record| match write.action {
         Action::Delete => true,
-        Action::Expire(value) => put.action.added_version() == Some(value),
+        Action::Expire(value) => latest_put.action.added_version() == Some(value),
         Action::Mark(marker) => !is_removed(writes, marker, listing),
         _ => false,
     };
     let may_be_deleted = writes.iter().any(|write| {
-        may_hide(write) && latest_effect_time(write) >= put.began && write.began <= listing.ended
+        may_hide_put(write)
+            && latest_effect_time(write) >= latest_put.began
+            && write.began <= listing.ended
     });
-    (!may_be_deleted)
-        .then(|| "is missing, although it was stored earlier and not deleted".to_owned())
+    (!may_be_deleted).then(|| {
+        "is missing from the listing, although it was stored earlier and not deleted".to_owned()
+    })
 }
 
 /// Returns an error description if a listed version should not have been listed.
-fn check_listed(writes: &[&Record], listing: &Record, listed_version: Value) -> Option<String> {
+fn check_listed_key(writes: &[&Record], listing: &Record, listed_version: Value) -> Option<String> {
     let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed_version);
     let Some(put) = writes
         .iter()
@@ -92,7 +103,7 @@ fn check_listed(writes: &[&Record], listing: &Record, listed_version: Value) -> 
     if is_removed(writes, listed_version, listing) {
         return Some("is listed with a version that had been removed".to_owned());
     }
-    let supersedes = |write: &Record| match write.action.added_version() {
+    let supersedes_put = |write: &Record| match write.action.added_version() {
         Some(version) => !may_be_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
@@ -101,11 +112,13 @@ fn check_listed(writes: &[&Record], listing: &Record, listed_version: Value) -> 
     };
     let superseding_write = writes
         .iter()
-        .find(|write| is_between_put_and_listing(write) && supersedes(write))?;
-    let change = if matches!(superseding_write.action, Action::Put { .. }) {
+        .find(|write| is_between_put_and_listing(write) && supersedes_put(write))?;
+    let change_verb = if matches!(superseding_write.action, Action::Put { .. }) {
         "replaced"
     } else {
         "deleted"
     };
-    Some(format!("is listed with a version that had been {change}"))
+    Some(format!(
+        "is listed with a version that had been {change_verb}"
+    ))
 }

@@ -1,4 +1,5 @@
-//! The invariant checkers. `check` runs those that need only the operation history.
+//! The invariant checkers. The function `check` runs the checkers that need only the operation
+//! history.
 
 pub mod availability;
 pub mod convergence;
@@ -37,7 +38,8 @@ impl Violation {
     }
 }
 
-/// Returns all violations in a history. A check that could not be decided counts as a violation.
+/// Returns all violations in a history. If the linearizability search gives up on a key, that also
+/// counts as a violation.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for record in history {
@@ -82,16 +84,19 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Converts the linearizability verdict for an object or version into a violation, unless it
-/// passed.
+/// Converts the linearizability verdict for an object or version into a violation. Returns `None`
+/// if the history is linearizable.
 fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
     let (reason, record) = match verdict {
         Verdict::Linearizable => return None,
-        Verdict::Violation(record) => ("not linearizable at", record),
-        Verdict::Undecided(record) => ("too many possible orders; the search stopped at", record),
+        Verdict::Violation(record) => ("the history is not linearizable at", record),
+        Verdict::Undecided(record) => (
+            "the linearizability check found too many possible orders and gave up at",
+            record,
+        ),
     };
     let text = format!(
-        "{subject}: {reason} {} of client {} through {}, {:?}",
+        "{subject}: {reason} {} of client {} through {}, with outcome {:?}",
         record.action.kind(),
         record.client,
         record.endpoint,

@@ -1,8 +1,9 @@
 //! Checks that granting or revoking a permission takes effect on all gateways as soon as the change
 //! is acknowledged (I12).
 //!
-//! A request is checked against every permission state that it may have seen: the last state
-//! acknowledged before the request started, and any state requested before it ended.
+//! A request is checked against every permission state that it may have seen. These are the last
+//! state acknowledged before the request started, and any later state that was requested before the
+//! request ended.
 
 use crate::checks::Violation;
 use crate::load::history::{Action, Outcome, Record};
@@ -40,8 +41,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 fn check_requests(mut changes: Vec<&Record>, requests: &[&Record]) -> Vec<Violation> {
     changes.sort_by_key(|change| change.began);
     let is_acknowledged = |change: &&Record| change.outcome == Outcome::Done;
-    // A change with an unknown outcome may take effect at any later time, or never, so the
-    // permission state after it cannot be determined.
+    // Ignore everything after the first change with an unknown outcome. That change may take effect
+    // at any later time, or never, so the permission state after it cannot be determined.
     let acknowledged_count = changes
         .iter()
         .take_while(|change| is_acknowledged(change))

@@ -1,23 +1,28 @@
 //! Checks that the operations on one key are linearizable as a register with read, write,
 //! conditional write and delete.
 //!
-//! The search walks the history in time order, and tracks every possible register value together
-//! with the pending operations that produced it (just-in-time linearization, Lowe 2017; based on
-//! Wing and Gong 1993). An operation with an unknown outcome stays pending forever. A search state
-//! is dropped if another state has the same value and has applied only a subset of its
-//! unknown-outcome operations, since such operations need never take effect. Unknown-outcome writes
-//! that no client can distinguish are applied in the order in which they started.
+//! The search walks the history in time order (just-in-time linearization, Lowe 2017; based on Wing
+//! and Gong 1993). Each search state is a possible register value, together with the pending
+//! operations that produced it.
+//!
+//! An operation with an unknown outcome stays pending forever, and need never take effect. Two
+//! rules limit the number of states that such operations create. First, a state is dropped if
+//! another state reaches the same value with only a subset of its unknown-outcome operations.
+//! Second, unknown-outcome writes that no client can distinguish are applied in the order in which
+//! they started.
 //!
 //! With versioning, a write hides the previous version. Permanently removing the newest version
 //! exposes an earlier one, which may be any version that no other write definitely superseded. A
-//! delete marker is a version that reads as absent. Object contents are checked elsewhere: a
-//! version that was never stored is never recorded as observed.
+//! delete marker is a version that reads as absent.
+//!
+//! Object contents are not checked here. The clients verify the bytes that they read, and record a
+//! version as observed only if those bytes match content that was stored.
 
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
-/// Maximum number of search states at one point in the history. If it is exceeded, the key is
+/// Maximum number of search states at one point in the history. Beyond this limit, the key is
 /// reported as undecided, which counts as a failure.
 const STATES_MAX: usize = 200_000;
 
@@ -51,7 +56,7 @@ struct Operation<'a> {
     record: &'a Record,
     has_known_outcome: bool,
     /// The previous unknown-outcome operation with the same effect, which must be applied first.
-    predecessor: Option<usize>,
+    predecessor_index: Option<usize>,
 }
 
 /// The register's value, and the pending operations that have been applied.
@@ -73,14 +78,14 @@ pub fn check(records: &[&Record]) -> Verdict {
     }
     // At equal timestamps, requests sort before responses, so such operations count as concurrent.
     events.sort_unstable();
-    let (mut pending, mut completed) = (BTreeSet::new(), BTreeSet::new());
+    let (mut pending_ops, mut completed_ops) = (BTreeSet::new(), BTreeSet::new());
     let mut states = HashSet::from([SearchState {
         register_value: None,
         applied_ops: BTreeSet::new(),
     }]);
     for (_, is_response, op_index) in events {
         if !is_response {
-            pending.insert(op_index);
+            pending_ops.insert(op_index);
             continue;
         }
         let current_record = || {
@@ -90,17 +95,20 @@ pub fn check(records: &[&Record]) -> Verdict {
                     .map_or_else(placeholder_record, |operation| operation.record.clone()),
             )
         };
-        let Some(next_states) =
-            reachable_states(&operations, (&pending, &completed), states, op_index)
-        else {
+        let Some(next_states) = reachable_states(
+            &operations,
+            (&pending_ops, &completed_ops),
+            states,
+            op_index,
+        ) else {
             return Verdict::Undecided(current_record());
         };
         if next_states.is_empty() {
             return Verdict::Violation(current_record());
         }
-        pending.remove(&op_index);
-        completed.insert(op_index);
-        states = without_dominated(next_states, &operations);
+        pending_ops.remove(&op_index);
+        completed_ops.insert(op_index);
+        states = remove_dominated_states(next_states, &operations);
     }
     Verdict::Linearizable
 }
@@ -110,8 +118,9 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .iter()
         .filter_map(|record| observed_value(record))
         .collect();
-    // Treat acknowledged versions that may expire as observed, so that a read can detect a removal
-    // before expiry.
+    // Treat acknowledged versions that may expire as observed, so that `merge_unobserved_versions`
+    // keeps them distinct. A read can then reveal that such a version was removed before it
+    // expired.
     let acknowledged_records = records
         .iter()
         .filter(|record| record.outcome == Outcome::Done);
@@ -128,38 +137,39 @@ fn build_operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         .any(|record| record.action.removed_version().is_some());
     let mut sorted_records: Vec<&Record> = records.to_vec();
     sorted_records.sort_by_key(|record| record.began);
-    let mut last_with_effect: HashMap<Effect, usize> = HashMap::new();
+    let mut last_unknown_op_by_effect: HashMap<Effect, usize> = HashMap::new();
     let mut operations = Vec::new();
     for record in sorted_records {
         let Some((mut effect, has_known_outcome)) = effect_of(record) else {
             continue;
         };
-        // With removals, an unknown write may first be observed when a newer version is removed,
-        // and its precondition may no longer hold by then.
+        // If the history removes versions, drop the precondition of an unknown-outcome write. The
+        // write may first become visible when a newer version is removed, and by then its
+        // precondition may no longer hold.
         if let Effect::Write { condition, .. } = &mut effect
             && has_removals
             && !has_known_outcome
         {
             *condition = Condition::None;
         }
-        let effect = anonymize(effect, &observed_versions);
-        let predecessor = (!has_known_outcome)
-            .then(|| last_with_effect.insert(effect, operations.len()))
+        let effect = merge_unobserved_versions(effect, &observed_versions);
+        let predecessor_index = (!has_known_outcome)
+            .then(|| last_unknown_op_by_effect.insert(effect, operations.len()))
             .flatten();
         operations.push(Operation {
             effect,
             record,
             has_known_outcome,
-            predecessor,
+            predecessor_index,
         });
     }
     operations
 }
 
-/// Returns the version that a record observed or refers to as existing.
+/// Returns the version that an operation read, named in a precondition, or removed.
 fn observed_value(record: &Record) -> Option<Value> {
     match (&record.action, &record.outcome) {
-        (_, Outcome::Saw(observed)) => *observed,
+        (_, Outcome::Saw(read_value)) => *read_value,
         (
             Action::Put {
                 condition: Condition::Is(value),
@@ -173,7 +183,7 @@ fn observed_value(record: &Record) -> Option<Value> {
 
 /// Maps all unobserved versions to one value, and all unobserved delete markers to another, since
 /// no client can distinguish them.
-fn anonymize(effect: Effect, observed_versions: &HashSet<Value>) -> Effect {
+fn merge_unobserved_versions(effect: Effect, observed_versions: &HashSet<Value>) -> Effect {
     match effect {
         Effect::Write {
             new_value: Some(value),
@@ -232,8 +242,8 @@ fn effect_of(record: &Record) -> Option<(Effect, bool)> {
     }
 }
 
-/// Returns the possible register values after `effect`; empty if the effect is impossible in
-/// `register_value`.
+/// Returns the possible register values after `effect`. The list is empty if the effect is
+/// impossible while the register holds `register_value`.
 fn apply(
     effect: Effect,
     register_value: Option<Value>,
@@ -247,9 +257,9 @@ fn apply(
     };
     let (is_possible, next_value) = match effect {
         Effect::Write {
-            new_value: new,
+            new_value: written_value,
             condition,
-        } => (condition_holds(condition), new),
+        } => (condition_holds(condition), written_value),
         Effect::Rejected { condition } => (!condition_holds(condition), register_value),
         Effect::Read(observed_value) => (observed_value == visible_object, register_value),
         Effect::Remove(value) if register_value == Some(value) => {
@@ -265,17 +275,18 @@ fn apply(
 }
 
 /// Returns the versions that can be the newest after `removed_version` is removed. A remaining
-/// version qualifies unless another write started after its own write completed.
+/// version V can be the newest unless another remaining version's write started after V's write had
+/// completed.
 fn underlying_versions(
     operations: &[Operation<'_>],
-    completed: &BTreeSet<usize>,
-    applied: &BTreeSet<usize>,
+    completed_ops: &BTreeSet<usize>,
+    applied_ops: &BTreeSet<usize>,
     removed_version: Value,
 ) -> Vec<Option<Value>> {
     let applied_operations = || {
-        completed
+        completed_ops
             .iter()
-            .chain(applied)
+            .chain(applied_ops)
             .filter_map(|op_index| operations.get(*op_index))
     };
     let removals = applied_operations().filter_map(|operation| match operation.effect {
@@ -291,13 +302,13 @@ fn underlying_versions(
         _ => None,
     });
     let remaining_versions: Vec<(Value, &Operation<'_>)> = added_versions.collect();
-    let latest_start = remaining_versions
+    let latest_start_us = remaining_versions
         .iter()
         .map(|(_, operation)| operation.record.began)
         .max()
         .unwrap_or(0);
     let may_be_newest = |operation: &Operation<'_>| {
-        !operation.has_known_outcome || operation.record.ended >= latest_start
+        !operation.has_known_outcome || operation.record.ended >= latest_start_us
     };
     let candidates = remaining_versions
         .iter()
@@ -311,19 +322,19 @@ fn underlying_versions(
     }
 }
 
-/// Returns every state that is reachable from `states` by applying pending operations and in which
-/// operation `op_index` has been applied. Returns `None` if there are too many states.
+/// Applies pending operations to `states` in every possible order, and returns the resulting states
+/// in which operation `op_index` has been applied. Returns `None` if there are too many states.
 ///
 /// Dominated states (see [`VisitedStates`]) are not expanded, since the dominating state leads to
 /// the same outcomes.
 fn reachable_states(
     operations: &[Operation<'_>],
-    (pending, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
+    (pending_ops, completed_ops): (&BTreeSet<usize>, &BTreeSet<usize>),
     states: HashSet<SearchState>,
     op_index: usize,
 ) -> Option<Vec<SearchState>> {
     let mut result_states = Vec::new();
-    let mut visited = VisitedStates::default();
+    let mut visited_states = VisitedStates::default();
     // Start with the states that have applied the fewest operations, so that dominating states are
     // visited first.
     let mut queue: VecDeque<SearchState> = VecDeque::new();
@@ -332,7 +343,7 @@ fn reachable_states(
     queue.extend(
         states
             .into_iter()
-            .filter(|search_state| visited.add(search_state, operations)),
+            .filter(|search_state| visited_states.add(search_state, operations)),
     );
     while let Some(search_state) = queue.pop_front() {
         if search_state.applied_ops.contains(&op_index) {
@@ -341,20 +352,20 @@ fn reachable_states(
             result_states.push(search_state);
             continue;
         }
-        for &candidate in pending {
-            let Some(operation) = operations.get(candidate) else {
+        for &candidate_index in pending_ops {
+            let Some(operation) = operations.get(candidate_index) else {
                 continue;
             };
-            let is_enabled = operation
-                .predecessor
-                .is_none_or(|predecessor| search_state.applied_ops.contains(&predecessor));
-            if !is_enabled || search_state.applied_ops.contains(&candidate) {
+            let is_enabled = operation.predecessor_index.is_none_or(|predecessor_index| {
+                search_state.applied_ops.contains(&predecessor_index)
+            });
+            if !is_enabled || search_state.applied_ops.contains(&candidate_index) {
                 continue;
             }
             let versions_below = |removed_version| {
                 underlying_versions(
                     operations,
-                    completed,
+                    completed_ops,
                     &search_state.applied_ops,
                     removed_version,
                 )
@@ -364,18 +375,18 @@ fn reachable_states(
                 search_state.register_value,
                 versions_below,
             ) {
-                let mut applied = search_state.applied_ops.clone();
-                applied.insert(candidate);
+                let mut next_applied_ops = search_state.applied_ops.clone();
+                next_applied_ops.insert(candidate_index);
                 let next_state = SearchState {
                     register_value: next_value,
-                    applied_ops: applied,
+                    applied_ops: next_applied_ops,
                 };
-                if visited.add(&next_state, operations) {
+                if visited_states.add(&next_state, operations) {
                     queue.push_back(next_state);
                 }
             }
         }
-        if visited.count > STATES_MAX {
+        if visited_states.count > STATES_MAX {
             return None;
         }
     }
@@ -398,7 +409,7 @@ impl VisitedStates {
                 .get(*op_index)
                 .is_some_and(|operation| operation.has_known_outcome)
         };
-        let (completed, unknown_ops): (BTreeSet<usize>, BTreeSet<usize>) = search_state
+        let (known_ops, unknown_ops): (BTreeSet<usize>, BTreeSet<usize>) = search_state
             .applied_ops
             .iter()
             .copied()
@@ -407,7 +418,7 @@ impl VisitedStates {
             .unknown_sets_by_state
             .entry(SearchState {
                 register_value: search_state.register_value,
-                applied_ops: completed,
+                applied_ops: known_ops,
             })
             .or_default();
         if unknown_sets
@@ -423,7 +434,7 @@ impl VisitedStates {
 }
 
 /// Removes dominated states (see `VisitedStates`).
-fn without_dominated(
+fn remove_dominated_states(
     states: Vec<SearchState>,
     operations: &[Operation<'_>],
 ) -> HashSet<SearchState> {
@@ -435,14 +446,14 @@ fn without_dominated(
     let mut unknown_sets_by_state: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
     for SearchState {
         register_value: value,
-        applied_ops: applied,
+        applied_ops: all_applied_ops,
     } in states
     {
-        let (completed, unknown_ops) = applied.into_iter().partition(has_known_outcome);
+        let (known_ops, unknown_ops) = all_applied_ops.into_iter().partition(has_known_outcome);
         unknown_sets_by_state
             .entry(SearchState {
                 register_value: value,
-                applied_ops: completed,
+                applied_ops: known_ops,
             })
             .or_default()
             .push(unknown_ops);
@@ -451,7 +462,7 @@ fn without_dominated(
     for (
         SearchState {
             register_value: value,
-            applied_ops: completed,
+            applied_ops: known_ops,
         },
         mut unknown_sets,
     ) in unknown_sets_by_state
@@ -468,7 +479,7 @@ fn without_dominated(
         }
         minimal_states.extend(minimal_sets.into_iter().map(|unknown_set| SearchState {
             register_value: value,
-            applied_ops: &completed | &unknown_set,
+            applied_ops: &known_ops | &unknown_set,
         }));
     }
     minimal_states

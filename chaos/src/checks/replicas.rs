@@ -1,5 +1,5 @@
-//! Checks the metadata replicas (I8): no term has two leaders, a faulted replica soon votes again,
-//! and all replicas have the same state at the same log entry.
+//! Checks the metadata replicas (invariant I8): no term has two leaders, a replica resumes voting
+//! soon after a fault, and all replicas have the same state at the same log index.
 //!
 //! The first two properties are checked by polling every replica during the run. The third is
 //! checked once the cluster is quiescent.
@@ -14,26 +14,28 @@ use tokio::time::{Instant, sleep};
 
 /// Interval between polls of the replicas.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time until all replicas are again voting in every group. No fault affects a replica for
-/// longer.
+/// Maximum time until all replicas are again voting in every group. It is longer than the effect of
+/// any fault on a replica.
 const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout and minimum number of attempts for idle replicas to reach the same log entry. Both must
-/// be exceeded, because computing the digest of a large table is slow.
-const CATCH_UP_LIMIT: (Duration, u32) = (Duration::from_secs(20), 4);
+/// Timeout and minimum number of attempts for idle replicas to reach the same log index. The check
+/// fails only once both are used up, because a single attempt computes the digest of a large table
+/// and can be slow.
+const CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS: (Duration, u32) = (Duration::from_secs(20), 4);
 
-/// The observed leader of each group and term.
+/// Records the leader of each metadata group and term, and the violations seen while polling the
+/// replicas.
 #[derive(Clone, Debug, Default)]
-pub struct Elections {
-    leaders: BTreeMap<(MetaGroupId, u64), u64>,
+pub struct ElectionMonitor {
+    leader_by_group_and_term: BTreeMap<(MetaGroupId, u64), u64>,
     /// When all replicas were last voting, in µs. Also reset when a violation is reported.
     last_all_voting_us: u64,
     pub violations: Vec<Violation>,
 }
 
-impl Elections {
+impl ElectionMonitor {
     /// Returns the number of terms that had a leader, over all groups.
     pub fn term_count(&self) -> usize {
-        self.leaders.len()
+        self.leader_by_group_and_term.len()
     }
 
     /// Polls a metadata service with `replica_count` replicas until `deadline`.
@@ -43,34 +45,34 @@ impl Elections {
         journal: Journal,
         deadline: Instant,
     ) -> Self {
-        let mut elections = Self {
+        let mut monitor = Self {
             last_all_voting_us: journal.now_us(),
             ..Self::default()
         };
         while Instant::now() < deadline {
             let status = metadata.status().await;
             if let Ok(status) = &status {
-                elections.observe(status, journal.now_us());
+                monitor.observe(status, journal.now_us());
             }
             let tolerated_failures = status.ok().and_then(|status| status.tolerated_failures());
-            elections.record_voting(
+            monitor.record_voting(
                 tolerated_failures >= Some((replica_count - 1) / 2),
                 journal.now_us(),
             );
             sleep(POLL_INTERVAL).await;
         }
-        elections
+        monitor
     }
 
-    fn record_voting(&mut self, all_voting: bool, now_us: u64) {
-        let since_all_voting =
+    fn record_voting(&mut self, are_all_voting: bool, now_us: u64) {
+        let time_without_all_voters =
             Duration::from_micros(now_us.saturating_sub(self.last_all_voting_us));
-        if all_voting {
+        if are_all_voting {
             self.last_all_voting_us = now_us;
-        } else if since_all_voting > VOTING_TIMEOUT {
+        } else if time_without_all_voters > VOTING_TIMEOUT {
             let text = format!(
                 "for {} s, there was no moment at which all metadata replicas voted in every group",
-                since_all_voting.as_secs()
+                time_without_all_voters.as_secs()
             );
             self.violations.push(Violation {
                 invariant: "I8",
@@ -88,7 +90,7 @@ impl Elections {
                     continue;
                 };
                 let first_leader = *self
-                    .leaders
+                    .leader_by_group_and_term
                     .entry((group_status.group, group_status.term))
                     .or_insert(leader);
                 if first_leader != leader {
@@ -108,23 +110,26 @@ impl Elections {
     }
 }
 
-/// Compares the tables of all replicas, group by group, at the same log entry. There must be no
+/// Compares the tables of all replicas, group by group, at the same log index. There must be no
 /// concurrent writes.
 pub async fn compare(metadata: &Metadata, replica_count: usize) -> Vec<Violation> {
     let mut violations = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
-        let (started, mut attempts) = (Instant::now(), 0);
+        let (started_at, mut attempts) = (Instant::now(), 0);
         let problem = loop {
             let digests = metadata.digests(group).await;
             attempts += 1;
             match compare_digests(&digests, replica_count) {
                 Some(Ok(())) => break None,
                 Some(Err(text)) => break Some(format!("{group}: {text}")),
-                None if started.elapsed() > CATCH_UP_LIMIT.0 && attempts >= CATCH_UP_LIMIT.1 => {
-                    let indexes: Vec<u64> = digests.iter().map(|(_, index, _)| *index).collect();
+                None if started_at.elapsed() > CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.0
+                    && attempts >= CATCH_UP_TIMEOUT_AND_MIN_ATTEMPTS.1 =>
+                {
+                    let log_indexes: Vec<u64> =
+                        digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
-                        "{group}: the {replica_count} replicas did not reach the same log entry: \
-                         {indexes:?}"
+                        "{group}: timed out waiting for the {replica_count} metadata replicas to reach the same log index: \
+                         {log_indexes:?}"
                     ));
                 }
                 None => sleep(POLL_INTERVAL).await,
@@ -136,20 +141,20 @@ pub async fn compare(metadata: &Metadata, replica_count: usize) -> Vec<Violation
 }
 
 /// Checks that all digests are equal. Returns `None` if a replica is missing, or if the replicas
-/// are at different log entries.
+/// are at different log indexes.
 fn compare_digests(
     digests: &[(HostPort, u64, [u8; 16])],
     replica_count: usize,
 ) -> Option<Result<(), String>> {
-    let indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
-    if digests.len() < replica_count || indexes.len() != 1 {
+    let log_indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
+    if digests.len() < replica_count || log_indexes.len() != 1 {
         return None;
     }
     let distinct_digests: BTreeSet<[u8; 16]> =
         digests.iter().map(|(_, _, digest)| *digest).collect();
     let mismatch_message = || {
         format!(
-            "the replicas have {} different states at entry {indexes:?}",
+            "the metadata replicas have diverged: {} different states at log index {log_indexes:?}",
             distinct_digests.len()
         )
     };
@@ -193,17 +198,17 @@ mod tests {
 
     #[test]
     fn detects_two_leaders_in_one_term_across_samples() {
-        let mut elections = Elections::default();
-        elections.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
-        elections.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
-        assert_eq!((elections.term_count(), elections.violations.len()), (3, 0));
-        elections.observe(&status(&[(2, 5, 2)]), 3);
-        assert_eq!(elections.violations.len(), 1);
+        let mut monitor = ElectionMonitor::default();
+        monitor.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
+        monitor.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
+        assert_eq!((monitor.term_count(), monitor.violations.len()), (3, 0));
+        monitor.observe(&status(&[(2, 5, 2)]), 3);
+        assert_eq!(monitor.violations.len(), 1);
     }
 
     #[test]
     fn detects_replica_that_never_votes_again() {
-        let mut elections = Elections::default();
+        let mut monitor = ElectionMonitor::default();
         let samples = [
             (1, true),
             (30, false),
@@ -212,16 +217,16 @@ mod tests {
             (100, false),
             (121, false),
         ];
-        for (second, all_voting) in samples {
-            elections.record_voting(all_voting, second * 1_000_000);
-            assert_eq!(elections.violations.len(), 0, "after {second} s");
+        for (second, are_all_voting) in samples {
+            monitor.record_voting(are_all_voting, second * 1_000_000);
+            assert_eq!(monitor.violations.len(), 0, "after {second} s");
         }
-        elections.record_voting(false, 122_000_000);
-        assert_eq!(elections.violations.len(), 1);
+        monitor.record_voting(false, 122_000_000);
+        assert_eq!(monitor.violations.len(), 1);
     }
 
     #[test]
-    fn states_are_compared_at_the_same_entry_only() {
+    fn replica_states_are_compared_only_at_the_same_log_index() {
         let address = |port| HostPort::from(([127, 0, 0, 1], port));
         let matching_digests = [
             (address(1), 9, [1; 16]),
@@ -230,8 +235,8 @@ mod tests {
         ];
         assert_eq!(compare_digests(&matching_digests, 3), Some(Ok(())));
         assert_eq!(compare_digests(&matching_digests[..2], 3), None);
-        let [first, second, _] = matching_digests;
-        let mut diverged_digests = [first, second, (address(3), 8, [2; 16])];
+        let [first_digest, second_digest, _] = matching_digests;
+        let mut diverged_digests = [first_digest, second_digest, (address(3), 8, [2; 16])];
         assert_eq!(compare_digests(&diverged_digests, 3), None);
         diverged_digests[2].1 = 9;
         assert!(matches!(

@@ -12,7 +12,8 @@ use crate::load::value::Value;
 use crate::load::versioned::{Lock, lock_for_key};
 use std::collections::BTreeMap;
 
-/// Returns the latest time at which a write can have taken effect.
+/// Returns the latest time, in µs, at which a write can have taken effect. A write with an unknown
+/// outcome can take effect at any later time.
 pub fn latest_effect_time(write: &Record) -> u64 {
     if write.outcome == Outcome::Done {
         write.ended
@@ -45,15 +46,15 @@ fn is_forbidden_removal(record: &Record) -> bool {
     !version.is_marker() && lock_for_key(&record.key).is_some_and(lock_applies)
 }
 
-/// Whether the record is a forbidden removal with an unknown outcome, which therefore cannot have
-/// taken effect.
+/// Whether the record is a removal request with an unknown outcome for a locked version. The lock
+/// must have rejected the request, so it is treated as having had no effect.
 pub fn is_ineffective_removal(record: &Record) -> bool {
     is_forbidden_removal(record) && matches!(record.outcome, Outcome::Unknown(_))
 }
 
 /// Value of a version's register while the version (an object or a delete marker) exists. Readers
 /// verify the content themselves.
-const PRESENT: Value = Value(1);
+const VERSION_PRESENT: Value = Value(1);
 
 /// Returns the history of each version that was requested by id, expressed as operations on an
 /// unversioned key.
@@ -64,7 +65,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
         .filter(|record| !is_ineffective_removal(record))
     {
         let put_action = Action::Put {
-            value: PRESENT,
+            value: VERSION_PRESENT,
             condition: Condition::None,
             parts: false,
         };
@@ -77,7 +78,7 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
         };
         let outcome = match &record.outcome {
             Outcome::Refused => continue,
-            Outcome::Saw(Some(_)) => Outcome::Saw(Some(PRESENT)),
+            Outcome::Saw(Some(_)) => Outcome::Saw(Some(VERSION_PRESENT)),
             outcome => outcome.clone(),
         };
         histories
@@ -89,7 +90,8 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
                 ..record.clone()
             });
     }
-    // Skip versions that were only written: the check of their key already covers them.
+    // Skip versions that were only written, since the linearizability check of their key already
+    // covers them.
     let is_non_write = |record: &Record| !matches!(record.action, Action::Put { .. });
     let accessed_histories = histories
         .into_iter()
@@ -102,12 +104,12 @@ pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> 
 /// Reports removals that were wrongly accepted or wrongly rejected, and errors in version listings.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut writes_by_key: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    let is_possible =
+    let may_have_succeeded =
         |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
     let writes = history
         .iter()
         .filter(|record| record.action.is_write())
-        .filter(is_possible);
+        .filter(may_have_succeeded);
     for record in writes.filter(|record| !is_ineffective_removal(record)) {
         writes_by_key.entry(&record.key).or_default().push(record);
     }
@@ -141,7 +143,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             .filter(|(key, _)| crate::load::versioned::is_versioned(key));
         for (key, writes) in versioned_writes {
             let key_entries = listed_by_key.remove(key).unwrap_or_default();
-            if let Some(problem) = check_listed(&key_entries, writes, record) {
+            if let Some(problem) = check_listed_versions(&key_entries, writes, record) {
                 let text = format!(
                     "{key}: LIST versions through {}: {problem}",
                     record.endpoint
@@ -165,7 +167,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
     violations
 }
 
-/// Checks the response to a removal. Removing a version that was already removed succeeds silently.
+/// Checks that a removal was accepted or rejected as the version's lock requires. Removing a
+/// version that was already removed may succeed, even if the version was locked.
 fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removed_version()?;
     let is_permitted_removal = |write: &&&Record| {
@@ -180,8 +183,8 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         {
             Some("removed a locked version")
         }
-        // The faulty proxy may corrupt a request's credentials, so its clients can be rejected
-        // legitimately.
+        // The fault-injecting proxy may corrupt a request's credentials, so requests of clients
+        // that use the proxy can be rejected legitimately.
         Outcome::Refused
             if !is_forbidden_removal(record) && record.client < FIRST_PROXIED_CLIENT =>
         {
@@ -192,7 +195,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
 }
 
 /// Checks the versions of one key in a listing, and returns the first problem found.
-fn check_listed(
+fn check_listed_versions(
     entries: &[&ListedVersion],
     writes: &[&Record],
     listing: &Record,
@@ -212,7 +215,7 @@ fn check_listed(
         let is_listed = entries.iter().any(|entry| entry.version == version);
         if !is_listed && !may_be_removed(writes, version, listing) {
             return Some(format!(
-                "{version:?} is missing, although it was added earlier and not removed"
+                "{version:?} is missing from the listing, although it was added earlier and not removed"
             ));
         }
     }
@@ -232,12 +235,15 @@ fn check_listed(
             return Some(format!("{version:?} is listed, but had been removed"));
         }
         let later_entries = &attributed_entries[index + 1..];
-        if later_entries.iter().any(|other| other.version == version) {
+        if later_entries
+            .iter()
+            .any(|other_entry| other_entry.version == version)
+        {
             return Some(format!("{version:?} is listed twice"));
         }
-        let is_newer = |other: &&&&ListedVersion| {
-            other.version.is_marker() == version.is_marker()
-                && write_that_added(other.version)
+        let is_newer = |other_entry: &&&&ListedVersion| {
+            other_entry.version.is_marker() == version.is_marker()
+                && write_that_added(other_entry.version)
                     .is_some_and(|other_write| other_write.began > latest_effect_time(adding_write))
         };
         if let Some(newer_entry) = later_entries.iter().find(is_newer) {
@@ -247,8 +253,11 @@ fn check_listed(
             ));
         }
         let supersedes = |write: &&&Record| {
-            let persists = |version| !may_be_removed(writes, version, listing);
-            write.action.added_version().is_some_and(persists)
+            let is_certainly_retained = |version| !may_be_removed(writes, version, listing);
+            write
+                .action
+                .added_version()
+                .is_some_and(is_certainly_retained)
                 && write.began > latest_effect_time(adding_write)
                 && latest_effect_time(write) < listing.began
         };

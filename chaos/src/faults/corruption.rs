@@ -11,10 +11,10 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Bits flipped per fault. Most data on a busy disk belongs to replaced objects, so few flips hit
-/// data that is read.
+/// Number of bits flipped per fault. It is high because most data on a busy disk belongs to
+/// overwritten objects, so few flips hit data that is read again.
 const FLIPS_PER_FAULT: usize = 1000;
-/// Maximum number of random offsets probed in search of data.
+/// Maximum number of random offsets that are tried in search of non-zero bytes to corrupt.
 const PROBES_MAX: usize = 10_000;
 /// Size of an atomic disk write.
 const BLOCK_BYTES: usize = 4096;
@@ -38,9 +38,9 @@ fn segments(disk_dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(segments)
 }
 
-fn open_segment(segment: &Path) -> Result<File> {
-    let result = File::options().read(true).write(true).open(segment);
-    result.with_context(|| format!("failed to open {}", segment.display()))
+fn open_segment(segment_path: &Path) -> Result<File> {
+    let result = File::options().read(true).write(true).open(segment_path);
+    result.with_context(|| format!("failed to open {}", segment_path.display()))
 }
 
 /// Flips bits in non-zero bytes of the segments, and returns a summary.
@@ -58,7 +58,7 @@ pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
     for _ in 0..PROBES_MAX {
         let (file, len) = segments
             .choose(random)
-            .context("the disk has no segments")?;
+            .context("cannot flip bits: the disk has no segment files")?;
         let offset = random.random_range(0..(*len).max(1));
         let mut byte = [0];
         if file.read_at(&mut byte, offset)? == 1 && byte != [0] {
@@ -71,9 +71,12 @@ pub fn flip_bits(disk_dir: &Path, random: &mut StdRng) -> Result<String> {
         }
     }
     if flip_count == 0 {
-        bail!("found no data to corrupt");
+        bail!("cannot flip bits: found no data in the disk's segments");
     }
-    Ok(format!("{flip_count} bits in {} segments", segments.len()))
+    Ok(format!(
+        "flipped {flip_count} bits in {} segments",
+        segments.len()
+    ))
 }
 
 /// A point-in-time copy of a disk's segments.
@@ -90,9 +93,10 @@ impl DiskSnapshot {
         ))
     }
 
-    /// Reverts some blocks that were written since the snapshot. With `misdirect`, their new
-    /// content is written to another block of the same segment. Returns a summary.
-    pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
+    /// Reverts some blocks that were written since the snapshot. If `should_misdirect` is set, also
+    /// writes each reverted block's new content to another block of the same segment. Returns a
+    /// summary.
+    pub fn lose_writes(&self, should_misdirect: bool, random: &mut StdRng) -> Result<String> {
         let mut changed_blocks = Vec::new();
         for (path, old_content) in &self.0 {
             let new_content = std::fs::read(path).unwrap_or_default();
@@ -113,22 +117,22 @@ impl DiskSnapshot {
             .collect::<Vec<_>>();
         for (path, block_index, old_block, new_block) in &lost_blocks {
             let file = open_segment(path)?;
-            if misdirect {
-                let last_block = changed_blocks
+            if should_misdirect {
+                let last_changed_index = changed_blocks
                     .iter()
                     .filter(|(other_path, ..)| other_path == path)
                     .map(|(_, block_index, ..)| *block_index)
                     .max();
-                let other_block = random.random_range(0..=last_block.unwrap_or(0));
-                file.write_all_at(new_block, (other_block * BLOCK_BYTES) as u64)?;
+                let misdirected_index = random.random_range(0..=last_changed_index.unwrap_or(0));
+                file.write_all_at(new_block, (misdirected_index * BLOCK_BYTES) as u64)?;
             }
             file.write_all_at(old_block, (block_index * BLOCK_BYTES) as u64)?;
         }
         if lost_blocks.is_empty() {
-            bail!("nothing was written in the meantime");
+            bail!("cannot lose writes: nothing was written to the disk since the snapshot");
         }
         Ok(format!(
-            "{} of {} blocks",
+            "reverted {} of {} written blocks",
             lost_blocks.len(),
             changed_blocks.len()
         ))
@@ -141,22 +145,22 @@ mod tests {
     use rand::SeedableRng;
 
     #[test]
-    fn lost_writes_revert_and_misdirected_writes_move() {
+    fn lost_writes_are_reverted_and_misdirected_writes_land_elsewhere() {
         let dir = tempfile::tempdir().unwrap();
         let segment = dir.path().join("segment-0");
-        let count_of = |byte: u8| {
+        let count_bytes_equal_to = |byte: u8| {
             std::fs::read(&segment)
                 .unwrap()
                 .iter()
                 .filter(|actual| **actual == byte)
                 .count()
         };
-        for misdirect in [false, true] {
+        for should_misdirect in [false, true] {
             std::fs::write(&segment, vec![1; 64 * BLOCK_BYTES]).unwrap();
             let snapshot = DiskSnapshot::take(dir.path()).unwrap();
             assert!(
                 snapshot
-                    .lose_writes(misdirect, &mut StdRng::seed_from_u64(1))
+                    .lose_writes(should_misdirect, &mut StdRng::seed_from_u64(1))
                     .is_err()
             );
             std::fs::write(
@@ -165,15 +169,15 @@ mod tests {
             )
             .unwrap();
             snapshot
-                .lose_writes(misdirect, &mut StdRng::seed_from_u64(1))
+                .lose_writes(should_misdirect, &mut StdRng::seed_from_u64(1))
                 .unwrap();
             assert!(
-                (24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&count_of(2)),
+                (24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&count_bytes_equal_to(2)),
                 "{}",
-                count_of(2)
+                count_bytes_equal_to(2)
             );
             let is_misdirected = std::fs::read(&segment).unwrap()[..32 * BLOCK_BYTES].contains(&2);
-            assert_eq!(is_misdirected, misdirect);
+            assert_eq!(is_misdirected, should_misdirect);
         }
     }
 }

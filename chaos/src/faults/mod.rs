@@ -32,10 +32,11 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// Duty cycle of a throttled process: time paused, then time running.
 const THROTTLE_DUTY_CYCLE: (Duration, Duration) =
     (Duration::from_millis(80), Duration::from_millis(20));
-/// Attempts to remove a directory that a process is still writing to.
+/// Number of attempts to remove a directory that a process is still writing to.
 const REMOVE_ATTEMPTS: usize = 50;
-/// The gateway crashes on the Nth hit of its crash point, where N is random and at most this value.
-/// Large enough to cover the 14 shards, which are sent one by one.
+/// A gateway is made to crash the Nth time that it reaches its crash point, where N is random and
+/// at most this value. This lets the crash hit any of a stripe's 14 shards, which are sent one by
+/// one.
 const CRASH_POINT_HITS_MAX: u32 = 15;
 
 /// How long a fault waits for a small cluster to recover from the previous one.
@@ -59,7 +60,7 @@ pub struct InjectedFault {
 }
 
 /// The action that ends a fault with a duration.
-enum Undo {
+enum UndoAction {
     None,
     /// The process is alternately paused and resumed until the fault ends.
     StopThrottling(Pid),
@@ -68,26 +69,28 @@ enum Undo {
     Heal(Partition),
 }
 
-/// Injects the planned faults, timed from now, and returns when the last one has ended. A fault
-/// planned for a metadata replica is often redirected to a current leader, which is safe because no
-/// other replica has a fault at that time.
-pub async fn inject(
+/// Injects the planned faults, and returns when the last one has ended. Their start offsets are
+/// relative to the time of this call.
+///
+/// Two in three faults planned for a metadata replica are redirected to a current leader. This
+/// stays within the fault budget, because no other replica has a fault at that time.
+pub async fn inject_faults(
     cluster: &Cluster,
     metadata: &Metadata,
     planned_faults: Vec<PlannedFault>,
     journal: &Journal,
     seed: u64,
 ) -> Vec<InjectedFault> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
     let (is_small, turn) = (is_small(metadata.map().nodes.len()), &Mutex::new(()));
-    let injections = planned_faults
+    let injection_futures = planned_faults
         .into_iter()
         .enumerate()
-        .map(|(number, mut fault)| {
+        .map(|(fault_index, mut fault)| {
             let mut random = StdRng::seed_from_u64(random.random());
             async move {
-                sleep_until(start + fault.start_offset).await;
+                sleep_until(started_at + fault.start_offset).await;
                 if fault.victim.starts_with("meta")
                     && !fault.kind.causes_outage()
                     && random.random_ratio(2, 3)
@@ -109,14 +112,14 @@ pub async fn inject(
                         "skipped: some stripes do not survive the loss of a node yet"
                     )),
                     FaultKind::WipeMeta if !can_lose_replica_store(metadata).await => Err(anyhow!(
-                        "skipped: losing this store would cost some group its majority, because \
+                        "skipped: wiping this replica would leave a metadata group without a majority, because \
                      another replica is not a voter yet"
                     )),
                     FaultKind::WipeNode if !is_small && !can_lose_shards(metadata).await => Err(anyhow!(
-                        "skipped: a stripe was written while many nodes were down, and would not \
-                     survive the loss of two of its nodes"
+                        "skipped: a stripe that was written while many nodes were down would not \
+                     survive the loss of two of the nodes that hold it"
                     )),
-                    _ => start_fault(cluster, &fault, number as u16, &mut random),
+                    _ => start_fault(cluster, &fault, fault_index as u16, &mut random),
                 };
                 let (was_injected, mut note) = match &start_result {
                     Ok((_, note)) => (true, note.clone()),
@@ -126,11 +129,11 @@ pub async fn inject(
                     && !fault.duration.is_zero()
                 {
                     match undo_action {
-                        Undo::StopThrottling(pid) => throttle_process(pid, fault.duration).await,
+                        UndoAction::StopThrottling(pid) => throttle_process(pid, fault.duration).await,
                         _ => sleep(fault.duration).await,
                     }
-                    if let Err(error) = undo(cluster, undo_action) {
-                        note = format!("{note}; failed to undo it: {error:#}");
+                    if let Err(error) = end_fault(cluster, undo_action) {
+                        note = format!("{note}; failed to end the fault: {error:#}");
                     }
                 }
                 InjectedFault {
@@ -143,12 +146,12 @@ pub async fn inject(
                 }
             }
         });
-    let mut injections = futures::future::join_all(injections).await;
-    injections.sort_by_key(|fault| fault.at);
-    injections
+    let mut injected_faults = futures::future::join_all(injection_futures).await;
+    injected_faults.sort_by_key(|fault| fault.at);
+    injected_faults
 }
 
-/// Whether every group keeps its majority if one replica loses its store.
+/// Whether every metadata group keeps its majority if one replica loses its data.
 async fn can_lose_replica_store(metadata: &Metadata) -> bool {
     metadata
         .status()
@@ -173,10 +176,10 @@ async fn await_node_tolerance(metadata: &Metadata) -> bool {
     false
 }
 
-/// Whether every stripe can survive as many node losses as a plan may cause.
+/// Whether every stripe can survive the largest number of node losses that a fault plan may cause.
 async fn can_lose_shards(metadata: &Metadata) -> bool {
-    let rows = all_stripes(metadata).await;
-    rows.is_ok_and(|rows| {
+    let rows_result = all_stripes(metadata).await;
+    rows_result.is_ok_and(|rows| {
         rows.iter()
             .all(|row| survives_node_losses(&metadata.map(), row))
     })
@@ -191,8 +194,8 @@ fn survives_node_losses(map: &ClusterMap, row: &StripeRow) -> bool {
     node_tolerance(nodes, row.shape()) >= Some(NODES_DAMAGED_MAX)
 }
 
-/// Returns the process name of the leader of a random group. The leader is matched by address,
-/// because a wiped replica gets a new id.
+/// Returns the process name of the leader of a random metadata group. The leader is identified by
+/// its address, because a wiped replica gets a new id.
 async fn random_leader_name(
     cluster: &Cluster,
     metadata: &Metadata,
@@ -200,11 +203,11 @@ async fn random_leader_name(
 ) -> Option<String> {
     let status = metadata.status().await.ok()?;
     let group = *metadata.index_groups().choose(random)?;
-    let leader = status.group(group)?.leader?;
+    let leader_id = status.group(group)?.leader?;
     let (address, _) = status
         .replicas
         .iter()
-        .find(|(_, replica)| replica.replica == leader)?;
+        .find(|(_, replica)| replica.replica == leader_id)?;
     let configured_addresses = cluster_section_of(&cluster.dir).ok()?.metadata;
     Some(format!(
         "meta-{}",
@@ -214,29 +217,31 @@ async fn random_leader_name(
     ))
 }
 
-fn undo(cluster: &Cluster, action: Undo) -> Result<()> {
+fn end_fault(cluster: &Cluster, action: UndoAction) -> Result<()> {
     match action {
-        Undo::None => Ok(()),
-        Undo::RestoreSpace(disk_dir) => resize_tmpfs(&disk_dir, SMALL_DISK_BYTES),
-        Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
-        Undo::Heal(partition) => cluster
+        UndoAction::None => Ok(()),
+        UndoAction::RestoreSpace(disk_dir) => resize_tmpfs(&disk_dir, SMALL_DISK_BYTES),
+        UndoAction::Resume(pid) | UndoAction::StopThrottling(pid) => {
+            Ok(kill_process(pid, Signal::CONT)?)
+        }
+        UndoAction::Heal(partition) => cluster
             .network
             .as_ref()
             .context("network isolation is not enabled")?
-            .heal(partition),
+            .end_partition(partition),
     }
 }
 
 fn start_fault(
     cluster: &Cluster,
     fault: &PlannedFault,
-    number: u16,
+    fault_index: u16,
     random: &mut StdRng,
-) -> Result<(Undo, String)> {
+) -> Result<(UndoAction, String)> {
     let pid = cluster.pids().get(&fault.victim).copied();
     let pid = pid
         .and_then(Pid::from_raw)
-        .context("the process was not running")?;
+        .context("skipped: the victim process was not running")?;
     let process_label = format!("process {}", pid.as_raw_nonzero());
     match fault.kind {
         FaultKind::KillNode
@@ -245,26 +250,29 @@ fn start_fault(
         | FaultKind::KillMany
         | FaultKind::KillAll => {
             kill_process(pid, Signal::KILL)?;
-            Ok((Undo::None, process_label))
+            Ok((UndoAction::None, process_label))
         }
         FaultKind::PauseNode | FaultKind::PauseMeta | FaultKind::PauseGateway => {
             kill_process(pid, Signal::STOP)?;
             Ok((
-                Undo::Resume(pid),
-                format!("{process_label} for {} ms", fault.duration.as_millis()),
+                UndoAction::Resume(pid),
+                format!(
+                    "{process_label} paused for {} ms",
+                    fault.duration.as_millis()
+                ),
             ))
         }
         FaultKind::CutNode | FaultKind::CutMeta | FaultKind::CutGateway => {
-            start_partition(cluster, fault, number, random)
+            start_partition(cluster, fault, fault_index, random)
         }
         FaultKind::FlipBits => Ok((
-            Undo::None,
+            UndoAction::None,
             flip_bits(&cluster.dir.join(&fault.victim).join("target"), random)?,
         )),
         FaultKind::SlowNode => Ok((
-            Undo::StopThrottling(pid),
+            UndoAction::StopThrottling(pid),
             format!(
-                "{process_label} runs a fifth of the time for {} ms",
+                "{process_label} throttled to a 20% duty cycle for {} ms",
                 fault.duration.as_millis()
             ),
         )),
@@ -272,16 +280,16 @@ fn start_fault(
             let disk_dir = cluster.dir.join(&fault.victim).join("target");
             resize_tmpfs(&disk_dir, 0)?;
             Ok((
-                Undo::RestoreSpace(disk_dir),
+                UndoAction::RestoreSpace(disk_dir),
                 format!("disk full for {} ms", fault.duration.as_millis()),
             ))
         }
         FaultKind::WipeNode => Ok((
-            Undo::None,
+            UndoAction::None,
             wipe(&cluster.dir.join(&fault.victim).join("target"))?,
         )),
         FaultKind::WipeMeta => Ok((
-            Undo::None,
+            UndoAction::None,
             wipe(&cluster.dir.join(&fault.victim).join("data"))?,
         )),
         FaultKind::StopGateway => {
@@ -295,7 +303,7 @@ fn start_fault(
             cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &crash_point)?;
             kill_process(pid, Signal::KILL)?;
             Ok((
-                Undo::None,
+                UndoAction::None,
                 format!("{process_label}; after its restart it will crash at {crash_point}"),
             ))
         }
@@ -314,19 +322,23 @@ async fn throttle_process(pid: Pid, duration: Duration) {
     }
 }
 
-/// Resizes a small disk, but not below its used size: zero makes the disk full.
-fn resize_tmpfs(disk_dir: &Path, bytes: u64) -> Result<()> {
-    let status = rustix::fs::statvfs(disk_dir)
+/// Resizes a tmpfs-backed test disk, but not below its used size. A `capacity_bytes` of 0 therefore
+/// makes the disk full.
+fn resize_tmpfs(disk_dir: &Path, capacity_bytes: u64) -> Result<()> {
+    let fs_stats = rustix::fs::statvfs(disk_dir)
         .with_context(|| format!("failed to stat {}", disk_dir.display()))?;
-    let used_bytes = (status.f_blocks - status.f_bfree) * status.f_frsize;
-    let mount_options = format!("remount,size={}", bytes.max(used_bytes));
+    let used_bytes = (fs_stats.f_blocks - fs_stats.f_bfree) * fs_stats.f_frsize;
+    let mount_options = format!("remount,size={}", capacity_bytes.max(used_bytes));
     let output = Command::new("mount")
         .args(["-o", &mount_options])
         .arg(disk_dir)
         .output()
         .context("failed to run mount")?;
     if !output.status.success() {
-        bail!("mount: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "failed to resize the tmpfs disk with mount: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(())
 }
@@ -335,9 +347,9 @@ fn resize_tmpfs(disk_dir: &Path, bytes: u64) -> Result<()> {
 fn start_partition(
     cluster: &Cluster,
     fault: &PlannedFault,
-    number: u16,
+    fault_index: u16,
     random: &mut StdRng,
-) -> Result<(Undo, String)> {
+) -> Result<(UndoAction, String)> {
     let network = cluster
         .network
         .as_ref()
@@ -350,9 +362,8 @@ fn start_partition(
         .filter(|name| *name != victim)
         .collect();
     match random.random_range(0..6) {
-        // Partition the process from one role only. A leader that is reachable by clients but not
-        // by its followers has stale state; a leader whose responses are dropped has still executed
-        // the request.
+        // Partition the process from one role only. This covers two hard cases: a stale leader that
+        // clients can still reach, and a leader that executes a request but whose response is lost.
         0..3 => {
             let roles = if victim.starts_with("gateway") {
                 ["meta", "node"]
@@ -369,21 +380,24 @@ fn start_partition(
         }
         _ => {}
     }
-    let outbound = peers.iter().map(|peer| (victim, *peer));
-    let inbound = peers.iter().map(|peer| (*peer, victim));
-    let (direction, pairs): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
-        0 => ("traffic to", outbound.collect()),
-        1 => ("traffic from", inbound.collect()),
-        _ => ("traffic to and from", outbound.chain(inbound).collect()),
+    let outbound_links = peers.iter().map(|peer| (victim, *peer));
+    let inbound_links = peers.iter().map(|peer| (*peer, victim));
+    let (direction, cut_links): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
+        0 => ("traffic to", outbound_links.collect()),
+        1 => ("traffic from", inbound_links.collect()),
+        _ => (
+            "traffic to and from",
+            outbound_links.chain(inbound_links).collect(),
+        ),
     };
     let peer_names = if peers.len() + 1 == cluster.process_names.len() {
         "all".to_owned()
     } else {
         peers.join(" ")
     };
-    let partition = network.cut(number, &pairs)?;
+    let partition = network.start_partition(fault_index, &cut_links)?;
     Ok((
-        Undo::Heal(partition),
+        UndoAction::Heal(partition),
         format!(
             "{direction} {peer_names} is dropped for {} ms",
             fault.duration.as_millis()
@@ -391,7 +405,8 @@ fn start_partition(
     ))
 }
 
-/// Removes a directory while its process is running.
+/// Removes a directory while the process that uses it is running. If the directory is a mount
+/// point, unmounts it instead.
 pub fn wipe(dir: &Path) -> Result<String> {
     if is_mounted(dir) {
         let output = Command::new("umount")
@@ -400,9 +415,12 @@ pub fn wipe(dir: &Path) -> Result<String> {
             .output()
             .context("failed to run umount")?;
         if !output.status.success() {
-            bail!("umount: {}", String::from_utf8_lossy(&output.stderr).trim());
+            bail!(
+                "failed to unmount the disk: {}",
+                String::from_utf8_lossy(&output.stderr).trim()
+            );
         }
-        return Ok("unmounted its disk while it was running".to_owned());
+        return Ok("unmounted the disk of the running process".to_owned());
     }
     let renamed_dir = dir.with_file_name(format!("wiped-{}", rand::random::<u32>()));
     std::fs::rename(dir, &renamed_dir)
@@ -412,7 +430,7 @@ pub fn wipe(dir: &Path) -> Result<String> {
         .map(|_| std::fs::remove_dir_all(&renamed_dir))
         .find(Result::is_ok);
     removal_result.with_context(|| format!("failed to remove {}", renamed_dir.display()))??;
-    Ok("removed its directory while it was running".to_owned())
+    Ok("removed the directory of the running process".to_owned())
 }
 
 /// Whether the directory is a mount point.
@@ -429,9 +447,9 @@ pub async fn wait_for_processes(
     process_count: usize,
     timeout: Duration,
 ) -> Result<Duration> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while cluster.pids().len() < process_count {
-        if started.elapsed() > timeout {
+        if started_at.elapsed() > timeout {
             bail!(
                 "only {} of {process_count} processes are running after {} s",
                 cluster.pids().len(),
@@ -440,7 +458,7 @@ pub async fn wait_for_processes(
         }
         sleep(Duration::from_millis(100)).await;
     }
-    Ok(started.elapsed())
+    Ok(started_at.elapsed())
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! A faulty proxy between clients and a gateway: it delays data, drops connections, and flips bits
-//! in requests.
+//! A fault-injecting proxy between clients and a gateway. It delays data, drops connections, and
+//! flips bits in requests.
 //!
-//! Responses are delayed and truncated but never corrupted, because only TCP protects a range of an
-//! object that is read over HTTP.
+//! Responses are delayed and truncated but never corrupted. A range GET over HTTP has no checksum
+//! other than TCP's, so a client could not detect the corruption.
 
 use anyhow::{Context, Result};
 use rand::rngs::StdRng;
@@ -15,11 +15,11 @@ use tokio::time::sleep;
 
 /// Maximum size of a forwarded chunk.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Odds per chunk (one in N) of a delay, of dropping the connection, and of a bit flip (requests
-/// only).
-const FAULT_ONE_IN: (u32, u32, u32) = (40, 400, 200);
-/// Delay applied to a delayed chunk.
-const DELAY_MS: std::ops::Range<u64> = 5..400;
+/// Each chunk has a 1 in N chance of each kind of fault. The three values of N are for a delay, a
+/// dropped connection, and a bit flip (in requests only).
+const CHUNKS_PER_FAULT: (u32, u32, u32) = (40, 400, 200);
+/// A delayed chunk is held back for a random time in this range.
+const DELAY_RANGE_MS: std::ops::Range<u64> = 5..400;
 
 /// A proxy that listens on localhost until dropped.
 pub struct Proxy {
@@ -40,11 +40,11 @@ impl Proxy {
         let mut accept_task = JoinSet::new();
         accept_task.spawn(async move {
             let mut connections = JoinSet::new();
-            for number in 0.. {
+            for connection_number in 0.. {
                 let Ok((client, _)) = listener.accept().await else {
                     return;
                 };
-                let random = StdRng::seed_from_u64(seed ^ number << 20);
+                let random = StdRng::seed_from_u64(seed ^ connection_number << 20);
                 connections.spawn(proxy_connection(client, gateway_address.clone(), random));
                 while connections.try_join_next().is_some() {}
             }
@@ -56,7 +56,7 @@ impl Proxy {
     }
 }
 
-/// Forwards both directions, and closes the connection when either ends.
+/// Forwards data in both directions, and closes the connection when either direction ends.
 async fn proxy_connection(mut client: TcpStream, gateway_address: String, mut random: StdRng) {
     let Ok(mut gateway) = TcpStream::connect(&gateway_address).await else {
         return;
@@ -75,21 +75,21 @@ async fn forward(
     mut random: StdRng,
     may_corrupt: bool,
 ) {
-    let mut chunk = vec![0; CHUNK_BYTES];
-    while let Ok(bytes_read) = reader.read(&mut chunk).await {
-        let Some(chunk) = chunk
+    let mut buffer = vec![0; CHUNK_BYTES];
+    while let Ok(bytes_read) = reader.read(&mut buffer).await {
+        let Some(chunk) = buffer
             .get_mut(..bytes_read)
             .filter(|chunk| !chunk.is_empty())
         else {
             return;
         };
-        if random.random_ratio(1, FAULT_ONE_IN.0) {
-            sleep(Duration::from_millis(random.random_range(DELAY_MS))).await;
+        if random.random_ratio(1, CHUNKS_PER_FAULT.0) {
+            sleep(Duration::from_millis(random.random_range(DELAY_RANGE_MS))).await;
         }
-        if random.random_ratio(1, FAULT_ONE_IN.1) {
+        if random.random_ratio(1, CHUNKS_PER_FAULT.1) {
             return;
         }
-        if may_corrupt && random.random_ratio(1, FAULT_ONE_IN.2) {
+        if may_corrupt && random.random_ratio(1, CHUNKS_PER_FAULT.2) {
             let index = random.random_range(0..chunk.len());
             chunk[index] ^= 1 << random.random_range(0..8);
         }

@@ -1,8 +1,8 @@
 //! Runs operations against one gateway, over HTTP or RDMA, and classifies their outcomes.
 //!
-//! Requests are never retried, so each outcome belongs to exactly one request. Every version that
-//! is read is identified by its ETag, and its bytes are compared with those derived from its
-//! number.
+//! Requests are never retried, so each outcome belongs to exactly one request. Every object version
+//! that is read is identified by its ETag. Its bytes are then compared with the expected content,
+//! which is generated from the version's `Value`.
 
 use crate::cluster::KEYS;
 use crate::load::history::{Condition, Outcome};
@@ -18,8 +18,8 @@ use tenfour_client::native::{
 
 /// The bucket that all operations use.
 pub const BUCKET: &str = "chaos";
-/// Maximum body size; spans two stripes.
-pub const BYTES_MAX: u64 = 11 << 20;
+/// Maximum object size; an object of this size spans two stripes.
+pub const OBJECT_BYTES_MAX: u64 = 11 << 20;
 /// Size of every part except the last.
 pub const PART_BYTES: usize = 5 << 20;
 
@@ -28,7 +28,7 @@ pub const PART_BYTES: usize = 5 << 20;
 pub struct Endpoint {
     /// Display name.
     pub name: String,
-    /// Registry shared by all endpoints of the run.
+    /// The object versions sent so far, shared by all endpoints of the run.
     pub versions: VersionRegistry,
     /// The versioned bucket, accessed through the same gateway over HTTP.
     pub versioned_bucket: Option<VersionedBucket>,
@@ -37,7 +37,11 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Connects to `address`, which is either `http://…` or a fabric endpoint.
-    pub async fn open(name: String, address: &str, versions: VersionRegistry) -> Result<Self> {
+    pub async fn open(
+        name: String,
+        address: &str,
+        version_registry: VersionRegistry,
+    ) -> Result<Self> {
         let mut config = ClientConfig::new(KEYS.0, KEYS.1);
         config.retry.attempts_max = 1;
         config.connect_deadline = Duration::from_secs(5);
@@ -50,7 +54,7 @@ impl Endpoint {
         let client = Client::connect(config).await?;
         Ok(Self {
             name,
-            versions,
+            versions: version_registry,
             versioned_bucket: None,
             client,
         })
@@ -80,7 +84,7 @@ impl Endpoint {
                 Some(etag) => Precondition::Match(vec![etag]),
                 None => {
                     return Outcome::Failed(
-                        "the condition names a version that was never stored".to_owned(),
+                        "the If-Match condition names a version that was never stored".to_owned(),
                     );
                 }
             },
@@ -95,7 +99,7 @@ impl Endpoint {
             .await
         {
             Ok(response) if response.etag.to_string() != value.etag() => Outcome::Wrong(format!(
-                "acknowledged with ETag {}, expected {}",
+                "the write was acknowledged with ETag {}, expected {}",
                 response.etag,
                 value.etag()
             )),
@@ -106,7 +110,7 @@ impl Endpoint {
 
     /// Uploads a value in two parts. Calls `before_complete` just before sending
     /// CompleteMultipartUpload.
-    pub async fn put_parts(
+    pub async fn put_multipart(
         &self,
         key: &str,
         value: Value,
@@ -125,36 +129,40 @@ impl Endpoint {
             Err(error) => return Outcome::Failed(format!("failed to create the upload: {error}")),
         };
         let mut parts = Vec::new();
-        for (number, (start, end)) in (1..).zip([(0, part_ends[0]), (part_ends[0], part_ends[1])]) {
+        for (part_number, (start, end)) in
+            (1..).zip([(0, part_ends[0]), (part_ends[0], part_ends[1])])
+        {
             match self
                 .put_part(
                     key,
                     &upload_id,
-                    number,
+                    part_number,
                     content.get(start..end).unwrap_or_default(),
                 )
                 .await
             {
                 Ok(etag) => parts.push(NamedPart {
-                    number,
+                    number: part_number,
                     etag,
                     checksum: None,
                 }),
                 Err(error) => {
                     let _ = self.client.abort_upload(BUCKET, key, &upload_id).await;
-                    return Outcome::Failed(format!("part {number}: {error}"));
+                    return Outcome::Failed(format!(
+                        "failed to upload part {part_number}: {error}"
+                    ));
                 }
             }
         }
         before_complete();
         let options = CompleteOptions::default();
-        let completion = self
+        let complete_future = self
             .client
             .complete_upload(BUCKET, key, &upload_id, &parts, &options);
-        match completion.await {
+        match complete_future.await {
             Ok(_) => Outcome::Done,
             Err(error) if error.code() == Some("NoSuchUpload") => Outcome::Wrong(
-                "the upload disappeared before it was completed or aborted".to_owned(),
+                "the multipart upload disappeared before it was completed or aborted".to_owned(),
             ),
             Err(error) => classify_write_error(&error, false),
         }
@@ -164,7 +172,7 @@ impl Endpoint {
         &self,
         key: &str,
         upload_id: &str,
-        number: u32,
+        part_number: u32,
         content: &[u8],
     ) -> Result<ETag, Error> {
         let mut buffer = self.client.buffer(content.len()).await?;
@@ -173,7 +181,7 @@ impl Endpoint {
         let options = PutOptions::default();
         let response = self
             .client
-            .upload_part(BUCKET, key, upload_id, number, &body, &options)
+            .upload_part(BUCKET, key, upload_id, part_number, &body, &options)
             .await?;
         Ok(response.etag)
     }
@@ -191,7 +199,7 @@ impl Endpoint {
 
     /// Reads the object or a range of it, and verifies the data against its version.
     pub async fn get(&self, key: &str, range: Range) -> Outcome {
-        let buffer = match self.client.buffer(BYTES_MAX as usize).await {
+        let buffer = match self.client.buffer(OBJECT_BYTES_MAX as usize).await {
             Ok(buffer) => buffer,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
@@ -212,20 +220,23 @@ impl Endpoint {
             Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
-        self.observe(key, &get_result.object, |value| {
+        self.verify_read(key, &get_result.object, |value| {
             if get_result.range != expected_range(value)
                 || data.len() as u64 != get_result.range.1 - get_result.range.0
             {
                 return Err(format!(
-                    "got {} bytes of {:?}, requested {range:?}",
+                    "the GET returned {} bytes for range {:?}, but {range:?} was requested",
                     data.len(),
                     get_result.range
                 ));
             }
-            let matches = value.pattern().matches(get_result.range.0, data);
-            matches
-                .then_some(())
-                .ok_or_else(|| format!("data does not match {value:?} in {:?}", get_result.range))
+            let is_match = value.pattern().matches(get_result.range.0, data);
+            is_match.then_some(()).ok_or_else(|| {
+                format!(
+                    "the returned data does not match version {value:?} in range {:?}",
+                    get_result.range
+                )
+            })
         })
     }
 
@@ -236,12 +247,12 @@ impl Endpoint {
             .head_object(BUCKET, key, &GetOptions::default())
             .await
         {
-            Ok(head) => self.observe(key, &head.object, |_| Ok(())),
+            Ok(head_result) => self.verify_read(key, &head_result.object, |_| Ok(())),
             Err(error) => classify_read_error(&error),
         }
     }
 
-    fn observe(
+    fn verify_read(
         &self,
         key: &str,
         object: &ObjectInfo,
@@ -271,7 +282,9 @@ impl Endpoint {
                 .versions
                 .find(&key, etag, size)
                 .map(|value| (key, value)),
-            Entry::CommonPrefix(prefix) => Err(format!("unexpected common prefix {prefix}")),
+            Entry::CommonPrefix(prefix) => Err(format!(
+                "the listing unexpectedly contains the common prefix {prefix}"
+            )),
         };
         match listing.entries.into_iter().map(to_version).collect() {
             Ok(versions) => Outcome::Listed(versions),

@@ -16,7 +16,8 @@ pub const DAY: Duration = Duration::from_secs(1);
 pub const PREFIX: &str = "expiring/";
 /// Number of expiring keys.
 pub const KEY_COUNT: u32 = 6;
-/// Timeout for `SetTime`. After a timeout, the cluster's time catches up at the next midnight.
+/// Timeout of the `SetTime` command. If the command times out, the next midnight's command brings
+/// the cluster's time up to date.
 const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns all expiring keys.
@@ -25,7 +26,8 @@ pub fn keys() -> impl Iterator<Item = String> {
 }
 
 /// Returns the keys to write today: even and odd keys on alternate days. Each key thus has a day
-/// without writes, after which its expiration races with new writes at midnight.
+/// without writes, during which its object becomes due to expire. At the following midnight, the
+/// expiration races with new writes.
 pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
@@ -38,14 +40,14 @@ fn now_ms() -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Advances the cluster's time at each midnight. The metadata leader advances it only twice a
-/// minute, which is too rare for the shortened days.
+/// Advances the cluster's time at each (shortened) midnight. The metadata leader advances it only
+/// twice a minute, which is too seldom for days this short.
 pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
         sleep(Duration::from_millis(day_ms - now_ms() % day_ms)).await;
-        let command = metadata.cluster_command(ClusterCommand::SetTime { now_ms: now_ms() });
-        let _ = timeout(SET_TIME_TIMEOUT, command).await;
+        let command_future = metadata.cluster_command(ClusterCommand::SetTime { now_ms: now_ms() });
+        let _ = timeout(SET_TIME_TIMEOUT, command_future).await;
     }
 }
 
@@ -66,14 +68,14 @@ pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
 /// may expire no earlier than one day after it was stored, or immediately if gateway clocks were
 /// wrong.
 pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
-    let day = if are_clocks_correct {
+    let min_age = if are_clocks_correct {
         DAY
     } else {
         Duration::ZERO
     };
     // The store's timestamps have millisecond resolution.
-    let min_age_us =
-        u64::try_from(day.saturating_sub(Duration::from_millis(1)).as_micros()).unwrap_or(u64::MAX);
+    let min_age_us = u64::try_from(min_age.saturating_sub(Duration::from_millis(1)).as_micros())
+        .unwrap_or(u64::MAX);
     let expiring_records = history
         .iter()
         .filter(|record| record.key.starts_with(PREFIX));
@@ -84,16 +86,16 @@ pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec
     {
         writes_by_key.entry(&record.key).or_default().push(record);
     }
-    // Most objects are overwritten within a day, and so cannot expire. Omitting them saves the
-    // checkers thousands of cases.
-    let is_replaced = |record: &Record, deadline_us: u64| {
+    // An object that was overwritten before its earliest expiry time cannot expire. That is true of
+    // most objects, so omitting their expirations saves the checkers thousands of cases.
+    let is_replaced_by = |record: &Record, deadline_us: u64| {
         let mut key_writes = writes_by_key.get(record.key.as_str()).into_iter().flatten();
         record.outcome == Outcome::Done
             && key_writes.any(|write| write.began >= record.ended && write.ended <= deadline_us)
     };
     let expirations = expiring_records.filter_map(|record| {
         let earliest_expiry_us = record.began.saturating_add(min_age_us);
-        if is_replaced(record, earliest_expiry_us) {
+        if is_replaced_by(record, earliest_expiry_us) {
             return None;
         }
         let (action, outcome) = (

@@ -1,8 +1,9 @@
 //! The history of client operations: one record per operation, stored as JSON lines.
 //!
-//! Times are microseconds on a single clock, taken before the request was sent and after the
-//! response arrived. An indeterminate outcome is recorded as unknown, never as failed: the
-//! operation may take effect at any time after it started, or never.
+//! Times are microseconds on a single clock. An operation's start is taken before the request is
+//! sent, and its end after the response has arrived. An indeterminate outcome is recorded as
+//! unknown, never as failed, because the operation may take effect at any time after it started, or
+//! never.
 
 use crate::load::value::Value;
 use serde::{Deserialize, Serialize};
@@ -20,8 +21,8 @@ pub enum Condition {
     Is(Value),
 }
 
-/// Key prefixes in a shared bucket.
-pub const PREFIXES: [u8; 2] = [0, 1];
+/// The key prefixes to which a bucket policy can grant access for the visitor, a test user.
+pub const SHARED_PREFIXES: [u8; 2] = [0, 1];
 
 /// An operation that the visitor (a test user) may be granted in another user's bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -35,10 +36,10 @@ pub enum VisitorOperation {
 
 impl VisitorOperation {
     pub const ALL: [Self; 4] = [
-        Self::Read(PREFIXES[0]),
-        Self::Read(PREFIXES[1]),
-        Self::Write(PREFIXES[0]),
-        Self::Write(PREFIXES[1]),
+        Self::Read(SHARED_PREFIXES[0]),
+        Self::Read(SHARED_PREFIXES[1]),
+        Self::Write(SHARED_PREFIXES[0]),
+        Self::Write(SHARED_PREFIXES[1]),
     ];
 }
 
@@ -59,7 +60,7 @@ pub enum Action {
     Head,
     /// List every key.
     List,
-    /// Delete in a versioned bucket, which adds this delete marker.
+    /// A DELETE in a versioned bucket, which adds this delete marker.
     Mark(Value),
     /// GET an object version or a delete marker by version id.
     GetVersion(Value),
@@ -71,8 +72,8 @@ pub enum Action {
         /// Whether to bypass governance-mode retention.
         bypass: bool,
     },
-    /// Not a client request: a lifecycle rule may expire this value, if it is still the current
-    /// object.
+    /// A possible expiration of this version by a lifecycle rule, which applies only if the version
+    /// is still the current object. This is not a client request.
     Expire(Value),
     /// Grant the guest (a test user) access to its bucket.
     Allow,
@@ -162,7 +163,8 @@ impl Action {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedVersion {
     pub key: String,
-    /// [`Value::default`] for a delete marker whose DELETE got no response.
+    /// The listed version. It is [`Value::default`] for a delete marker that cannot be identified
+    /// because its DELETE got no response.
     pub version: Value,
     /// Whether the listing reported it as the latest version of its key.
     pub is_latest: bool,
@@ -172,9 +174,10 @@ pub struct ListedVersion {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// A write was acknowledged.
+    /// A write was acknowledged, or a request that tests a permission was authorized.
     Done,
-    /// Rejected because a precondition failed, the version is locked, or the range is invalid.
+    /// Rejected because a precondition failed, the version is locked, the range is invalid, or
+    /// access was denied.
     Refused,
     /// A read returned this version, with the correct bytes, or found no object.
     Saw(Option<Value>),

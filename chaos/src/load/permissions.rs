@@ -1,8 +1,8 @@
-//! Repeatedly revokes and restores a guest user's access to its bucket, while the guest reads
-//! through every gateway.
+//! Permission workload. An admin client repeatedly revokes and restores a test user's (the guest's)
+//! access to its bucket, while the guest reads through every gateway.
 //!
-//! A change with an unknown outcome may take effect much later, so the workload switches to a new
-//! guest after such a change.
+//! A permission change with an unknown outcome may take effect much later, so the workload switches
+//! to a new guest after such a change.
 
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Outcome, Record};
@@ -19,38 +19,41 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between permission changes.
-const CHANGE_INTERVAL_MS: std::ops::Range<u64> = 80..400;
+const CHANGE_INTERVAL_RANGE_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the guest's requests to one gateway.
-const REQUEST_PAUSE_MS: std::ops::Range<u64> = 5..40;
+const REQUEST_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Client id of the admin. The guest's clients, one per gateway, take the following ids.
+/// Client id of the admin. The guest's clients, one per gateway, take the next ids.
 const FIRST_CLIENT_ID: u16 = 3000;
-const SECRET: &str = "a-guest-and-no-more";
+const GUEST_SECRET_KEY: &str = "a-guest-and-no-more";
 
 /// Runs the workload until `deadline`, with one guest client per gateway.
 pub async fn run(
     metadata: Metadata,
-    gateways: Vec<String>,
+    gateway_addresses: Vec<String>,
     journal: Journal,
     seed: u64,
     deadline: Instant,
 ) {
-    // Number of the current guest; 0 until the first exists.
+    // Number of the current guest; 0 until the first guest has been created.
     let current_guest = AtomicU32::new(0);
-    let guest_clients = (1..).zip(&gateways).map(|(number, address)| {
-        let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + number) << 40);
-        let guest_client = Guest {
-            gateway_number: number,
-            address,
-            journal: &journal,
-            random,
-        };
-        guest_client.run(&current_guest, deadline)
-    });
+    let guest_clients = (1..)
+        .zip(&gateway_addresses)
+        .map(|(gateway_number, address)| {
+            let random =
+                StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + gateway_number) << 40);
+            let guest_client = Guest {
+                gateway_number,
+                address,
+                journal: &journal,
+                random,
+            };
+            guest_client.run(&current_guest, deadline)
+        });
     let random = StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID) << 40);
     let admin = Admin {
         metadata,
-        gateways: &gateways,
+        gateways: &gateway_addresses,
         journal: &journal,
         random,
     };
@@ -92,12 +95,12 @@ impl Admin<'_> {
 
     async fn pause(&mut self) {
         sleep(Duration::from_millis(
-            self.random.random_range(CHANGE_INTERVAL_MS),
+            self.random.random_range(CHANGE_INTERVAL_RANGE_MS),
         ))
         .await;
     }
 
-    /// Creates the guest's bucket, owned by the guest.
+    /// Creates the guest's bucket, owned by the guest. Returns whether that succeeded.
     async fn create_guest_bucket(&mut self, guest_number: u32) -> bool {
         let Some(address) = self.gateways.iter().cycle().nth(guest_number as usize) else {
             return false;
@@ -108,7 +111,7 @@ impl Admin<'_> {
             "us-east-1",
             &format!("{BUCKET}-{name}"),
             &name,
-            SECRET,
+            GUEST_SECRET_KEY,
         ) else {
             return false;
         };
@@ -120,10 +123,10 @@ impl Admin<'_> {
 
     /// Enables or disables the guest. Returns whether the change was acknowledged.
     async fn set_allowed(&mut self, guest_number: u32, is_allowed: bool) -> bool {
-        let (access_key, started) = (guest_name(guest_number), self.journal.now_us());
+        let (access_key, start_us) = (guest_name(guest_number), self.journal.now_us());
         let user = User {
             access_key: access_key.clone(),
-            secret_key: SECRET.to_owned(),
+            secret_key: GUEST_SECRET_KEY.to_owned(),
             display_name: access_key.clone(),
             enabled: is_allowed,
             root: false,
@@ -147,7 +150,7 @@ impl Admin<'_> {
             } else {
                 Action::Forbid
             },
-            began: started,
+            began: start_us,
             ended: self.journal.now_us(),
             outcome,
         });
@@ -167,7 +170,7 @@ impl Guest<'_> {
     async fn run(mut self, current_guest: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
             sleep(Duration::from_millis(
-                self.random.random_range(REQUEST_PAUSE_MS),
+                self.random.random_range(REQUEST_PAUSE_RANGE_MS),
             ))
             .await;
             let guest_number = current_guest.load(Ordering::Relaxed);
@@ -177,17 +180,17 @@ impl Guest<'_> {
         }
     }
 
-    async fn try_read(&self, name: String) {
+    async fn try_read(&self, guest_name: String) {
         let Ok(s3) = S3::new(
             self.address,
             "us-east-1",
-            &format!("{BUCKET}-{name}"),
-            &name,
-            SECRET,
+            &format!("{BUCKET}-{guest_name}"),
+            &guest_name,
+            GUEST_SECRET_KEY,
         ) else {
             return;
         };
-        let started = self.journal.now_us();
+        let start_us = self.journal.now_us();
         let outcome = match timeout(
             REQUEST_TIMEOUT,
             s3.ask("GET", Some("nothing"), &[], &[], String::new()),
@@ -201,16 +204,17 @@ impl Guest<'_> {
         self.journal.add(Record {
             client: FIRST_CLIENT_ID + self.gateway_number,
             endpoint: format!("gateway-{}", self.gateway_number),
-            key: name,
+            key: guest_name,
             action: Action::Use,
-            began: started,
+            began: start_us,
             ended: self.journal.now_us(),
             outcome,
         });
     }
 }
 
-/// `NoSuchKey` counts as success, because it shows that the request was authorized.
+/// Classifies the error of a guest's GET. `NoSuchKey` counts as success, because it shows that the
+/// request was authorized.
 fn classify_error(error: &ClientError) -> Outcome {
     match error_code(error) {
         "NoSuchKey" => Outcome::Done,

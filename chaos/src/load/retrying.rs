@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 pub struct ClientStats {
     /// Number of requests, excluding retries.
     pub requests: u64,
-    pub retries: u64,
+    pub retry_count: u64,
     /// Longest latency of a request, including its retries.
     pub max_latency: Duration,
     /// Requests that never succeeded, with the reasons.
@@ -26,35 +26,35 @@ pub struct ClientStats {
 impl ClientStats {
     pub fn merge(mut self, other: Self) -> Self {
         self.requests += other.requests;
-        self.retries += other.retries;
+        self.retry_count += other.retry_count;
         self.max_latency = self.max_latency.max(other.max_latency);
         self.failures.extend(other.failures);
         self
     }
 }
 
-/// Issues requests until `stop` is set.
-pub async fn run(mut worker: Worker, stop: watch::Receiver<bool>) -> ClientStats {
+/// Issues requests until `stop_signal` is set.
+pub async fn run(mut worker: Worker, stop_signal: watch::Receiver<bool>) -> ClientStats {
     let mut stats = ClientStats::default();
-    while !*stop.borrow() {
+    while !*stop_signal.borrow() {
         let (key, mut action) = worker.next_request();
-        let started = Instant::now();
+        let started_at = Instant::now();
         while let Outcome::Failed(reason) | Outcome::Unknown(reason) =
             worker.perform(&key, action.clone()).await
         {
-            if started.elapsed() >= RETRY_TIMEOUT {
+            if started_at.elapsed() >= RETRY_TIMEOUT {
                 let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
                 stats
                     .failures
                     .push(format!("{kind} {key} through {endpoint}: {reason}"));
                 break;
             }
-            stats.retries += 1;
+            stats.retry_count += 1;
             action = worker.retry_action(action);
             sleep(RETRY_DELAY).await;
         }
         stats.requests += 1;
-        stats.max_latency = stats.max_latency.max(started.elapsed());
+        stats.max_latency = stats.max_latency.max(started_at.elapsed());
         worker.pause().await;
     }
     stats
@@ -66,24 +66,24 @@ mod tests {
 
     #[test]
     fn merge_keeps_max_latency_and_all_failures() {
-        let first = ClientStats {
+        let first_stats = ClientStats {
             requests: 3,
-            retries: 1,
+            retry_count: 1,
             max_latency: Duration::from_secs(2),
             failures: vec!["a".to_owned()],
         };
-        let second = ClientStats {
+        let second_stats = ClientStats {
             requests: 4,
             max_latency: Duration::from_secs(1),
             ..ClientStats::default()
         };
-        let merged = first.merge(second);
+        let merged_stats = first_stats.merge(second_stats);
         assert_eq!(
             (
-                merged.requests,
-                merged.retries,
-                merged.max_latency.as_secs(),
-                merged.failures.len()
+                merged_stats.requests,
+                merged_stats.retry_count,
+                merged_stats.max_latency.as_secs(),
+                merged_stats.failures.len()
             ),
             (7, 1, 2, 1)
         );

@@ -1,4 +1,5 @@
-//! Registry of all versions that the clients of a run have sent, with their ETags and version ids.
+//! Registry of all object versions that the clients of a run have sent, with their ETags and
+//! version ids.
 
 use crate::load::value::Value;
 use std::collections::HashMap;
@@ -11,7 +12,7 @@ pub struct VersionRegistry(Arc<Mutex<RegistryState>>);
 
 #[derive(Default)]
 struct RegistryState {
-    by_etag: HashMap<String, (String, Value)>,
+    key_and_value_by_etag: HashMap<String, (String, Value)>,
     etag_by_value: HashMap<Value, String>,
     /// Version ids by key, in the order in which they were recorded.
     version_ids_by_key: HashMap<String, Vec<(Value, String)>>,
@@ -21,25 +22,34 @@ impl VersionRegistry {
     /// Registers a version. Must be called before the version is sent.
     pub fn add(&self, key: &str, value: Value, etag: String) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        state.by_etag.insert(etag.clone(), (key.to_owned(), value));
+        state
+            .key_and_value_by_etag
+            .insert(etag.clone(), (key.to_owned(), value));
         state.etag_by_value.insert(value, etag);
     }
 
-    /// Records the id that the store reported for a version of `key`. Fails if ids and versions do
-    /// not map one to one.
-    pub fn record_id(&self, key: &str, value: Value, id: &str) -> Result<(), String> {
+    /// Records the version id that the store reported for `value` under `key`. Fails if that value
+    /// already has another id, or if that id belongs to another value.
+    pub fn record_version_id(
+        &self,
+        key: &str,
+        value: Value,
+        version_id: &str,
+    ) -> Result<(), String> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let ids = state.version_ids_by_key.entry(key.to_owned()).or_default();
-        match ids
+        let version_ids = state.version_ids_by_key.entry(key.to_owned()).or_default();
+        match version_ids
             .iter()
-            .find(|(other_value, other_id)| *other_value == value || other_id == id)
+            .find(|(other_value, other_id)| *other_value == value || other_id == version_id)
         {
-            Some((other_value, other_id)) if *other_value == value && other_id == id => Ok(()),
+            Some((other_value, other_id)) if *other_value == value && other_id == version_id => {
+                Ok(())
+            }
             Some((other_value, other_id)) => Err(format!(
-                "{value:?} has version id {id}, but {other_value:?} had version id {other_id}"
+                "conflicting version ids: {value:?} has version id {version_id}, but {other_value:?} had version id {other_id}"
             )),
             None => {
-                ids.push((value, id.to_owned()));
+                version_ids.push((value, version_id.to_owned()));
                 Ok(())
             }
         }
@@ -68,7 +78,7 @@ impl VersionRegistry {
     /// Finds the version of `key` with this ETag and size.
     pub fn find(&self, key: &str, etag: ETag, size: u64) -> Result<Value, String> {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match state.by_etag.get(&etag.to_string()) {
+        match state.key_and_value_by_etag.get(&etag.to_string()) {
             Some((stored_key, value)) if stored_key == key && value.bytes() == size => Ok(*value),
             Some((stored_key, value)) => Err(format!(
                 "got {etag} with {size} bytes on {key}, but it was stored on {stored_key} with {} \

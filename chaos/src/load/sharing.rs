@@ -7,7 +7,7 @@
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
-use crate::load::history::{Action, Outcome, PREFIXES, Record, VisitorOperation};
+use crate::load::history::{Action, Outcome, Record, SHARED_PREFIXES, VisitorOperation};
 use crate::load::versioned::error_code;
 use crate::load::workload::Journal;
 use futures::future::join_all;
@@ -21,11 +21,11 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time between policy changes.
-const POLICY_CHANGE_INTERVAL_MS: std::ops::Range<u64> = 80..400;
+const POLICY_CHANGE_INTERVAL_RANGE_MS: std::ops::Range<u64> = 80..400;
 /// Pause between the visitor's requests to one gateway.
-const REQUEST_PAUSE_MS: std::ops::Range<u64> = 5..40;
+const REQUEST_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..40;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Client id of the admin. The visitor's clients, one per gateway, take the following ids.
+/// Client id of the admin. The visitor's clients, one per gateway, take the next ids.
 const FIRST_CLIENT_ID: u16 = 3100;
 /// Access key and secret key of the visitor.
 const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
@@ -33,27 +33,30 @@ const VISITOR_CREDENTIALS: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 /// Runs the workload until `deadline`, with one visitor client per gateway.
 pub async fn run(
     metadata: Metadata,
-    gateways: Vec<String>,
+    gateway_addresses: Vec<String>,
     journal: Journal,
     seed: u64,
     deadline: Instant,
 ) {
-    // Number of the current bucket; 0 until the first exists.
+    // Number of the current bucket; 0 until the first bucket has been created.
     let current_bucket = AtomicU32::new(0);
-    let rng_for_client =
-        |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + number) << 40);
-    let visitor_clients = (1..).zip(&gateways).map(|(number, address)| {
-        let visitor = Visitor {
-            gateway_number: number,
-            address,
-            journal: &journal,
-            random: rng_for_client(number),
-        };
-        visitor.run(&current_bucket, deadline)
-    });
+    let rng_for_client = |client_offset: u16| {
+        StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT_ID + client_offset) << 40)
+    };
+    let visitor_clients = (1..)
+        .zip(&gateway_addresses)
+        .map(|(gateway_number, address)| {
+            let visitor = Visitor {
+                gateway_number,
+                address,
+                journal: &journal,
+                random: rng_for_client(gateway_number),
+            };
+            visitor.run(&current_bucket, deadline)
+        });
     let admin = Admin {
         metadata,
-        gateways: &gateways,
+        gateways: &gateway_addresses,
         journal: &journal,
         random: rng_for_client(0),
     };
@@ -86,15 +89,16 @@ fn s3_client(
     .ok()
 }
 
-/// Builds a policy that allows the visitor exactly the operations in `allowed_operations`. It has
-/// either one Allow per operation, or a blanket Allow and one Deny for every other operation.
-/// Returns `None` if there would be no statements.
+/// Builds a policy that allows the visitor exactly the operations in `allowed_operations`. By
+/// default the policy has one Allow per operation. With `use_deny_statements`, it has a blanket
+/// Allow, and one Deny for each operation that is not allowed. Returns `None` if there would be no
+/// statements.
 pub fn build_policy(
     bucket: &str,
     allowed_operations: &[VisitorOperation],
     use_deny_statements: bool,
 ) -> Option<String> {
-    let statement = |effect: &str, (action, resource): (&str, &str)| {
+    let build_statement = |effect: &str, (action, resource): (&str, &str)| {
         format!(
             r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{action}","Resource":"arn:aws:s3:::{bucket}/{resource}*"}}"#,
             VISITOR_CREDENTIALS.0
@@ -105,20 +109,20 @@ pub fn build_policy(
         VisitorOperation::Write(prefix) => ("s3:PutObject", format!("{prefix}/")),
     };
     let statements: Vec<String> = if use_deny_statements {
-        let deny_statements = VisitorOperation::ALL
+        let denied_actions = VisitorOperation::ALL
             .iter()
             .filter(|operation| !allowed_operations.contains(operation))
             .map(action_and_resource);
         let deny_statements =
-            deny_statements.map(|(action, resource)| statement("Deny", (action, &resource)));
+            denied_actions.map(|(action, resource)| build_statement("Deny", (action, &resource)));
         deny_statements
-            .chain([statement("Allow", ("s3:*Object", ""))])
+            .chain([build_statement("Allow", ("s3:*Object", ""))])
             .collect()
     } else {
         allowed_operations
             .iter()
             .map(action_and_resource)
-            .map(|(action, resource)| statement("Allow", (action, &resource)))
+            .map(|(action, resource)| build_statement("Allow", (action, &resource)))
             .collect()
     };
     (!statements.is_empty()).then(|| {
@@ -164,7 +168,7 @@ impl Admin<'_> {
 
     async fn pause(&mut self) {
         sleep(Duration::from_millis(
-            self.random.random_range(POLICY_CHANGE_INTERVAL_MS),
+            self.random.random_range(POLICY_CHANGE_INTERVAL_RANGE_MS),
         ))
         .await;
     }
@@ -174,7 +178,8 @@ impl Admin<'_> {
         self.gateways.get(index).map_or("", String::as_str)
     }
 
-    /// Creates the visitor, who has no bucket or policy of its own. Idempotent.
+    /// Creates the visitor, who has no bucket or policy of its own. Returns whether that succeeded.
+    /// Idempotent.
     async fn add_visitor(&self) -> bool {
         let user = User {
             access_key: VISITOR_CREDENTIALS.0.to_owned(),
@@ -191,15 +196,15 @@ impl Admin<'_> {
         )
     }
 
-    /// Creates a bucket owned by root, with an object under each prefix: without list permission,
-    /// reading a missing key would be denied.
+    /// Creates a bucket owned by root, with an object under each prefix. The objects are needed
+    /// because S3 denies a GET of a missing key to a user without list permission.
     async fn create_bucket(&mut self, bucket_number: u32) -> bool {
         let Some(s3) = s3_client(self.random_gateway(), bucket_number, KEYS) else {
             return false;
         };
         let create_and_fill = async {
             s3.create_bucket().await?;
-            for prefix in PREFIXES {
+            for prefix in SHARED_PREFIXES {
                 s3.put(&object_key(prefix), String::new()).await?;
             }
             Ok::<_, ClientError>(())
@@ -226,7 +231,7 @@ impl Admin<'_> {
         } else {
             "DELETE"
         };
-        let started = self.journal.now_us();
+        let start_us = self.journal.now_us();
         let request = s3.ask(
             method,
             None,
@@ -245,7 +250,7 @@ impl Admin<'_> {
             endpoint: "a gateway".to_owned(),
             key: bucket_name(bucket_number),
             action: Action::Share(allowed_operations),
-            began: started,
+            began: start_us,
             ended: self.journal.now_us(),
             outcome,
         });
@@ -265,7 +270,7 @@ impl Visitor<'_> {
     async fn run(mut self, current_bucket: &AtomicU32, deadline: Instant) {
         while Instant::now() < deadline {
             sleep(Duration::from_millis(
-                self.random.random_range(REQUEST_PAUSE_MS),
+                self.random.random_range(REQUEST_PAUSE_RANGE_MS),
             ))
             .await;
             let operation =
@@ -284,7 +289,7 @@ impl Visitor<'_> {
             VisitorOperation::Read(prefix) => ("GET", object_key(prefix)),
             VisitorOperation::Write(prefix) => ("PUT", object_key(prefix)),
         };
-        let started = self.journal.now_us();
+        let start_us = self.journal.now_us();
         let outcome = match timeout(
             REQUEST_TIMEOUT,
             s3.ask(method, Some(&key), &[], &[], String::new()),
@@ -300,7 +305,7 @@ impl Visitor<'_> {
             endpoint: format!("gateway-{}", self.gateway_number),
             key: s3.bucket().to_owned(),
             action: Action::Visit(operation),
-            began: started,
+            began: start_us,
             ended: self.journal.now_us(),
             outcome,
         });

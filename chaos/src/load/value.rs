@@ -1,8 +1,8 @@
-//! Workload values. A single number encodes the client, a sequence number and the length, and
-//! determines all bytes of the body.
+//! The values that the workload writes. A value is a 64-bit number that encodes the client id, a
+//! sequence number and the object's length. That number determines all bytes of the object.
 //!
-//! The first eight bytes of a body are the number itself, so a body can be verified on its own. Its
-//! ETag is known before it is sent.
+//! The first eight bytes of an object are the number itself, so the object can be verified without
+//! any other information. The object's ETag can be computed before the object is sent.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use md5::{Digest, Md5};
@@ -10,39 +10,45 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Write;
 use tenfour_client::Pattern;
 
-/// Minimum body size, which holds just the number.
-pub const BYTES_MIN: u64 = 8;
+/// Minimum object size: just enough for the eight bytes of the number.
+pub const OBJECT_BYTES_MIN: u64 = 8;
 /// Width of the length field, in the lowest bits of the number.
 const LENGTH_BITS: u32 = 24;
 /// Width of the sequence field, which lies between the length and the client id.
 const SEQUENCE_BITS: u32 = 28;
 
-/// One version of one object, written once.
+/// Identifies one version of one object and determines its content. Each value is written only
+/// once.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub struct Value(pub u64);
 
 impl Value {
-    /// Creates value number `sequence` of `client`. `bytes` is clamped to at least [`BYTES_MIN`]
-    /// and less than 16 MiB.
-    pub fn new(client: u16, sequence: u32, bytes: u64) -> Self {
-        let client = u64::from(client) << (LENGTH_BITS + SEQUENCE_BITS);
-        let sequence = (u64::from(sequence) % (1 << SEQUENCE_BITS)) << LENGTH_BITS;
-        Self(client | sequence | bytes.clamp(BYTES_MIN, (1 << LENGTH_BITS) - 1))
+    /// Creates the value with this client id and sequence number. `object_bytes` is clamped to the
+    /// range from [`OBJECT_BYTES_MIN`] to just under 16 MiB.
+    pub fn new(client_id: u16, sequence: u32, object_bytes: u64) -> Self {
+        let client_bits = u64::from(client_id) << (LENGTH_BITS + SEQUENCE_BITS);
+        let sequence_bits = (u64::from(sequence) % (1 << SEQUENCE_BITS)) << LENGTH_BITS;
+        Self(
+            client_bits
+                | sequence_bits
+                | object_bytes.clamp(OBJECT_BYTES_MIN, (1 << LENGTH_BITS) - 1),
+        )
     }
 
-    /// Creates delete marker number `sequence` of `client`: a version of length zero.
-    pub fn marker(client: u16, sequence: u32) -> Self {
-        let value = Self::new(client, sequence, BYTES_MIN);
-        Self(value.0 - BYTES_MIN)
+    /// Creates the delete marker with this client id and sequence number. A marker is a value of
+    /// length zero.
+    pub fn marker(client_id: u16, sequence: u32) -> Self {
+        let value = Self::new(client_id, sequence, OBJECT_BYTES_MIN);
+        Self(value.0 - OBJECT_BYTES_MIN)
     }
 
     pub fn is_marker(self) -> bool {
         self.bytes() == 0
     }
 
-    /// Returns the length in bytes.
+    /// Returns the object's length.
     pub fn bytes(self) -> u64 {
         self.0 % (1 << LENGTH_BITS)
     }
@@ -65,8 +71,8 @@ impl Value {
     /// Returns the ETag of a multipart upload whose parts end at the offsets `part_ends`.
     pub fn multipart_etag(self, part_ends: &[usize]) -> String {
         let content = self.pattern().to_bytes();
-        let starts = std::iter::once(0).chain(part_ends.iter().copied());
-        let parts = starts
+        let part_starts = std::iter::once(0).chain(part_ends.iter().copied());
+        let parts = part_starts
             .zip(part_ends)
             .map(|(start, end)| content.get(start..*end).unwrap_or_default());
         let digests: Vec<u8> = parts.flat_map(Md5::digest).collect();

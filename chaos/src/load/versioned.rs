@@ -1,4 +1,4 @@
-//! HTTP client for the versioned bucket, and the list of its locked keys.
+//! HTTP client for the versioned bucket, and the list of keys in that bucket that use Object Lock.
 //!
 //! Requests are never retried, and all bytes read are verified. A version's id is recorded when
 //! first seen, and must never change.
@@ -14,7 +14,7 @@ use tenfour_client::{Answer, ClientError, S3};
 const BUCKET: &str = "chaos-versions";
 /// Number of keys whose versions can be deleted.
 pub const UNLOCKED_KEY_COUNT: u32 = 4;
-/// Keys whose versions are locked, one for each kind of lock.
+/// Keys whose versions are protected by Object Lock, one key for each kind of lock.
 pub const LOCKED_KEYS: [(&str, Lock); 3] = [
     ("held/0", Lock::LegalHold),
     ("governed/0", Lock::Governance),
@@ -25,7 +25,6 @@ const RETAINED_UNTIL: &str = "2099-01-01T00:00:00Z";
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Lock {
-    /// A legal hold.
     LegalHold,
     /// Governance-mode retention, which a privileged user can bypass.
     Governance,
@@ -64,10 +63,10 @@ pub struct VersionedBucket {
 
 impl VersionedBucket {
     /// Returns `None` if `address` is not an HTTP address.
-    pub fn new(address: &str, versions: VersionRegistry) -> Option<Self> {
+    pub fn new(address: &str, version_registry: VersionRegistry) -> Option<Self> {
         Some(Self {
             s3: new_client(address).ok()?,
-            versions,
+            versions: version_registry,
         })
     }
 
@@ -141,7 +140,7 @@ impl VersionedBucket {
                 if response.header("etag").map(|etag| etag.trim_matches('"')) != Some(&*etag) =>
             {
                 Outcome::Wrong(format!(
-                    "acknowledged with ETag {:?}, expected {etag}",
+                    "the write was acknowledged with ETag {:?}, expected {etag}",
                     response.header("etag")
                 ))
             }
@@ -165,11 +164,11 @@ impl VersionedBucket {
     fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
         match response
             .header(VERSION_ID_HEADER)
-            .map(|id| self.versions.record_id(key, version, id))
+            .map(|id| self.versions.record_version_id(key, version, id))
         {
             Some(Ok(())) => Outcome::Done,
             Some(Err(problem)) => Outcome::Wrong(problem),
-            None => Outcome::Wrong("missing version id".to_owned()),
+            None => Outcome::Wrong("the write's response has no version id".to_owned()),
         }
     }
 
@@ -185,43 +184,53 @@ impl VersionedBucket {
     }
 
     async fn read(&self, method: &str, key: &str, version: Option<Value>) -> Outcome {
-        let id = match version.map(|version| self.version_id_for(key, version)) {
-            Some(None) => return Outcome::Failed("the version's id is not known".to_owned()),
-            id => id.flatten(),
+        let requested_version_id = match version.map(|version| self.version_id_for(key, version)) {
+            Some(None) => {
+                return Outcome::Failed(
+                    "the request was not sent because the version's id is not known".to_owned(),
+                );
+            }
+            lookup_result => lookup_result.flatten(),
         };
-        let query: Vec<(&str, &str)> = id.iter().map(|id| ("versionId", &**id)).collect();
+        let query: Vec<(&str, &str)> = requested_version_id
+            .iter()
+            .map(|id| ("versionId", &**id))
+            .collect();
         let response = match self.s3.ask(method, Some(key), &query, &[], no_body()).await {
             Ok(response) => response,
             Err(error) => return classify_read_error(&error, version),
         };
-        let (etag, size) = (
+        let (etag, content_length) = (
             response.header("etag").and_then(parse_etag),
             response.header("content-length"),
         );
-        let (Some(etag), Some(size)) = (etag, size.and_then(|size| size.parse().ok())) else {
-            return Outcome::Wrong("missing ETag or size".to_owned());
+        let (Some(etag), Some(size)) = (etag, content_length.and_then(|size| size.parse().ok()))
+        else {
+            return Outcome::Wrong("the read's response has no ETag or Content-Length".to_owned());
         };
         let Some(version_id) = response.header(VERSION_ID_HEADER) else {
-            return Outcome::Wrong("missing version id".to_owned());
+            return Outcome::Wrong("the read's response has no version id".to_owned());
         };
-        let observed = self.versions.find(key, etag, size).and_then(|observed| {
-            self.versions.record_id(key, observed, version_id)?;
-            let is_intact = observed.bytes() == response.body.len() as u64
-                && observed.pattern().matches(0, &response.body);
+        let observed_version = self.versions.find(key, etag, size).and_then(|observed_version| {
+            self.versions.record_version_id(key, observed_version, version_id)?;
+            let is_intact = observed_version.bytes() == response.body.len() as u64
+                && observed_version.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
                 return Err(format!(
-                    "received {} bytes that do not match {observed:?}",
+                    "the GET returned {} bytes that do not match version {observed_version:?}",
                     response.body.len()
                 ));
             }
             match version {
-                Some(requested_version) if requested_version != observed => {
-                    Err(format!("got {observed:?}, requested {requested_version:?}"))
+                Some(requested_version) if requested_version != observed_version => {
+                    Err(format!("the read returned version {observed_version:?}, but {requested_version:?} was requested"))
                 }
-                _ => Ok(observed),
+                _ => Ok(observed_version),
             }
         });
-        observed.map_or_else(Outcome::Wrong, |observed| Outcome::Saw(Some(observed)))
+        observed_version.map_or_else(Outcome::Wrong, |observed_version| {
+            Outcome::Saw(Some(observed_version))
+        })
     }
 
     fn version_id_for(&self, key: &str, version: Value) -> Option<String> {
@@ -239,8 +248,10 @@ impl VersionedBucket {
         version: Value,
         bypass_governance: bool,
     ) -> Outcome {
-        let Some(id) = self.version_id_for(key, version) else {
-            return Outcome::Failed("the version's id is not known".to_owned());
+        let Some(version_id) = self.version_id_for(key, version) else {
+            return Outcome::Failed(
+                "the request was not sent because the version's id is not known".to_owned(),
+            );
         };
         let headers: &[(&str, &str)] = if bypass_governance {
             &[("x-amz-bypass-governance-retention", "true")]
@@ -252,7 +263,7 @@ impl VersionedBucket {
             .ask(
                 "DELETE",
                 Some(key),
-                &[("versionId", &id)],
+                &[("versionId", &version_id)],
                 headers,
                 no_body(),
             )
@@ -270,11 +281,11 @@ impl VersionedBucket {
             &[("list-type", "2")],
             &[("NextContinuationToken", "continuation-token")],
         );
-        let entries = match pages_future.await {
+        let listing_pages = match pages_future.await {
             Ok(pages) => pages,
             Err(error) => return Outcome::Failed(error.to_string()),
         };
-        let entries = entries
+        let entries = listing_pages
             .iter()
             .flat_map(|page| xml_elements(page, "Contents"));
         let parse_object = |entry: &str| {
@@ -310,21 +321,22 @@ impl VersionedBucket {
             )
         });
         let parse_version = |(entry, is_marker)| {
-            let id = xml_text(entry, "VersionId").ok_or("missing version id")?;
+            let version_id =
+                xml_text(entry, "VersionId").ok_or("a version listing entry has no VersionId")?;
             let (key, version) = if is_marker {
-                let key = xml_text(entry, "Key").ok_or("delete marker without a key")?;
+                let key = xml_text(entry, "Key").ok_or("a listed delete marker has no Key")?;
                 let known_marker = self
                     .versions
                     .version_ids(key)
                     .into_iter()
-                    .find(|(_, candidate_id)| candidate_id == id);
+                    .find(|(_, candidate_id)| candidate_id == version_id);
                 (
                     key,
                     known_marker.map(|(marker, _)| marker).unwrap_or_default(),
                 )
             } else {
                 let (key, version) = self.parse_entry(entry)?;
-                self.versions.record_id(key, version, id)?;
+                self.versions.record_version_id(key, version, version_id)?;
                 (key, version)
             };
             let is_latest = xml_text(entry, "IsLatest") == Some("true");
@@ -342,17 +354,17 @@ impl VersionedBucket {
 
     /// Parses the key and version from a listing element.
     fn parse_entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
-        let key = xml_text(entry, "Key").ok_or("object without a key")?;
+        let key = xml_text(entry, "Key").ok_or("a listed object has no Key")?;
         let etag = xml_text(entry, "ETag").map(|etag| etag.replace("&quot;", "\""));
         let size = xml_text(entry, "Size").and_then(|size| size.parse().ok());
         let (Some(etag), Some(size)) = (etag.as_deref().and_then(parse_etag), size) else {
-            return Err(format!("{key} has no ETag or size"));
+            return Err(format!("the listing entry for {key} has no ETag or Size"));
         };
         Ok((key, self.versions.find(key, etag, size)?))
     }
 
-    /// Fetches all pages of a listing. `pagination_params` maps the elements of a response to the
-    /// query parameters that request the next page.
+    /// Fetches all pages of a listing. Each pair in `pagination_params` names an XML element of a
+    /// response, and the query parameter in which to send its value to get the next page.
     async fn fetch_all_pages(
         &self,
         query: &[(&str, &str)],
@@ -371,9 +383,9 @@ impl VersionedBucket {
             );
             let response = self.s3.ask("GET", None, &query, &[], no_body()).await?;
             let page = String::from_utf8_lossy(&response.body).into_owned();
-            let is_last = xml_text(&page, "IsTruncated") != Some("true");
+            let is_last_page = xml_text(&page, "IsTruncated") != Some("true");
             pages.push(page);
-            if is_last {
+            if is_last_page {
                 return Ok(pages);
             }
         }
@@ -430,7 +442,8 @@ fn classify_write_error(error: &ClientError, has_condition: bool) -> Outcome {
     }
 }
 
-/// Classifies a read error. HEAD responses carry no error code.
+/// Classifies a read error by its HTTP status. An empty error code is accepted, because HEAD
+/// responses have no body to carry one.
 fn classify_read_error(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),

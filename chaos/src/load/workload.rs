@@ -1,10 +1,10 @@
-//! The workload: clients on every endpoint contend for a few keys, each running random operations
-//! from its own seed.
+//! The workload: clients on every endpoint contend for a few keys. Each client runs random
+//! operations generated from its own seed.
 
-use crate::load::endpoint::{BYTES_MAX, Endpoint, PART_BYTES};
+use crate::load::endpoint::{Endpoint, OBJECT_BYTES_MAX, PART_BYTES};
 use crate::load::expiry;
 use crate::load::history::{Action, Condition, Outcome, Record};
-use crate::load::value::{BYTES_MIN, Value};
+use crate::load::value::{OBJECT_BYTES_MIN, Value};
 use crate::load::versioned::{LOCKED_KEYS, UNLOCKED_KEY_COUNT, VersionedBucket, is_versioned};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -18,20 +18,20 @@ use tokio::time::{Instant, sleep, timeout};
 const HOT_KEY_COUNT: u32 = 8;
 /// Number of rarely accessed keys.
 const COLD_KEY_COUNT: u32 = 60;
-/// Number of keys that are written once, early, and then only read, while the objects that share
-/// their stripes are replaced.
+/// Number of keys that are written once, early in the run, and then only read. They must stay
+/// readable while the other objects in their stripes are replaced.
 const WRITE_ONCE_KEY_COUNT: u32 = 8;
 /// Size of a body that is small enough to share a stripe with others.
 const SMALL_BYTES: u64 = 4 << 10;
 /// Maximum body size in the versioned bucket, where replaced versions keep using space.
 const VERSION_BYTES_MAX: u64 = 64 << 10;
-/// Operations pick among this many most recently identified versions. Older ones are read only at
-/// the end of the run.
-const RECENT_VERSIONS: usize = 12;
+/// An operation on a specific version picks from this many of the key's most recent versions with
+/// known ids. Older versions are read only at the end of the run.
+const RECENT_VERSION_COUNT: usize = 12;
 /// Timeout of an operation. The outcome of a write that times out is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between a client's operations.
-const OPERATION_PAUSE_MS: std::ops::Range<u64> = 5..60;
+const OPERATION_PAUSE_RANGE_MS: std::ops::Range<u64> = 5..60;
 
 /// The shared history of all clients, and the clock for its timestamps.
 #[derive(Clone)]
@@ -73,7 +73,7 @@ impl Journal {
 
 /// Returns all keys of the unversioned bucket.
 pub fn keys() -> Vec<String> {
-    let numbered_keys = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
+    let numbered_keys = |prefix, count| (0..count).map(move |number| format!("{prefix}/{number}"));
     let non_expiring_keys = numbered_keys("hot", HOT_KEY_COUNT)
         .chain(numbered_keys("cold", COLD_KEY_COUNT))
         .chain(numbered_keys("kept", WRITE_ONCE_KEY_COUNT));
@@ -93,22 +93,22 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub fn new(client: u16, endpoint: Endpoint, journal: Journal, seed: u64) -> Self {
-        let random = StdRng::seed_from_u64(seed ^ (u64::from(client) + 1) << 40);
+    pub fn new(client_id: u16, endpoint: Endpoint, journal: Journal, seed: u64) -> Self {
+        let random = StdRng::seed_from_u64(seed ^ (u64::from(client_id) + 1) << 40);
         Self {
-            client_id: client,
+            client_id,
             endpoint,
             journal,
             random,
             sequence: 0,
             last_seen_values: HashMap::new(),
-            bytes_max: BYTES_MAX,
+            bytes_max: OBJECT_BYTES_MAX,
         }
     }
 
     /// Limits the size of bodies, including multipart uploads.
-    pub fn with_bytes_max(mut self, bytes_max: u64) -> Self {
-        self.bytes_max = bytes_max.clamp(BYTES_MIN + 1, BYTES_MAX);
+    pub fn with_max_object_bytes(mut self, bytes_max: u64) -> Self {
+        self.bytes_max = bytes_max.clamp(OBJECT_BYTES_MIN + 1, OBJECT_BYTES_MAX);
         self
     }
 
@@ -126,9 +126,9 @@ impl Worker {
         let is_versioned_request =
             self.endpoint.versioned_bucket.is_some() && self.random.random_ratio(1, 3);
         if is_versioned_request {
-            self.choose_versioned()
+            self.choose_versioned_request()
         } else {
-            self.choose_unversioned()
+            self.choose_unversioned_request()
         }
     }
 
@@ -153,17 +153,17 @@ impl Worker {
     /// Sleeps for a random time between operations.
     pub(super) async fn pause(&mut self) {
         sleep(Duration::from_millis(
-            self.random.random_range(OPERATION_PAUSE_MS),
+            self.random.random_range(OPERATION_PAUSE_RANGE_MS),
         ))
         .await;
     }
 
-    fn choose_unversioned(&mut self) -> (String, Action) {
+    fn choose_unversioned_request(&mut self) -> (String, Action) {
         if self.endpoint.versioned_bucket.is_some() && self.random.random_ratio(1, 6) {
-            return self.choose_expiring();
+            return self.choose_expiring_request();
         }
         let key = match self.random.random_range(0..20) {
-            0..2 => return self.choose_write_once(),
+            0..2 => return self.choose_write_once_request(),
             2..15 => format!("hot/{}", self.random.random_range(0..HOT_KEY_COUNT)),
             _ => format!("cold/{}", self.random.random_range(0..COLD_KEY_COUNT)),
         };
@@ -191,11 +191,11 @@ impl Worker {
                 put_action(self.random_value(), Condition::None)
             }
             _ => {
-                let bytes = self
+                let object_bytes = self
                     .random
                     .random_range(PART_BYTES as u64 + 1..self.bytes_max);
                 Action::Put {
-                    value: self.next_value(bytes),
+                    value: self.next_value(object_bytes),
                     condition: Condition::None,
                     parts: true,
                 }
@@ -204,14 +204,14 @@ impl Worker {
         (key, action)
     }
 
-    fn choose_expiring(&mut self) -> (String, Action) {
+    fn choose_expiring_request(&mut self) -> (String, Action) {
         let is_put = self.random.random_ratio(1, 3);
-        let keys = if is_put {
+        let candidate_keys = if is_put {
             expiry::todays_keys()
         } else {
             expiry::keys().collect()
         };
-        let key = keys[self.random.random_range(0..keys.len())].clone();
+        let key = candidate_keys[self.random.random_range(0..candidate_keys.len())].clone();
         (
             key,
             if is_put {
@@ -222,7 +222,7 @@ impl Worker {
         )
     }
 
-    fn choose_write_once(&mut self) -> (String, Action) {
+    fn choose_write_once_request(&mut self) -> (String, Action) {
         let key = format!("kept/{}", self.random.random_range(0..WRITE_ONCE_KEY_COUNT));
         let is_put = self.random.random_ratio(1, 3);
         (
@@ -235,10 +235,10 @@ impl Worker {
         )
     }
 
-    fn choose_versioned(&mut self) -> (String, Action) {
+    fn choose_versioned_request(&mut self) -> (String, Action) {
         let locked_index = self.random.random_range(0..3 * LOCKED_KEYS.len());
         if let Some((key, _)) = LOCKED_KEYS.get(locked_index) {
-            return ((*key).to_owned(), self.choose_locked(key));
+            return ((*key).to_owned(), self.choose_locked_key_action(key));
         }
         let key = format!(
             "version/{}",
@@ -265,9 +265,9 @@ impl Worker {
         (key, action)
     }
 
-    /// Chooses an action for a locked key: few writes, since its versions cannot be deleted, and
-    /// many attempted removals.
-    fn choose_locked(&mut self, key: &str) -> Action {
+    /// Chooses an action for a locked key. Writes are rare, since the key's versions cannot be
+    /// deleted. Attempts to remove versions are frequent.
+    fn choose_locked_key_action(&mut self, key: &str) -> Action {
         match self.random.random_range(0..100) {
             0..12 => self.put_version_action(Condition::None),
             12..15 => Action::Mark(self.next_marker()),
@@ -281,21 +281,21 @@ impl Worker {
     }
 
     fn put_version_action(&mut self, condition: Condition) -> Action {
-        let bytes = self
+        let object_bytes = self
             .random
-            .random_range(BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
+            .random_range(OBJECT_BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
         Action::Put {
-            value: self.next_value(bytes),
+            value: self.next_value(object_bytes),
             condition,
             parts: false,
         }
     }
 
-    fn remove_version_action(&mut self, key: &str, bypass: bool) -> Action {
+    fn remove_version_action(&mut self, key: &str, bypass_governance: bool) -> Action {
         let version = self.pick_version(key);
         version.map_or(Action::Get, |version| Action::RemoveVersion {
             version,
-            bypass,
+            bypass: bypass_governance,
         })
     }
 
@@ -306,15 +306,16 @@ impl Worker {
 
     /// Picks a version whose id is known, with a bias towards the newest.
     fn pick_version(&mut self, key: &str) -> Option<Value> {
-        let ids = self.endpoint.versions.version_ids(key);
-        let age = if self.random.random() {
+        let version_ids = self.endpoint.versions.version_ids(key);
+        let index_from_newest = if self.random.random() {
             0
         } else {
-            self.random.random_range(0..RECENT_VERSIONS)
+            self.random.random_range(0..RECENT_VERSION_COUNT)
         };
-        ids.iter()
+        version_ids
+            .iter()
             .rev()
-            .nth(age.min(ids.len().saturating_sub(1)))
+            .nth(index_from_newest.min(version_ids.len().saturating_sub(1)))
             .map(|(version, _)| *version)
     }
 
@@ -333,23 +334,23 @@ impl Worker {
             0..50 => 4 << 10,
             50..85 => 128 << 10,
             85..98 => 2 << 20,
-            _ => BYTES_MAX,
+            _ => OBJECT_BYTES_MAX,
         };
-        let bytes = self
+        let object_bytes = self
             .random
-            .random_range(BYTES_MIN..max_bytes.min(self.bytes_max));
-        self.next_value(bytes)
+            .random_range(OBJECT_BYTES_MIN..max_bytes.min(self.bytes_max));
+        self.next_value(object_bytes)
     }
 
-    fn next_value(&mut self, bytes: u64) -> Value {
+    fn next_value(&mut self, object_bytes: u64) -> Value {
         self.sequence += 1;
-        Value::new(self.client_id, self.sequence, bytes)
+        Value::new(self.client_id, self.sequence, object_bytes)
     }
 
     /// Performs the action, records it in the journal, and returns its outcome.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
-        let mut started = self.journal.now_us();
-        let default_range = Range::From(0, Some(self.random.random_range(1..BYTES_MIN)));
+        let mut start_us = self.journal.now_us();
+        let default_range = Range::From(0, Some(self.random.random_range(1..OBJECT_BYTES_MIN)));
         let read_range = match self.last_seen_values.get(key) {
             Some(last_value) => {
                 let start = self.random.random_range(0..last_value.bytes());
@@ -362,7 +363,7 @@ impl Worker {
         };
         let journal = self.journal.clone();
         let endpoint = self.endpoint.clone();
-        let operation = async {
+        let operation_future = async {
             if is_versioned(key) || matches!(action, Action::ListLatest | Action::ListVersions) {
                 return match &endpoint.versioned_bucket {
                     Some(bucket) => perform_versioned(bucket, key, &action).await,
@@ -374,7 +375,7 @@ impl Worker {
                     value, parts: true, ..
                 } => {
                     endpoint
-                        .put_parts(key, *value, || started = journal.now_us())
+                        .put_multipart(key, *value, || start_us = journal.now_us())
                         .await
                 }
                 Action::Put {
@@ -388,10 +389,13 @@ impl Worker {
                 _ => Outcome::Failed("this action requires the versioned bucket".to_owned()),
             }
         };
-        let outcome = timeout(OPERATION_TIMEOUT, operation)
+        let outcome = timeout(OPERATION_TIMEOUT, operation_future)
             .await
             .unwrap_or_else(|_| {
-                let reason = format!("timed out after {} s", OPERATION_TIMEOUT.as_secs());
+                let reason = format!(
+                    "the operation timed out after {} s",
+                    OPERATION_TIMEOUT.as_secs()
+                );
                 if action.is_write() {
                     Outcome::Unknown(reason)
                 } else {
@@ -412,7 +416,7 @@ impl Worker {
             endpoint: self.endpoint.name.clone(),
             key: key.to_owned(),
             action,
-            began: started,
+            began: start_us,
             ended: self.journal.now_us(),
             outcome: outcome.clone(),
         });

@@ -1,9 +1,9 @@
 //! `tenfour-chaos split`: splits a large metadata group in two under client load.
 //!
-//! Synthetic objects (`objects`) are stored while the replicas are stopped (`tables`). The
-//! cluster is then restarted under a load whose clients retry failed requests. The split is
-//! requested with `tenfour admin split-group`; `progress` monitors it, and `verify` checks that
-//! every object is in one of the two groups.
+//! The synthetic objects (module `objects`) are written directly to the tables of the stopped
+//! replicas (module `tables`). The cluster is then restarted under a load whose clients retry
+//! failed requests. The split is requested with `tenfour admin split-group`. The module `progress`
+//! monitors the split, and `verify` checks that every object is in one of the two groups.
 
 mod objects;
 mod progress;
@@ -11,7 +11,7 @@ mod tables;
 mod verify;
 
 use crate::checks::{self, Violation, availability, replicas};
-use crate::cluster::{Cluster, ClusterOptions, KEYS, META_REPLICAS};
+use crate::cluster::{Cluster, ClusterOptions, KEYS, META_REPLICA_COUNT};
 use crate::load::endpoint::BUCKET;
 use crate::load::history::save;
 use crate::load::retrying::{self, ClientStats};
@@ -28,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tenfour_client::S3;
 use tenfour_daemon::connect::{cluster_section_of, connect};
-use tenfour_metadata::server::bench::INDEX_GROUP;
+use tenfour_metadata::server::bench::OBJECT_GROUP_ID;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::MetaGroupId;
 use tokio::process::Command;
@@ -36,22 +36,23 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
-/// Number of nodes and of gateways.
 const CLUSTER_SIZE: (u32, u16) = (14, 2);
 /// Duration of the load before and after the split.
-const WARM_UP: Duration = Duration::from_secs(3);
-/// Timeout of the split: a base, plus an amount per object.
-const SPLIT_TIMEOUT: (Duration, Duration) = (Duration::from_secs(300), Duration::from_micros(200));
-/// Long enough to avoid metadata backups, which would read all objects while they are being copied.
+const LOAD_TIME_AROUND_SPLIT: Duration = Duration::from_secs(3);
+const SPLIT_TIMEOUT_BASE_AND_PER_OBJECT: (Duration, Duration) =
+    (Duration::from_secs(300), Duration::from_micros(200));
+/// Interval between metadata backups. It is so long that no backup runs, because a backup would
+/// read all objects while the split is copying them.
 const BACKUP_INTERVAL: &str = "12h";
 
 /// Options of `tenfour-chaos split`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SplitArguments {
-    /// Number of objects in the group.
+    /// Number of objects to store in the metadata group before it is split.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..=1_000_000_000))]
     pub objects: u64,
-    /// Kill the group's leader while the group is copied, and again while rows are removed.
+    /// Kill the group's leader once while the group is being copied, and again while the moved rows
+    /// are being removed.
     #[arg(long)]
     pub kill_leader: bool,
     /// Number of clients per gateway and protocol (HTTP and RDMA).
@@ -74,7 +75,7 @@ struct SplitReport {
     stats: ClientStats,
     /// Number of objects in each group.
     objects_by_group: BTreeMap<MetaGroupId, u64>,
-    /// Final disk usage of the largest replica directory.
+    /// Disk usage of the largest replica directory at the end of the run.
     disk_bytes: u64,
     violations: Vec<Violation>,
 }
@@ -85,7 +86,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         program: resolve_binary(arguments.tenfour.as_deref())?,
         nodes: CLUSTER_SIZE.0,
         gateways: CLUSTER_SIZE.1,
-        isolated: false,
+        is_isolated: false,
         cache: true,
         lifecycle_day: None,
         encrypt: false,
@@ -98,21 +99,21 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
         .tempdir_in(&parent_dir)?;
     let dir = temp_dir.path().to_path_buf();
 
-    let started = Instant::now();
-    let group = INDEX_GROUP.0;
+    let started_at = Instant::now();
+    let group_id = OBJECT_GROUP_ID.0;
     println!(
-        "storing {} objects in metadata group {group}, under {}",
+        "storing {} objects in metadata group {group_id}, under {}",
         arguments.objects,
         dir.display()
     );
     let synthetic_objects = create_synthetic_objects(&dir, &options, arguments.objects).await?;
-    let fill_time = started.elapsed();
+    let fill_time = started_at.elapsed();
     println!(
-        "stored in {:.0} s; splitting the group under load",
+        "stored the objects in {:.0} s; splitting the metadata group under load",
         fill_time.as_secs_f64()
     );
 
-    let (journal, start_time) = (
+    let (journal, start_unix_time) = (
         Journal::default(),
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?,
     );
@@ -134,7 +135,7 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
                 .violations
                 .push(Violation::new("I9", format!("{error:#}")));
         }
-        let start_us = u64::try_from(start_time.as_micros()).unwrap_or(0);
+        let start_us = u64::try_from(start_unix_time.as_micros()).unwrap_or(0);
         report.violations.extend(resources::check_exits(
             &cluster,
             &report.progress.leader_kills,
@@ -173,7 +174,7 @@ async fn create_synthetic_objects(
 /// Runs the split under load, followed by the checks.
 async fn run_split(
     cluster: &Cluster,
-    binary: &Path,
+    binary_path: &Path,
     arguments: &SplitArguments,
     objects: &SyntheticObjects,
     journal: &Journal,
@@ -185,7 +186,7 @@ async fn run_split(
         })
         .await?
     {
-        bail!("failed to end the lease that stored the objects: {error}");
+        bail!("failed to end the lease under which the synthetic objects were stored: {error}");
     }
     let http_endpoint = cluster
         .http_endpoints
@@ -203,17 +204,18 @@ async fn run_split(
     let client_endpoints = endpoints
         .iter()
         .flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
-    for (client, endpoint) in (0..).zip(client_endpoints) {
-        let worker = Worker::new(client, endpoint.clone(), journal.clone(), arguments.seed);
+    for (client_id, endpoint) in (0..).zip(client_endpoints) {
+        let worker = Worker::new(client_id, endpoint.clone(), journal.clone(), arguments.seed);
         clients.spawn_local(retrying::run(worker, stop_receiver.clone()));
     }
-    sleep(WARM_UP).await;
-    request_split(cluster, binary).await?;
-    let timeout =
-        SPLIT_TIMEOUT.0 + SPLIT_TIMEOUT.1 * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
+    sleep(LOAD_TIME_AROUND_SPLIT).await;
+    request_split(cluster, binary_path).await?;
+    let timeout = SPLIT_TIMEOUT_BASE_AND_PER_OBJECT.0
+        + SPLIT_TIMEOUT_BASE_AND_PER_OBJECT.1
+            * u32::try_from(arguments.objects).unwrap_or(u32::MAX);
     let progress =
         SplitProgress::watch(cluster, &metadata, journal, arguments.kill_leader, timeout).await;
-    sleep(WARM_UP).await;
+    sleep(LOAD_TIME_AROUND_SPLIT).await;
     stop_sender.send_replace(true);
     let stats = clients
         .join_all()
@@ -221,7 +223,7 @@ async fn run_split(
         .into_iter()
         .fold(ClientStats::default(), ClientStats::merge);
     let progress = progress?;
-    println!("  the split is complete; verifying");
+    println!("  the split is complete; verifying the objects");
 
     let request_violations = stats
         .failures
@@ -235,7 +237,7 @@ async fn run_split(
     );
     let (objects_by_group, object_violations) = verify::check(cluster, &metadata, objects).await?;
     violations.extend(object_violations);
-    violations.extend(replicas::compare(&metadata, META_REPLICAS as usize).await);
+    violations.extend(replicas::compare(&metadata, META_REPLICA_COUNT as usize).await);
     violations.extend(resources::check_usage(
         &initial_usage,
         &resources::usage_by_process(cluster),
@@ -252,16 +254,16 @@ async fn run_split(
 }
 
 /// Requests the split with `tenfour admin split-group`, as an operator would.
-async fn request_split(cluster: &Cluster, binary: &Path) -> Result<()> {
-    let group = INDEX_GROUP.0.to_string();
-    let mut command = Command::new(binary);
+async fn request_split(cluster: &Cluster, binary_path: &Path) -> Result<()> {
+    let group_id = OBJECT_GROUP_ID.0.to_string();
+    let mut command = Command::new(binary_path);
     command
-        .args(["admin", "split-group", &group, "--yes", "--data"])
+        .args(["admin", "split-group", &group_id, "--yes", "--data"])
         .arg(&cluster.dir);
     let output = command.output().await?;
     if !output.status.success() {
         bail!(
-            "failed to split the group: {}",
+            "tenfour admin split-group failed: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         );
     }
@@ -272,7 +274,7 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
     let SplitReport {
         progress,
         stats,
-        objects_by_group: groups,
+        objects_by_group: object_counts,
         disk_bytes,
         violations,
     } = report;
@@ -280,19 +282,19 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
     let format_seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
     println!();
     print_line("objects", arguments.objects.to_string());
-    groups.iter().for_each(|(group, count)| {
+    object_counts.iter().for_each(|(group, count)| {
         print_line(
             &format!("  in metadata group {}", group.0),
             count.to_string(),
         );
     });
-    print_line("stored the objects", format_seconds(fill_time));
+    print_line("time to store the objects", format_seconds(fill_time));
     progress.phases.iter().for_each(|(phase, duration)| {
         print_line(progress::phase_name(*phase), format_seconds(*duration));
     });
     print_line("leaders killed", progress.leader_kills.len().to_string());
     print_line("client requests", stats.requests.to_string());
-    print_line("  retries", stats.retries.to_string());
+    print_line("  retries", stats.retry_count.to_string());
     print_line("  failed", stats.failures.len().to_string());
     print_line(
         "maximum latency, with retries",
@@ -306,7 +308,10 @@ fn print_report(arguments: &SplitArguments, fill_time: Duration, report: &SplitR
         "peak disk usage of a replica",
         format!("{} MiB", progress.peak_disk_bytes >> 20),
     );
-    print_line("final disk usage", format!("{} MiB", disk_bytes >> 20));
+    print_line(
+        "final disk usage of a replica",
+        format!("{} MiB", disk_bytes >> 20),
+    );
     println!("\n{} violations", violations.len());
     for Violation {
         invariant, text, ..

@@ -1,14 +1,15 @@
-//! Synthetic objects for filling a metadata group. They are empty, but have as much metadata as a
-//! small object, including its share of a stripe row.
+//! Synthetic objects for filling a metadata group. Each object is empty, but takes as much metadata
+//! as a small object would, including a small object's share of a stripe's metadata entry.
 //!
-//! Object numbers sort like their keys. Numbers whose keys belong to another group are skipped.
+//! Objects are numbered, and their keys sort in the same order as the numbers. A number is skipped
+//! if its key belongs to another metadata group.
 
 use crate::cluster::{Cluster, KEYS};
 use anyhow::{Context, Result, bail, ensure};
 use std::time::SystemTime;
 use tenfour_client::S3;
 use tenfour_daemon::connect::{cluster_section_of, connect};
-use tenfour_metadata::server::bench::INDEX_GROUP;
+use tenfour_metadata::server::bench::OBJECT_GROUP_ID;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, Precondition, Watermark,
 };
@@ -23,8 +24,9 @@ pub(super) const BUCKET: &str = "filled";
 const EMPTY_MD5: [u8; 16] = [
     0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42, 0x7e,
 ];
-/// First command sequence number, above those that the lease assigns itself.
-const FIRST_COMMAND: u64 = 1 << 32;
+/// Sequence number of the first synthetic command. It is higher than that of any ordinary command
+/// sent under the same lease.
+const FIRST_COMMAND_SEQUENCE: u64 = 1 << 32;
 
 /// The set of synthetic objects.
 #[derive(Clone, Debug)]
@@ -53,8 +55,9 @@ pub(super) fn etag() -> ETag {
 }
 
 impl SyntheticObjects {
-    /// Creates the bucket, acquires a lease, and commits the first object as a gateway would, so
-    /// that the group knows the lease and accepts the other objects.
+    /// Creates the bucket, acquires a lease, and commits the first object as a gateway would. That
+    /// commit registers the lease with the metadata group, so that the group accepts the other
+    /// objects.
     pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
         let http_endpoint = cluster
             .http_endpoints
@@ -64,8 +67,8 @@ impl SyntheticObjects {
             .create_bucket()
             .await?;
         let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
-        // Disable automatic splitting, which would otherwise split the group before the request,
-        // and again while the objects are counted.
+        // Disable automatic splitting. Otherwise the group would be split before the test requests
+        // it, and split again while the test counts the objects.
         if let Err(error) = metadata
             .cluster_command(ClusterCommand::SetSplitThreshold { objects: Some(0) })
             .await?
@@ -88,18 +91,18 @@ impl SyntheticObjects {
             modified_ms: u64::try_from(now.as_millis())?,
         };
         ensure!(
-            objects.slots.contains(&INDEX_GROUP),
-            "{INDEX_GROUP} has no keys"
+            objects.slots.contains(&OBJECT_GROUP_ID),
+            "no key slots are assigned to {OBJECT_GROUP_ID}"
         );
         let first_number = objects
             .numbers()
             .next()
             .context("there are no objects to store")?;
         if let Err(error) = metadata
-            .commit(INDEX_GROUP, objects.put_command(first_number)?)
+            .commit(OBJECT_GROUP_ID, objects.put_command(first_number)?)
             .await?
         {
-            bail!("{INDEX_GROUP} rejected the first object: {error}");
+            bail!("{OBJECT_GROUP_ID} rejected the first object: {error}");
         }
         objects.end_number = objects.numbers().last().unwrap_or(first_number) + 1;
         Ok(objects)
@@ -116,26 +119,27 @@ impl SyntheticObjects {
     /// Whether an object with this number exists.
     pub(super) fn contains(&self, number: u64) -> bool {
         let slot = usize::from(key_slot(self.bucket, &object_key(number)));
-        number < self.end_number && self.slots.get(slot) == Some(&INDEX_GROUP)
+        number < self.end_number && self.slots.get(slot) == Some(&OBJECT_GROUP_ID)
     }
 
     /// Builds the command that a gateway would send to store an object.
     pub(super) fn put_command(&self, number: u64) -> Result<Envelope<IndexCommand>> {
-        let id = CommandId {
+        let command_id = CommandId {
             lease: self.lease,
-            sequence: FIRST_COMMAND + number,
+            sequence: FIRST_COMMAND_SEQUENCE + number,
         };
         let header = |name: &str, value: String| (name.to_owned(), value);
         let hash = number.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let manifest = Manifest {
-            version: id,
+            version: command_id,
             size: 0,
             etag: etag(),
             modified_ms: self.modified_ms,
             checksums: Vec::new(),
             headers: Headers(vec![
                 header("content-type", "image/jpeg".to_owned()),
-                // Padding that accounts for the size of one extent and a tenth of a stripe row.
+                // This header pads the manifest by what a small object would add: one extent, plus
+                // a tenth of a stripe's metadata entry.
                 header(
                     "x-amz-meta-origin",
                     format!("{hash:016x}{:016x}", hash.rotate_left(29) ^ !number),
@@ -156,28 +160,29 @@ impl SyntheticObjects {
             stripes: Vec::new(),
         };
         Ok(Envelope {
-            id,
+            id: command_id,
             config: ConfigVersion(u64::MAX),
             command,
         })
     }
 
-    /// Builds a command that lets the group discard its stored replies to commands up to `number`.
+    /// Builds a command that lets the group discard its cached replies to the PUT commands of all
+    /// objects up to `number`.
     pub(super) fn watermark_command(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark {
-            commands_below: FIRST_COMMAND + number + 1,
+            commands_below: FIRST_COMMAND_SEQUENCE + number + 1,
             ..Watermark::default()
         };
         let command = IndexCommand::Watermark {
             lease: self.lease,
             watermark,
         };
-        let id = CommandId {
+        let command_id = CommandId {
             lease: LeaseId(0),
             sequence: 0,
         };
         Envelope {
-            id,
+            id: command_id,
             config: ConfigVersion(u64::MAX),
             command,
         }

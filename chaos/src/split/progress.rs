@@ -2,7 +2,7 @@
 //! leaders killed.
 
 use super::tables::replica_dirs;
-use crate::cluster::{Cluster, META_REPLICAS};
+use crate::cluster::{Cluster, META_REPLICA_COUNT};
 use crate::faults::InjectedFault;
 use crate::load::workload::Journal;
 use crate::resources::peak_memory_kib;
@@ -20,13 +20,12 @@ use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// During the copy phase, the leader is killed when the first replica has finished copying, or
-/// after this time.
+/// after this time, whichever comes first.
 const COPY_PHASE_KILL_DELAY: Duration = Duration::from_secs(30);
 
 /// Observations made during a split.
 #[derive(Default)]
 pub(super) struct SplitProgress {
-    /// Duration of each phase.
     pub(super) phases: Vec<(SplitPhase, Duration)>,
     /// Peak memory of any metadata replica.
     pub(super) peak_memory_kib: u64,
@@ -38,34 +37,34 @@ pub(super) struct SplitProgress {
 /// Returns the phase's label in the report.
 pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
     match phase {
-        SplitPhase::Copying => "copied the group",
-        SplitPhase::Bootstrapping => "bootstrapped the new group",
-        SplitPhase::Trimming => "trimmed both groups",
+        SplitPhase::Copying => "copied the metadata group",
+        SplitPhase::Bootstrapping => "bootstrapped the new metadata group",
+        SplitPhase::Trimming => "removed each group's copy of the other group's rows",
     }
 }
 
 impl SplitProgress {
-    /// Polls until the split is complete. With `kill_leaders`, kills the group's leader once during
-    /// copying and once during trimming.
+    /// Polls until the split is complete. If `should_kill_leaders` is set, kills the group's leader
+    /// once during copying, and once while the moved rows are being removed (trimming).
     pub(super) async fn watch(
         cluster: &Cluster,
         metadata: &Metadata,
         journal: &Journal,
-        kill_leaders: bool,
+        should_kill_leaders: bool,
         timeout: Duration,
     ) -> Result<Self> {
-        let (mut progress, started) = (Self::default(), Instant::now());
-        let mut last_poll = started;
+        let (mut progress, started_at) = (Self::default(), Instant::now());
+        let mut last_poll_at = started_at;
         loop {
             let splits_result = splitting::fetch(metadata).await;
             let now = Instant::now();
-            let elapsed = now - std::mem::replace(&mut last_poll, now);
+            let elapsed = now - std::mem::replace(&mut last_poll_at, now);
             progress.record_resource_usage(cluster);
             let last_status = match splits_result.map(|splits| splits.current) {
                 Ok(None) => return Ok(progress),
                 Ok(Some(split)) => {
                     progress.record_phase(split.phase, elapsed);
-                    if kill_leaders && progress.should_kill_leader(&split) {
+                    if should_kill_leaders && progress.should_kill_leader(&split) {
                         // Errors are ignored: the group may have no leader at the moment.
                         progress
                             .leader_kills
@@ -73,10 +72,10 @@ impl SplitProgress {
                     }
                     format!("{split:?}")
                 }
-                // Expected while there is no leader.
+                // The query is expected to fail while there is no leader.
                 Err(error) => error.to_string(),
             };
-            if started.elapsed() > timeout {
+            if started_at.elapsed() > timeout {
                 bail!(
                     "the split did not complete within {} s: {last_status}",
                     timeout.as_secs()
@@ -144,7 +143,8 @@ pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
         .unwrap_or(0)
 }
 
-/// Ignores errors, since files may be deleted concurrently.
+/// Returns the bytes allocated to the files under `dir`. Ignores errors, since files may be deleted
+/// concurrently.
 fn disk_usage(dir: &Path) -> u64 {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let entry_sizes = entries.map(|entry| match entry.metadata() {
@@ -161,18 +161,20 @@ async fn kill_leader(
     group: MetaGroupId,
     journal: &Journal,
 ) -> Result<InjectedFault> {
-    let leader = metadata
+    let leader_id = metadata
         .status()
         .await?
         .leader(group)
         .context("the group has no leader")?;
-    let victim = format!("meta-{leader}");
+    let victim = format!("meta-{leader_id}");
     let pid = cluster.pids().get(&victim).copied();
-    let pid = pid
-        .and_then(Pid::from_raw)
-        .with_context(|| format!("{victim} of {META_REPLICAS} is not running"))?;
+    let pid = pid.and_then(Pid::from_raw).with_context(|| {
+        format!(
+            "cannot kill the leader: {victim}, one of {META_REPLICA_COUNT} replicas, is not running"
+        )
+    })?;
     kill_process(pid, Signal::KILL)?;
-    println!("  killed {victim}, the group's leader");
+    println!("  killed {victim}, the metadata group's leader");
     let now_us = journal.now_us();
     Ok(InjectedFault {
         kind: FaultKind::KillMeta,
@@ -189,12 +191,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leader_is_killed_once_per_long_phase() {
-        let split_in_phase = |phase, copied: &[u64]| Split {
+    fn leader_is_killed_once_while_copying_and_once_while_trimming() {
+        let split_in_phase = |phase, replica_ids: &[u64]| Split {
             parent: MetaGroupId(1),
             child: MetaGroupId(3),
             phase,
-            replicas_with_copy: copied.iter().copied().collect(),
+            replicas_with_copy: replica_ids.iter().copied().collect(),
         };
         let mut progress = SplitProgress::default();
         progress.record_phase(SplitPhase::Copying, Duration::from_secs(1));

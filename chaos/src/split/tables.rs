@@ -6,28 +6,28 @@
 //! resumes from the tables' applied index, as it does after a snapshot.
 
 use super::objects::SyntheticObjects;
-use crate::cluster::META_REPLICAS;
+use crate::cluster::META_REPLICA_COUNT;
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use tenfour_metadata::server::bench::IndexGroup;
 
-/// Commands per batch. The group discards its stored replies after each batch.
+/// Commands per batch. The group discards its cached replies after each batch.
 const BATCH_SIZE: usize = 4096;
-/// Disk space per object over all replicas, including a copy of each and headroom for compaction.
+/// Disk space per object, summed over all replicas. Includes the copy that the split makes, and
+/// headroom for compaction.
 const BYTES_PER_OBJECT: u64 = 1400;
 /// Disk space for everything other than the objects.
 const BASE_BYTES: u64 = 4 << 30;
-/// Number of progress reports.
-const PROGRESS_STEPS: u64 = 10;
-/// Directory of the change log, which records the rows changed by each entry. It is removed after
-/// filling, which makes the next backup a full backup.
+const PROGRESS_REPORT_COUNT: u64 = 10;
+/// Directory of the change log, which records the rows that each Raft log entry changed. The
+/// directory is removed after filling, so that the next backup is a full backup.
 const CHANGE_LOG_DIR: &str = "changed";
 
 /// Returns the data directory of each replica.
 pub(super) fn replica_dirs(cluster_dir: &Path) -> Vec<PathBuf> {
-    (1..=META_REPLICAS)
+    (1..=META_REPLICA_COUNT)
         .map(|number| cluster_dir.join(format!("meta-{number}")).join("data"))
         .collect()
 }
@@ -43,7 +43,7 @@ pub(super) fn check_space(dir: &Path, object_count: u64) -> Result<()> {
     if free_bytes < required_bytes {
         let path = dir.display();
         bail!(
-            "{path} has {} GiB free, but {object_count} objects may need {}: lower --objects, or pass \
+            "{path} has {} GiB free, but {object_count} objects may need {} GiB: lower --objects, or pass \
              a directory on another disk with --data",
             free_bytes >> 30,
             (required_bytes >> 30) + 1
@@ -52,42 +52,45 @@ pub(super) fn check_space(dir: &Path, object_count: u64) -> Result<()> {
     Ok(())
 }
 
-/// Stores all objects in the directory of a stopped cluster. Blocking.
+/// Writes all objects to the metadata tables of a stopped cluster. Blocks the calling thread.
 pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()> {
-    let mut replica_paths = replica_dirs(cluster_dir);
+    let mut remaining_replica_dirs = replica_dirs(cluster_dir);
     let mut applied_indexes = Vec::new();
-    for replica in &replica_paths {
-        applied_indexes.push(IndexGroup::open(replica)?.applied());
+    for replica_dir in &remaining_replica_dirs {
+        applied_indexes.push(IndexGroup::open(replica_dir)?.applied());
     }
-    // The most advanced replica has every acknowledged command, since the leader applied it.
-    let most_advanced_index = (0..replica_paths.len())
+    // Start from the replica with the highest applied index. It has every acknowledged command,
+    // because the leader applies a command before acknowledging it.
+    let source_index = (0..remaining_replica_dirs.len())
         .max_by_key(|index| applied_indexes.get(*index).copied())
-        .context("there are no replicas")?;
-    let source_replica = replica_paths.swap_remove(most_advanced_index);
+        .context("the cluster has no metadata replicas")?;
+    let source_replica_dir = remaining_replica_dirs.swap_remove(source_index);
 
-    let (mut group, started, mut stored_count) =
-        (IndexGroup::open(&source_replica)?, Instant::now(), 0);
-    let (mut numbers, mut batch) = (
+    let (mut group, started_at, mut stored_count) =
+        (IndexGroup::open(&source_replica_dir)?, Instant::now(), 0);
+    let (mut object_numbers, mut batch) = (
         objects.numbers().peekable(),
         Vec::with_capacity(BATCH_SIZE + 1),
     );
-    while let Some(number) = numbers.next() {
+    while let Some(number) = object_numbers.next() {
         batch.push(objects.put_command(number)?);
         stored_count += 1;
-        if batch.len() < BATCH_SIZE && numbers.peek().is_some() {
+        if batch.len() < BATCH_SIZE && object_numbers.peek().is_some() {
             continue;
         }
         batch.push(objects.watermark_command(number));
         group.apply(&batch)?;
-        let (stored_before, report_interval) = (
+        let (count_before_batch, report_interval) = (
             stored_count + 1 - batch.len() as u64,
-            objects.count / PROGRESS_STEPS,
+            objects.count / PROGRESS_REPORT_COUNT,
         );
-        if report_interval > 0 && stored_before / report_interval < stored_count / report_interval {
+        if report_interval > 0
+            && count_before_batch / report_interval < stored_count / report_interval
+        {
             println!(
-                "  {stored_count} of {} objects after {} s",
+                "  stored {stored_count} of {} objects in {} s",
                 objects.count,
-                started.elapsed().as_secs()
+                started_at.elapsed().as_secs()
             );
         }
         batch.clear();
@@ -95,13 +98,14 @@ pub(super) fn fill(cluster_dir: &Path, objects: &SyntheticObjects) -> Result<()>
     group.checkpoint()?;
     drop(group);
 
-    let tables_dir = IndexGroup::tables_path(&source_replica);
+    let tables_dir = IndexGroup::tables_path(&source_replica_dir);
     remove_dir_if_exists(&tables_dir.join(CHANGE_LOG_DIR))?;
-    for replica in &replica_paths {
-        let destination = IndexGroup::tables_path(replica);
-        remove_dir_if_exists(&destination)?;
-        copy_dir(&tables_dir, &destination)
-            .with_context(|| format!("failed to copy the tables to {}", destination.display()))?;
+    for replica_dir in &remaining_replica_dirs {
+        let destination_dir = IndexGroup::tables_path(replica_dir);
+        remove_dir_if_exists(&destination_dir)?;
+        copy_dir(&tables_dir, &destination_dir).with_context(|| {
+            format!("failed to copy the tables to {}", destination_dir.display())
+        })?;
     }
     Ok(())
 }
@@ -118,12 +122,12 @@ fn remove_dir_if_exists(dir: &Path) -> Result<()> {
 fn copy_dir(source_dir: &Path, destination_dir: &Path) -> Result<()> {
     fs::create_dir_all(destination_dir)?;
     for entry in fs::read_dir(source_dir)? {
-        let (source_path, destination) =
+        let (source_path, destination_path) =
             entry.map(|entry| (entry.path(), destination_dir.join(entry.file_name())))?;
         if source_path.is_dir() {
-            copy_dir(&source_path, &destination)?;
+            copy_dir(&source_path, &destination_path)?;
         } else {
-            fs::copy(&source_path, &destination)?;
+            fs::copy(&source_path, &destination_path)?;
         }
     }
     Ok(())

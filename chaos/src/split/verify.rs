@@ -14,9 +14,10 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{MetaGroupId, key_slot};
 
 /// Number of evenly spaced objects that are checked with HEAD.
-const HEAD_SAMPLES: u64 = 1000;
-/// Number of prefixes that are listed. Each covers the last two digits of the object number.
-const LIST_SAMPLES: u64 = 50;
+const HEAD_SAMPLE_COUNT: u64 = 1000;
+/// Number of prefixes that are listed. Each prefix is a key without its last two digits, so it
+/// covers 100 object numbers.
+const LIST_SAMPLE_COUNT: u64 = 50;
 const NUMBERS_PER_LIST: u64 = 100;
 
 /// Returns the number of objects in each group, and any violations.
@@ -27,52 +28,54 @@ pub(super) async fn check(
 ) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
     metadata.refresh_config().await?;
     let groups = metadata.index_groups();
-    let listings = futures::future::try_join_all(
+    let listings_future = futures::future::try_join_all(
         groups
             .iter()
             .map(|group| list_group(metadata, *group, objects)),
     );
-    let (mut total_listed, mut counts, mut violations) = (0, BTreeMap::new(), Vec::new());
-    for (group, (count, misplaced_key)) in groups.iter().zip(listings.await?) {
+    let (mut total_listed, mut objects_by_group, mut violations) = (0, BTreeMap::new(), Vec::new());
+    for (group, (listed_count, misplaced_key)) in groups.iter().zip(listings_future.await?) {
         let reported_count = reported_object_count(metadata, *group, objects).await?;
-        if reported_count != count {
+        if reported_count != listed_count {
             let text = format!(
-                "{group} lists {count} of the objects, but its usage counter says {reported_count}"
+                "{group} lists {listed_count} synthetic objects, but its usage counter reports {reported_count}"
             );
             violations.push(Violation::new("I2", text));
         }
         violations.extend(misplaced_key.map(|key| {
             Violation::new(
                 "I2",
-                format!("{group} lists {key}, which belongs to another group"),
+                format!("{group} lists {key}, which belongs to another metadata group"),
             )
         }));
-        total_listed += count;
-        if count > 0 {
-            counts.insert(*group, count);
+        total_listed += listed_count;
+        if listed_count > 0 {
+            objects_by_group.insert(*group, listed_count);
         }
     }
     if total_listed != objects.count {
         let text = format!(
-            "{} objects were stored, but the groups contain {total_listed}",
+            "{} objects were stored, but the metadata groups list {total_listed}",
             objects.count
         );
         violations.push(Violation::new("I1", text));
     }
     violations.extend(verify_sampled_objects(cluster, objects).await?);
-    Ok((counts, violations))
+    Ok((objects_by_group, violations))
 }
 
 /// Returns the number of objects that a group lists, and the first listed key that belongs to
-/// another group. If no key is misplaced, there are no duplicates across groups, since each key
-/// maps to one slot and each slot to one group.
+/// another group.
+///
+/// This also detects duplicates: each key belongs to exactly one group, so a key that two groups
+/// list is misplaced in one of them.
 async fn list_group(
     metadata: &Metadata,
     group: MetaGroupId,
     objects: &SyntheticObjects,
 ) -> Result<(u64, Option<String>)> {
     let (slots, mut marker) = (metadata.config().slots.clone(), None);
-    let (mut count, mut misplaced_key) = (0, None);
+    let (mut listed_count, mut misplaced_key) = (0, None);
     loop {
         let request = ListRequest {
             bucket: objects.bucket,
@@ -86,7 +89,7 @@ async fn list_group(
             .await?
             .response
         else {
-            bail!("unexpected response type from {group} to a listing")
+            bail!("unexpected response type from {group} to a list query")
         };
         let is_misplaced =
             |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
@@ -97,13 +100,13 @@ async fn list_group(
             .find(is_misplaced)
             .map(str::to_owned);
         misplaced_key = misplaced_key.or(first_misplaced);
-        count += page.entries.len() as u64;
+        listed_count += page.entries.len() as u64;
         marker = page
             .entries
             .last()
             .map(|last_entry| last_entry.sort_key().to_owned());
         if !page.has_more || marker.is_none() {
-            return Ok((count, misplaced_key));
+            return Ok((listed_count, misplaced_key));
         }
     }
 }
@@ -116,10 +119,10 @@ async fn reported_object_count(
     let query = IndexQuery::Usage {
         buckets: vec![objects.bucket],
     };
-    let IndexResponse::Usage(Some(usage)) = metadata.query(group, query).await?.response else {
-        bail!("{group} reported no usage")
+    let IndexResponse::Usage(Some(usages)) = metadata.query(group, query).await?.response else {
+        bail!("{group} did not report the bucket's usage")
     };
-    Ok(usage.iter().map(|usage| usage.used.objects).sum())
+    Ok(usages.iter().map(|usage| usage.used.objects).sum())
 }
 
 /// Checks a sample of the objects with HEAD and LIST requests, rotating through the gateways.
@@ -135,7 +138,7 @@ async fn verify_sampled_objects(
     let mut clients = clients.iter().cycle();
     let mut next_client = || clients.next().context("no gateway serves HTTP");
     let mut violations = Vec::new();
-    for number in evenly_spaced(objects, HEAD_SAMPLES) {
+    for number in evenly_spaced_numbers(objects, HEAD_SAMPLE_COUNT) {
         let Some(number) = (number..objects.end_number).find(|number| objects.contains(*number))
         else {
             continue;
@@ -147,28 +150,33 @@ async fn verify_sampled_objects(
         {
             Ok(response) if response.header("etag").and_then(parse_etag) == Some(etag()) => {}
             Ok(response) => {
-                let text = format!("HEAD {key}: unexpected ETag {:?}", response.header("etag"));
+                let text = format!(
+                    "HEAD {key} returned the unexpected ETag {:?}",
+                    response.header("etag")
+                );
                 violations.push(Violation::new("I3", text));
             }
-            Err(error) => violations.push(Violation::new("I1", format!("HEAD {key}: {error}"))),
+            Err(error) => {
+                violations.push(Violation::new("I1", format!("HEAD {key} failed: {error}")));
+            }
         }
     }
-    for number in evenly_spaced(objects, LIST_SAMPLES) {
+    for number in evenly_spaced_numbers(objects, LIST_SAMPLE_COUNT) {
         let first_number = number - number % NUMBERS_PER_LIST;
         let existing_numbers = (first_number..first_number + NUMBERS_PER_LIST)
             .filter(|number| objects.contains(*number));
-        let (expected, mut prefix) = (
+        let (expected_keys, mut prefix) = (
             existing_numbers.map(object_key).collect::<Vec<_>>(),
             object_key(first_number),
         );
         prefix.truncate(prefix.len() - 2);
         let listing = next_client()?.list(&prefix, None, None).await?;
         let listed_keys: Vec<String> = listing.objects.into_iter().map(|(key, _)| key).collect();
-        if listed_keys != expected {
+        if listed_keys != expected_keys {
             let text = format!(
                 "LIST {prefix}: got {} keys, expected {}",
                 listed_keys.len(),
-                expected.len()
+                expected_keys.len()
             );
             violations.push(Violation::new("I2", text));
         }
@@ -177,7 +185,11 @@ async fn verify_sampled_objects(
 }
 
 /// Returns up to `sample_count` evenly spaced object numbers.
-fn evenly_spaced(objects: &SyntheticObjects, sample_count: u64) -> impl Iterator<Item = u64> {
-    let end = objects.end_number;
-    (0..sample_count.min(end)).map(move |index| index * end / sample_count.min(end))
+fn evenly_spaced_numbers(
+    objects: &SyntheticObjects,
+    sample_count: u64,
+) -> impl Iterator<Item = u64> {
+    let end_number = objects.end_number;
+    (0..sample_count.min(end_number))
+        .map(move |index| index * end_number / sample_count.min(end_number))
 }

@@ -17,14 +17,14 @@ use tenfour_types::{
     StripeId, StripeRow,
 };
 
-fn record(key: &str, (started, ended): (u64, u64), action: Action, outcome: Outcome) -> Record {
+fn record(key: &str, (start_us, end_us): (u64, u64), action: Action, outcome: Outcome) -> Record {
     Record {
         client: 1,
         endpoint: "test".to_owned(),
         key: key.to_owned(),
         action,
-        began: started,
-        ended,
+        began: start_us,
+        ended: end_us,
         outcome,
     }
 }
@@ -50,7 +50,7 @@ fn put(number: u32, interval: (u64, u64)) -> Record {
     put_if(number, Condition::None, interval, Outcome::Done)
 }
 
-fn put_unknown(number: u32, interval: (u64, u64)) -> Record {
+fn put_with_unknown_outcome(number: u32, interval: (u64, u64)) -> Record {
     put_if(number, Condition::None, interval, unknown_outcome())
 }
 
@@ -92,11 +92,11 @@ fn assert_accepted(history: &[Record]) {
 }
 
 #[track_caller]
-fn assert_caught(history: &[Record], message: &str) {
-    let actual = violations(history);
+fn assert_caught(history: &[Record], expected_message: &str) {
+    let actual_violations = violations(history);
     assert!(
-        actual.len() == 1 && actual[0].contains(message),
-        "got {actual:?}, expected {message:?}"
+        actual_violations.len() == 1 && actual_violations[0].contains(expected_message),
+        "got {actual_violations:?}, expected {expected_message:?}"
     );
 }
 
@@ -135,7 +135,7 @@ fn lost_acknowledged_write_is_caught() {
     assert_caught(
         &[
             put(1, (0, 10)),
-            put_unknown(2, (20, 30)),
+            put_with_unknown_outcome(2, (20, 30)),
             get(None, (40, 50)),
         ],
         "not linearizable at GET",
@@ -176,7 +176,7 @@ fn spurious_precondition_failure_is_caught() {
         &[rejected_put((0, 10))],
         "not linearizable at PUT if-none-match",
     );
-    assert_accepted(&[put_unknown(1, (0, 5)), rejected_put((10, 20))]);
+    assert_accepted(&[put_with_unknown_outcome(1, (0, 5)), rejected_put((10, 20))]);
     assert_caught(
         &[
             put(1, (0, 10)),
@@ -213,22 +213,22 @@ fn resurrected_object_is_caught() {
 }
 
 #[test]
-fn unknown_write_applies_at_most_once() {
+fn write_with_unknown_outcome_applies_at_most_once() {
     assert_accepted(&[
-        put_unknown(1, (0, 10)),
+        put_with_unknown_outcome(1, (0, 10)),
         get(None, (20, 30)),
         get(Some(1), (40, 50)),
     ]);
-    assert_accepted(&[put_unknown(1, (0, 10)), get(None, (20, 30))]);
+    assert_accepted(&[put_with_unknown_outcome(1, (0, 10)), get(None, (20, 30))]);
     let history = [
-        put_unknown(1, (0, 10)),
+        put_with_unknown_outcome(1, (0, 10)),
         get(Some(1), (20, 30)),
         put(2, (40, 50)),
         get(Some(1), (60, 70)),
     ];
     assert_caught(&history, "not linearizable at GET");
     assert_caught(
-        &[get(Some(1), (0, 10)), put_unknown(1, (20, 30))],
+        &[get(Some(1), (0, 10)), put_with_unknown_outcome(1, (20, 30))],
         "not linearizable at GET",
     );
 }
@@ -236,44 +236,44 @@ fn unknown_write_applies_at_most_once() {
 /// Models a long period of faults: writes of every kind with unknown outcomes, mixed with
 /// overlapping acknowledged writes.
 #[test]
-fn many_unknown_outcomes_hide_no_violation() {
+fn violation_is_caught_among_many_unknown_outcomes() {
     let mut history = Vec::new();
     for round in 0..150 {
-        let start = u64::from(round) * 100;
+        let start_us = u64::from(round) * 100;
         let value_number = |offset: u32| 10 * round + offset + 1;
         history.extend([
-            put_unknown(value_number(0), (start, start + 10)),
-            delete((start, start + 10), unknown_outcome()),
+            put_with_unknown_outcome(value_number(0), (start_us, start_us + 10)),
+            delete((start_us, start_us + 10), unknown_outcome()),
             put_if(
                 value_number(1),
                 Condition::Absent,
-                (start, start + 10),
+                (start_us, start_us + 10),
                 unknown_outcome(),
             ),
-            put(value_number(2), (start + 20, start + 60)),
-            put(value_number(3), (start + 20, start + 60)),
+            put(value_number(2), (start_us + 20, start_us + 60)),
+            put(value_number(3), (start_us + 20, start_us + 60)),
             put_if(
                 value_number(4),
                 Condition::Absent,
-                (start + 20, start + 60),
+                (start_us + 20, start_us + 60),
                 Outcome::Refused,
             ),
-            get(Some(value_number(2)), (start + 70, start + 80)),
+            get(Some(value_number(2)), (start_us + 70, start_us + 80)),
         ]);
     }
     assert_accepted(&history);
-    let end = 20_000;
+    let end_us = 20_000;
     let stale_read_history = [
-        put(9001, (end, end + 1)),
-        put(9002, (end + 2, end + 3)),
-        get(Some(9001), (end + 4, end + 5)),
+        put(9001, (end_us, end_us + 1)),
+        put(9002, (end_us + 2, end_us + 3)),
+        get(Some(9001), (end_us + 4, end_us + 5)),
     ];
     history.extend(stale_read_history);
     assert_caught(&history, "not linearizable at GET");
 }
 
 #[test]
-fn visible_failed_write_is_caught() {
+fn failed_write_that_becomes_visible_is_caught() {
     let failed_put = put_if(
         1,
         Condition::None,
@@ -342,7 +342,7 @@ fn listing_must_not_include_stale_entries() {
         "listed twice",
     );
     assert_accepted(&[
-        put_unknown(1, (0, 10)),
+        put_with_unknown_outcome(1, (0, 10)),
         list(&[], (20, 30)),
         list(&[("k", 1)], (40, 50)),
     ]);
@@ -388,7 +388,7 @@ fn read(observed_version: Option<u32>, interval: (u64, u64)) -> Record {
 }
 
 #[test]
-fn removing_latest_version_exposes_previous() {
+fn removing_latest_version_exposes_previous_version() {
     let base_history = [
         put_version(1, (0, 10)),
         put_version(2, (20, 30)),
@@ -407,7 +407,8 @@ fn removing_latest_version_exposes_previous() {
         &history_with_read(None, (60, 70)),
         "not linearizable at GET",
     );
-    // The order of two concurrent writes is unknown.
+    // The order of two concurrent writes is unknown, so either may be exposed, but later reads must
+    // agree.
     let history = [
         put_version(1, (0, 10)),
         put_version(2, (0, 10)),
@@ -521,7 +522,7 @@ fn removal_of_locked_version_is_caught() {
         };
         record(key, (0, 10), action, Outcome::Done)
     };
-    let removal_history = |key, bypass, outcome| {
+    let removal_history = |key, bypass_governance, outcome| {
         [
             put_record(key),
             record(
@@ -529,7 +530,7 @@ fn removal_of_locked_version_is_caught() {
                 (20, 30),
                 Action::RemoveVersion {
                     version: value(1),
-                    bypass,
+                    bypass: bypass_governance,
                 },
                 outcome,
             ),
@@ -580,7 +581,7 @@ fn version_listing_must_be_complete() {
         put_version(3, (40, 50)),
         remove(value(1), (60, 70), Outcome::Done),
     ];
-    let (marker, newest) = (Value::marker(1, 2), value(3));
+    let (marker, newest_version) = (Value::marker(1, 2), value(3));
     let history_with = |entries: &[(Value, bool)], interval| {
         let entries = entries.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
@@ -595,38 +596,44 @@ fn version_listing_must_be_complete() {
         );
         [&base_history[..], &[listing]].concat()
     };
-    assert_accepted(&history_with(&[(newest, true), (marker, false)], (80, 90)));
     assert_accepted(&history_with(
-        &[(newest, true), (value(1), false), (marker, false)],
+        &[(newest_version, true), (marker, false)],
+        (80, 90),
+    ));
+    assert_accepted(&history_with(
+        &[(newest_version, true), (value(1), false), (marker, false)],
         (65, 90),
     ));
-    assert_caught(&history_with(&[(newest, true)], (80, 90)), "is missing");
+    assert_caught(
+        &history_with(&[(newest_version, true)], (80, 90)),
+        "is missing",
+    );
     assert_caught(
         &history_with(
-            &[(newest, true), (value(1), false), (marker, false)],
+            &[(newest_version, true), (value(1), false), (marker, false)],
             (80, 90),
         ),
         "had been removed",
     );
     assert_caught(
-        &history_with(&[(newest, false), (marker, true)], (80, 90)),
+        &history_with(&[(newest_version, false), (marker, true)], (80, 90)),
         "had been superseded",
     );
     assert_caught(
         &history_with(
-            &[(value(1), false), (newest, true), (marker, false)],
+            &[(value(1), false), (newest_version, true), (marker, false)],
             (55, 90),
         ),
         "which is newer",
     );
     assert_caught(
         &history_with(
-            &[(newest, true), (marker, false), (value(9), false)],
+            &[(newest_version, true), (marker, false), (value(9), false)],
             (80, 90),
         ),
         "was never added",
     );
-    // Current objects are listed as in any other bucket.
+    // A listing of the current objects is checked in the same way as in an unversioned bucket.
     let history_with_latest_listing = |entries: &[(&str, u32)]| {
         let listing = Record {
             action: Action::ListLatest,
@@ -643,7 +650,7 @@ fn version_listing_must_be_complete() {
 }
 
 #[test]
-fn only_eligible_objects_may_expire() {
+fn object_may_expire_only_after_its_earliest_expiry_time() {
     let expiration = |number, earliest_time| {
         record(
             "k",
@@ -714,18 +721,22 @@ fn guest_is_served_only_while_allowed() {
 
 #[test]
 fn visitor_access_follows_bucket_policy() {
-    let policy_change = |allowed: &[VisitorOperation], interval, outcome| {
+    let policy_change = |allowed_operations: &[VisitorOperation], interval, outcome| {
         record(
             "shared-1",
             interval,
-            Action::Share(allowed.to_vec()),
+            Action::Share(allowed_operations.to_vec()),
             outcome,
         )
     };
-    let (read, write) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
+    let (read_operation, write_operation) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
     let history = [
-        policy_change(&[read], (0, 10), Outcome::Done),
-        policy_change(&[read, write], (100, 110), Outcome::Done),
+        policy_change(&[read_operation], (0, 10), Outcome::Done),
+        policy_change(
+            &[read_operation, write_operation],
+            (100, 110),
+            Outcome::Done,
+        ),
         policy_change(&[], (200, 210), unknown_outcome()),
     ];
     let history_with_request = |operation, interval, outcome| {
@@ -740,10 +751,18 @@ fn visitor_access_follows_bucket_policy() {
         ]
         .concat()
     };
-    assert_accepted(&history_with_request(read, (20, 30), Outcome::Done));
-    assert_accepted(&history_with_request(write, (20, 30), Outcome::Refused));
+    assert_accepted(&history_with_request(
+        read_operation,
+        (20, 30),
+        Outcome::Done,
+    ));
+    assert_accepted(&history_with_request(
+        write_operation,
+        (20, 30),
+        Outcome::Refused,
+    ));
     assert_caught(
-        &history_with_request(write, (20, 30), Outcome::Done),
+        &history_with_request(write_operation, (20, 30), Outcome::Done),
         "PUT by visitor through test succeeded",
     );
     assert_caught(
@@ -751,23 +770,39 @@ fn visitor_access_follows_bucket_policy() {
         "GET by visitor through test succeeded",
     );
     assert_caught(
-        &history_with_request(read, (20, 30), Outcome::Refused),
+        &history_with_request(read_operation, (20, 30), Outcome::Refused),
         "was denied, although it had been allowed",
     );
     // A request that overlaps a change is still checked if the old and new policies agree on it.
     assert_caught(
-        &history_with_request(read, (95, 105), Outcome::Refused),
+        &history_with_request(read_operation, (95, 105), Outcome::Refused),
         "was denied, although it had been allowed",
     );
     assert_caught(
         &history_with_request(VisitorOperation::Write(0), (95, 205), Outcome::Done),
         "succeeded, although it had been forbidden",
     );
-    assert_accepted(&history_with_request(write, (95, 105), Outcome::Done));
-    assert_accepted(&history_with_request(write, (95, 105), Outcome::Refused));
+    assert_accepted(&history_with_request(
+        write_operation,
+        (95, 105),
+        Outcome::Done,
+    ));
+    assert_accepted(&history_with_request(
+        write_operation,
+        (95, 105),
+        Outcome::Refused,
+    ));
     // The last change has an unknown outcome, so it may take effect at any time.
-    assert_accepted(&history_with_request(read, (300, 310), Outcome::Done));
-    assert_accepted(&history_with_request(read, (300, 310), Outcome::Refused));
+    assert_accepted(&history_with_request(
+        read_operation,
+        (300, 310),
+        Outcome::Done,
+    ));
+    assert_accepted(&history_with_request(
+        read_operation,
+        (300, 310),
+        Outcome::Refused,
+    ));
     assert_caught(
         &history_with_request(VisitorOperation::Write(0), (300, 310), Outcome::Done),
         "succeeded, although it had been forbidden",
@@ -776,50 +811,62 @@ fn visitor_access_follows_bucket_policy() {
 
 #[test]
 fn history_file_round_trips() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
     let path = dir.path().join("history.jsonl");
     let history = [
         put(1, (0, 10)),
-        put_unknown(2, (3, 4)),
+        put_with_unknown_outcome(2, (3, 4)),
         list(&[("k", 1)], (5, 6)),
         get(None, (7, 8)),
     ];
-    save(&path, &history).expect("saved");
-    assert_eq!(load(&path).expect("loaded"), history);
+    save(&path, &history).expect("failed to save the history");
+    assert_eq!(load(&path).expect("failed to load the history"), history);
 }
 
-/// One step of a simulated client: the operation type, the pause before it, the delays before and
-/// after it takes effect, and whether the response is lost.
+/// One step of a simulated client. The fields are:
+/// - the operation type;
+/// - the pause before the request;
+/// - the delay until the request takes effect;
+/// - the delay from then until the response;
+/// - a mode that decides whether the response is lost.
 type Step = (u8, u64, u64, u64, u8);
 
 /// Generates the history of a correct register. Each operation takes effect at one instant within
-/// its interval, unless its response is lost, in which case it may do so late or never.
+/// its interval. An operation whose response is lost may instead take effect late, or never.
 fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut operations = Vec::new();
-    let mut number = 0;
+    let mut value_number = 0;
     for steps in clients {
-        let mut clock = 0;
-        for &(kind, pause, delay_before, delay_after, response_mode) in steps {
-            number += 1;
-            let started = clock + pause;
-            let (effect_time, ended) =
-                (started + delay_before, started + delay_before + delay_after);
-            clock = ended + 1;
-            let is_lost = response_mode < 3 && kind < 5;
-            // When a request with a lost response takes effect. 0: never, 1: late, 2: within its
-            // interval.
+        let mut client_time_us = 0;
+        for &(kind, pause, delay_until_effect, delay_until_response, response_mode) in steps {
+            value_number += 1;
+            let start_us = client_time_us + pause;
+            let (effect_time, end_us) = (
+                start_us + delay_until_effect,
+                start_us + delay_until_effect + delay_until_response,
+            );
+            client_time_us = end_us + 1;
+            let is_response_lost = response_mode < 3 && kind < 5;
+            // If the response is lost, `response_mode` decides when the request takes effect: 0
+            // means never, 1 late, and 2 within its interval.
             let effect_time = match response_mode {
-                0 if is_lost => None,
-                1 if is_lost => Some(ended + 100 * u64::from(kind)),
+                0 if is_response_lost => None,
+                1 if is_response_lost => Some(end_us + 100 * u64::from(kind)),
                 _ => Some(effect_time),
             };
-            operations.push((effect_time, number, kind, (started, ended), is_lost));
+            operations.push((
+                effect_time,
+                value_number,
+                kind,
+                (start_us, end_us),
+                is_response_lost,
+            ));
         }
     }
     operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
     let (mut register_value, mut last_written_number) = (None, 1);
     let mut history = Vec::new();
-    for (effect_time, number, kind, interval, is_lost) in operations {
+    for (effect_time, number, kind, interval, is_response_lost) in operations {
         let condition = match kind {
             2 => Condition::Absent,
             3 => Condition::Is(value(last_written_number)),
@@ -830,7 +877,7 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
             Condition::Absent => register_value.is_none(),
             Condition::Is(value) => register_value == Some(value),
         };
-        let outcome = match (is_lost, condition_holds) {
+        let outcome = match (is_response_lost, condition_holds) {
             (true, _) => unknown_outcome(),
             (false, true) => Outcome::Done,
             (false, false) => Outcome::Refused,
@@ -857,23 +904,26 @@ fn simulate_register(clients: &[Vec<Step>]) -> Vec<Record> {
 /// already acknowledged.
 fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut operations = Vec::new();
-    let mut number = 0;
+    let mut value_number = 0;
     for steps in clients {
-        let mut clock = 0;
-        for &(kind, pause, delay_before, delay_after, response_mode) in steps {
-            number += 1;
-            let (started, ended) = (clock + pause, clock + pause + delay_before + delay_after);
-            clock = ended + 1;
+        let mut client_time_us = 0;
+        for &(kind, pause, delay_until_effect, delay_until_response, response_mode) in steps {
+            value_number += 1;
+            let (start_us, end_us) = (
+                client_time_us + pause,
+                client_time_us + pause + delay_until_effect + delay_until_response,
+            );
+            client_time_us = end_us + 1;
             let effect_time = match response_mode {
                 0 if kind < 6 => None,
-                1 if kind < 6 => Some(ended + 100 * u64::from(kind)),
-                _ => Some(started + delay_before),
+                1 if kind < 6 => Some(end_us + 100 * u64::from(kind)),
+                _ => Some(start_us + delay_until_effect),
             };
             operations.push((
                 effect_time,
-                number,
+                value_number,
                 kind,
-                (started, ended),
+                (start_us, end_us),
                 if response_mode < 3 && kind < 6 {
                     unknown_outcome()
                 } else {
@@ -883,7 +933,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
         }
     }
     operations.sort_by_key(|(effect_time, number, ..)| (*effect_time, *number));
-    let (mut versions, mut acknowledged_versions): (Vec<Value>, Vec<(u64, Value)>) =
+    let (mut existing_versions, mut acknowledged_versions): (Vec<Value>, Vec<(u64, Value)>) =
         Default::default();
     let mut history = Vec::new();
     for (effect_time, number, kind, interval, outcome) in operations {
@@ -909,7 +959,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
                 let version = known_versions
                     [known_versions.len() - 1 - number as usize % 3 % known_versions.len()];
                 if effect_time.is_some() {
-                    versions.retain(|existing_version| *existing_version != version);
+                    existing_versions.retain(|existing_version| *existing_version != version);
                 }
                 (
                     None,
@@ -922,7 +972,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
             // No version id is known yet, so the removal was never requested.
             3..=5 if outcome != Outcome::Done => continue,
             _ => {
-                let observed_version = versions
+                let observed_version = existing_versions
                     .last()
                     .copied()
                     .filter(|version| !version.is_marker());
@@ -936,7 +986,7 @@ fn simulate_versioned_key(clients: &[Vec<Step>]) -> Vec<Record> {
             }
         };
         if let Some(version) = added_version.filter(|_| effect_time.is_some()) {
-            versions.push(version);
+            existing_versions.push(version);
             if outcome == Outcome::Done {
                 acknowledged_versions.push((interval.1, version));
             }
@@ -998,13 +1048,14 @@ fn tolerance(nodes: usize, disks: usize, replicas: usize) -> FailureTolerance {
     }
 }
 
-/// Builds one healthy sample per second, for a cluster that tolerates three node losses.
+/// Builds one `ok` sample per second with the given claimed tolerances. The actual tolerance is
+/// three nodes, three disks and no replicas.
 fn samples(claims: &[FailureTolerance]) -> Vec<Sample> {
     let to_sample = |(second, claim): (u64, &FailureTolerance)| {
-        let started = second * MICROS_PER_SECOND;
+        let start_us = second * MICROS_PER_SECOND;
         Sample {
-            started_us: started,
-            ended_us: started + 1,
+            started_us: start_us,
+            ended_us: start_us + 1,
             is_ok: true,
             claimed_tolerance: *claim,
             upper_bound: tolerance(3, 3, 0),
@@ -1014,7 +1065,7 @@ fn samples(claims: &[FailureTolerance]) -> Vec<Sample> {
 }
 
 #[test]
-fn health_bound_follows_shard_locations_and_dead_processes() {
+fn tolerance_upper_bound_accounts_for_shard_locations_and_dead_processes() {
     let mut map = ClusterMap::default();
     for id in 1..=14_u32 {
         let node = NodeId(id.div_ceil(2));
@@ -1130,7 +1181,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     let interval_at = |second: u64| (second * MICROS_PER_SECOND, second * MICROS_PER_SECOND + 10);
     let failed_puts = |seconds: u64| {
         (1..=seconds)
-            .map(|second| put_unknown(1, interval_at(second)))
+            .map(|second| put_with_unknown_outcome(1, interval_at(second)))
             .collect::<Vec<_>>()
     };
     let ok_samples = samples(&[tolerance(3, 3, 0); 20]);
@@ -1141,7 +1192,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
     assert_eq!(
         violation_count(&ok_samples, &failed_puts(5), &[]),
         0,
-        "a short outage"
+        "a short outage should not be a violation"
     );
     assert_eq!(
         violation_count(
@@ -1150,12 +1201,12 @@ fn healthy_status_during_write_outage_is_a_violation() {
             &[]
         ),
         0,
-        "some writes succeed"
+        "a period with a successful write should not count as an outage"
     );
-    let mut with_unhealthy_sample = ok_samples.clone();
-    with_unhealthy_sample[8].is_ok = false;
+    let mut samples_with_one_unhealthy = ok_samples.clone();
+    samples_with_one_unhealthy[8].is_ok = false;
     assert_eq!(
-        violation_count(&with_unhealthy_sample, &failed_puts(15), &[]),
+        violation_count(&samples_with_one_unhealthy, &failed_puts(15), &[]),
         0
     );
     let fault = |kind, victim: &str| InjectedFault {
@@ -1173,7 +1224,7 @@ fn healthy_status_during_write_outage_is_a_violation() {
             &[fault(FaultKind::KillGateway, "test")]
         ),
         0,
-        "the gateway was dead"
+        "failures through a killed gateway should not count as an outage"
     );
     assert_eq!(
         violation_count(
@@ -1182,6 +1233,6 @@ fn healthy_status_during_write_outage_is_a_violation() {
             &[fault(FaultKind::KillMany, "node-01")]
         ),
         1,
-        "dead nodes do not excuse the failures"
+        "failures caused by killed nodes should still count as an outage"
     );
 }

@@ -75,9 +75,9 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
     }
 }
 
-/// Stores the stripes' shards on the disks of the only placement group, each in its node's
-/// directory.
-fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripes: &[StripeId]) {
+/// Stores the stripes' shards on the disks of the map's only placement group. Each disk is created
+/// in its node's directory.
+fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripe_ids: &[StripeId]) {
     for index in ShardIndex::all() {
         let disk_id = map.groups[0].slot(index).disk;
         let dir = cluster_dir
@@ -93,9 +93,9 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripes: &[StripeId]) {
         };
         let disk = RealDisk::open_buffered(&dir).unwrap();
         let disk_store = DiskStore::create(disk, settings, Arc::new(|_| {})).unwrap();
-        for stripe in stripes {
+        for stripe in stripe_ids {
             let (payload, payload_start) = (payload(index), header_bytes(PAYLOAD_BYTES));
-            let mut memory = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
+            let mut record_buffer = AlignedBuffer::zeroed(record_bytes(PAYLOAD_BYTES));
             let header = ShardHeader {
                 stripe: *stripe,
                 index,
@@ -104,9 +104,13 @@ fn store_shards(cluster_dir: &Path, map: &ClusterMap, stripes: &[StripeId]) {
                 disk: disk_id,
                 digest: digest(*stripe, index),
             };
-            assert!(header.write(&block_sums(&payload), crc64, &mut memory[..payload_start]));
-            memory[payload_start..payload_start + PAYLOAD_BYTES].copy_from_slice(&payload);
-            let record = VerifiedRecord::verify(memory, payload_start + PAYLOAD_BYTES)
+            assert!(header.write(
+                &block_sums(&payload),
+                crc64,
+                &mut record_buffer[..payload_start]
+            ));
+            record_buffer[payload_start..payload_start + PAYLOAD_BYTES].copy_from_slice(&payload);
+            let record = VerifiedRecord::verify(record_buffer, payload_start + PAYLOAD_BYTES)
                 .ok()
                 .unwrap();
             let (sender, receiver) = channel();
@@ -156,10 +160,10 @@ fn reports_intact_damaged_missing_and_orphaned_shards() {
     assert_eq!(report.violations(true).len(), 1);
 
     // Flip a bit in the last byte of the first shard on one disk.
-    let segment = dir.path().join("node-05/target/segment-00000000");
-    let mut bytes = std::fs::read(&segment).unwrap();
+    let segment_path = dir.path().join("node-05/target/segment-00000000");
+    let mut bytes = std::fs::read(&segment_path).unwrap();
     bytes[8192 + header_bytes(PAYLOAD_BYTES) + PAYLOAD_BYTES - 1] ^= 1;
-    std::fs::write(&segment, bytes).unwrap();
+    std::fs::write(&segment_path, bytes).unwrap();
     let report = compare_disks(dir.path(), &full_table).unwrap();
     assert_eq!(
         (
@@ -182,21 +186,22 @@ fn damage_affects_only_its_record_and_lost_disks_have_no_orphans() {
     let (dir, mut map) = (tempfile::tempdir().unwrap(), cluster_map());
     store_shards(dir.path(), &map, &[stripe(1), stripe(2)]);
     // Copy the second record's header into the first record's payload.
-    let segment = dir.path().join("node-05/target/segment-00000000");
+    let segment_path = dir.path().join("node-05/target/segment-00000000");
     let (mut bytes, second_record_offset) = (
-        std::fs::read(&segment).unwrap(),
+        std::fs::read(&segment_path).unwrap(),
         8192 + record_bytes(PAYLOAD_BYTES),
     );
     bytes.copy_within(
         second_record_offset..second_record_offset + 4096,
         8192 + 4096,
     );
-    std::fs::write(&segment, bytes).unwrap();
-    // Flip a bit in a block table, which makes the record unreadable for the node.
-    let segment = dir.path().join("node-06/target/segment-00000000");
-    let mut bytes = std::fs::read(&segment).unwrap();
+    std::fs::write(&segment_path, bytes).unwrap();
+    // Flip a bit in a record's table of block checksums, so that a node could no longer read the
+    // record.
+    let segment_path = dir.path().join("node-06/target/segment-00000000");
+    let mut bytes = std::fs::read(&segment_path).unwrap();
     bytes[8192 + TABLE_OFFSET] ^= 1;
-    std::fs::write(&segment, bytes).unwrap();
+    std::fs::write(&segment_path, bytes).unwrap();
     let rows = vec![row(&map, 1), row(&map, 2)];
     let report = compare_disks(
         dir.path(),

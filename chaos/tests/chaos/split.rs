@@ -1,13 +1,13 @@
-//! Runs `tenfour-chaos split` with few objects. `docs/TESTING.md` describes the same command with
-//! 20 million.
+//! Runs `tenfour-chaos split` with few objects. `docs/TESTING.md` describes a run of the same
+//! command with 20 million objects.
 
 use std::path::Path;
 use std::process::Command;
 
 #[test]
 fn group_splits_under_load_and_leader_kills() {
-    let program = Path::new(env!("CARGO_BIN_EXE_tenfour-chaos"));
-    let mut command = Command::new(program);
+    let harness_binary = Path::new(env!("CARGO_BIN_EXE_tenfour-chaos"));
+    let mut command = Command::new(harness_binary);
     command.args([
         "split",
         "--objects",
@@ -17,7 +17,7 @@ fn group_splits_under_load_and_leader_kills() {
         "--kill-leader",
     ]);
     // Without `--tenfour`, the harness would invoke cargo to build the binary.
-    let tenfour_binary = program.with_file_name("tenfour");
+    let tenfour_binary = harness_binary.with_file_name("tenfour");
     if tenfour_binary.is_file() {
         command.arg("--tenfour").arg(tenfour_binary);
     }
@@ -27,11 +27,11 @@ fn group_splits_under_load_and_leader_kills() {
     assert!(output.status.success(), "{stdout}\n{stderr}");
     assert!(stdout.contains("\n0 violations"), "{stdout}");
     // The new group takes half of the key slots.
-    let object_counts = ["metadata group 1", "metadata group 3"].map(|group| {
-        let line = stdout
+    let object_counts = ["metadata group 1", "metadata group 3"].map(|group_label| {
+        let count_text = stdout
             .lines()
-            .find_map(|line| line.trim().strip_prefix("in ")?.strip_prefix(group));
-        line.and_then(|count| count.trim().parse::<u64>().ok())
+            .find_map(|line| line.trim().strip_prefix("in ")?.strip_prefix(group_label));
+        count_text.and_then(|count| count.trim().parse::<u64>().ok())
     });
     assert!(
         matches!(object_counts, [Some(first), Some(second)] if first + second == 20_000 && first.min(second) > 8_000),

@@ -29,8 +29,8 @@ pub struct RequiredTolerance {
     pub disks: Option<usize>,
 }
 
-/// Fails unless the cluster accepts writes, and tolerates the required failures and the loss of a
-/// metadata replica.
+/// Fails unless the cluster accepts writes, tolerates the required node and disk failures, and
+/// tolerates the loss of one metadata replica.
 pub async fn run(session: &Session, required: RequiredTolerance) -> Result<()> {
     let outcome = collect_health(session)
         .await
@@ -63,18 +63,18 @@ async fn collect_health(session: &Session) -> Result<Health> {
         .await
         .map_err(|_| {
             let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
-            let seconds = timeout.as_secs_f32();
+            let timeout_seconds = timeout.as_secs_f32();
             anyhow!(
-                "no majority of the metadata replicas responded within {seconds:.0} s ({})",
+                "no majority of the metadata replicas responded within {timeout_seconds:.0} s ({})",
                 peers.join(", ")
             )
         })?
 }
 
 /// Returns the summary line to print, or the problems as an error if the check fails.
-fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
+fn evaluate(health: &Health, required_tolerance: RequiredTolerance) -> Result<String> {
     let mut problems = Vec::new();
-    let required_disks = required.disks.unwrap_or(0);
+    let required_disks = required_tolerance.disks.unwrap_or(0);
     match health.tolerance {
         _ if health.effective_map.groups.is_empty() => {
             problems.push("no placement groups exist yet (`tenfour admin lay-groups`)".to_owned());
@@ -88,10 +88,10 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
             problems.push("some objects cannot be read until disks return".to_owned());
         }
         None => problems.push("some objects cannot be read until nodes return".to_owned()),
-        Some(Tolerance { nodes, .. }) if nodes < required.nodes => {
+        Some(Tolerance { nodes, .. }) if nodes < required_tolerance.nodes => {
             problems.push(format!(
                 "only {nodes} more nodes may be lost, but {} are required",
-                required.nodes
+                required_tolerance.nodes
             ));
         }
         Some(Tolerance { disks, .. }) if disks < required_disks => {
@@ -100,7 +100,9 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
             ));
         }
         Some(_) if !health.stripes.is_complete && health.unavailable_groups.is_empty() => {
-            problems.push("too many misplaced shards to check in time".to_owned());
+            problems.push(
+                "fault tolerance is unknown: too many misplaced shards to check in time".to_owned(),
+            );
         }
         Some(_) => {}
     }
@@ -109,9 +111,10 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
             problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
-        // No failure is tolerated although all replicas are up, so the cluster has fewer than three
-        // replicas, as on a single host.
-        Some(0) if required.nodes == 0 && health.has_all_replicas() => {}
+        // All replicas are up, yet no replica failure is tolerated, so the cluster has fewer than
+        // three replicas (as on a single host). This passes if the check requires no tolerance of
+        // node failures.
+        Some(0) if required_tolerance.nodes == 0 && health.has_all_replicas() => {}
         Some(0) => problems.push("no other metadata replica may be lost".to_owned()),
         Some(_) => {}
     }
@@ -126,21 +129,23 @@ fn evaluate(health: &Health, required: RequiredTolerance) -> Result<String> {
     } else if leases(status).all(|gateway| gateway.is_silent()) {
         problems.push("no gateway is responding".to_owned());
     }
-    let failures = describe_failures(health);
+    let failures_suffix = describe_failures(health);
     if !problems.is_empty() {
-        bail!("{}{failures}", problems.join("; "));
+        bail!("{}{failures_suffix}", problems.join("; "));
     }
     let Tolerance { nodes, disks } = health.tolerance.unwrap_or_default();
-    let tolerated_replicas = health.tolerated_replica_failures().unwrap_or(0);
-    let mut summary =
-        format!("{nodes} more nodes and {tolerated_replicas} metadata replicas may be lost");
-    if required.disks.is_some() || disks != nodes {
+    let tolerated_replica_failures = health.tolerated_replica_failures().unwrap_or(0);
+    let mut summary = format!(
+        "{nodes} more nodes and {tolerated_replica_failures} metadata replicas may be lost"
+    );
+    if required_tolerance.disks.is_some() || disks != nodes {
         summary += &format!("; {disks} more disks may be lost");
     }
-    Ok(summary + &failures)
+    Ok(summary + &failures_suffix)
 }
 
-/// Describes the current failures, whether or not the check passes.
+/// Lists the current failures (down nodes, offline disks, pending rebuilds) as a suffix for the
+/// output line. It is appended whether or not the check passes.
 fn describe_failures(health: &Health) -> String {
     let status = &health.status;
     let down_nodes = health
@@ -152,7 +157,7 @@ fn describe_failures(health: &Health) -> String {
         .map(|(id, _)| *id)
         .partition(|id| health.silent_nodes.contains(id));
     let node_names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
-    let lists = [
+    let labeled_names = [
         ("down", node_names(down_ids)),
         (
             "no heartbeat since the check started",
@@ -160,15 +165,15 @@ fn describe_failures(health: &Health) -> String {
         ),
         ("disks out of service", describe_offline_disks(status)),
     ];
-    let mut failures = String::new();
-    for (label, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
-        failures += &format!("; {label}: {}", list.join(", "));
+    let mut failures_suffix = String::new();
+    for (label, names) in labeled_names.iter().filter(|(_, list)| !list.is_empty()) {
+        failures_suffix += &format!("; {label}: {}", names.join(", "));
     }
     let shards_left = repair::sum(status).shards_left;
     if shards_left > 0 {
-        failures += &format!("; {shards_left} shards still need to be rebuilt");
+        failures_suffix += &format!("; {shards_left} shards still need to be rebuilt");
     }
-    failures
+    failures_suffix
 }
 
 #[cfg(test)]
@@ -269,7 +274,7 @@ mod tests {
 
     #[test]
     fn tolerance_is_compared_with_the_requirement() {
-        let with_nodes_down = |down| health(build_status(14, 14, down));
+        let with_nodes_down = |down_count| health(build_status(14, 14, down_count));
         assert_eq!(
             check_result(&with_nodes_down(0), 4, None).unwrap(),
             "4 more nodes and 1 metadata replicas may be lost"
@@ -284,8 +289,8 @@ mod tests {
             "only 2 more nodes may be lost, but 3 are required; down: n1, n2"
         );
         assert!(failure_message(&with_nodes_down(5), 0).starts_with("some objects cannot be read"));
-        let mut with_pending_repair = with_nodes_down(0);
-        with_pending_repair.status.repair.insert(
+        let mut health_with_pending_repair = with_nodes_down(0);
+        health_with_pending_repair.status.repair.insert(
             NodeId(1),
             RepairProgress {
                 shards_left: 3,
@@ -293,7 +298,7 @@ mod tests {
             },
         );
         assert!(
-            check_result(&with_pending_repair, 4, None)
+            check_result(&health_with_pending_repair, 4, None)
                 .unwrap()
                 .ends_with("; 3 shards still need to be rebuilt")
         );
@@ -302,37 +307,37 @@ mod tests {
 
     #[test]
     fn single_host_is_checked_by_its_disks() {
-        let single_host = Health::new(
+        let single_host_health = Health::new(
             build_status(1, 4, 0),
             BTreeSet::new(),
             metadata_status(1, 1),
         );
         assert!(
-            check_result(&single_host, 0, Some(1))
+            check_result(&single_host_health, 0, Some(1))
                 .unwrap()
                 .ends_with("; 1 more disks may be lost")
         );
         assert_eq!(
-            check_result(&single_host, 0, Some(2)).unwrap_err(),
+            check_result(&single_host_health, 0, Some(2)).unwrap_err(),
             "only 1 more disks may be lost, but 2 are required"
         );
         assert!(
-            check_result(&single_host, 0, None).is_ok()
-                && check_result(&single_host, 1, None).is_err()
+            check_result(&single_host_health, 0, None).is_ok()
+                && check_result(&single_host_health, 1, None).is_err()
         );
-        let one_replica = Health::new(
+        let single_replica_health = Health::new(
             build_status(4, 4, 0),
             BTreeSet::new(),
             metadata_status(1, 1),
         );
         assert_eq!(
-            failure_message(&one_replica, 1),
+            failure_message(&single_replica_health, 1),
             "no other metadata replica may be lost"
         );
     }
 
     #[test]
-    fn failures_count_before_the_map_records_them() {
+    fn check_counts_failures_not_yet_in_the_cluster_map() {
         let disk = DiskStatus {
             disk: DiskId(3),
             healthy: false,
@@ -341,22 +346,22 @@ mod tests {
             capacity_bytes: 1,
             flushes: 0,
         };
-        let with_failed_disk = health(ClusterStatus {
+        let health_with_failed_disk = health(ClusterStatus {
             disks: [(NodeId(3), vec![disk])].into(),
             ..build_status(14, 14, 0)
         });
         assert_eq!(
-            failure_message(&with_failed_disk, 4),
+            failure_message(&health_with_failed_disk, 4),
             "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
         );
-        let with_silent_nodes = Health::new(
+        let health_with_silent_nodes = Health::new(
             build_status(14, 14, 1),
             [NodeId(2), NodeId(3)].into(),
             metadata_status(3, 3),
         );
         let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the \
              check started: n2, n3";
-        assert_eq!(failure_message(&with_silent_nodes, 2), expected);
+        assert_eq!(failure_message(&health_with_silent_nodes, 2), expected);
     }
 
     #[test]
@@ -370,12 +375,12 @@ mod tests {
             flushes: 0,
         };
         let disks = [(NodeId(1), (1..=4).map(disk_status).collect())].into();
-        let with_full_disk = health(ClusterStatus {
+        let health_with_full_disk = health(ClusterStatus {
             disks,
             ..build_status(1, 4, 0)
         });
         assert_eq!(
-            failure_message(&with_full_disk, 0),
+            failure_message(&health_with_full_disk, 0),
             "disks are full, and PUTs are rejected"
         );
         let mut with_silent_gateway = health(build_status(14, 14, 0));
@@ -398,15 +403,15 @@ mod tests {
     #[test]
     fn check_considers_misplaced_stripes_and_metadata_replicas() {
         let healthy_cluster = || health(build_status(14, 14, 0));
-        let with_stripes = |nodes, unreadable, complete| {
-            let worst = Some(Tolerance {
+        let with_stripes = |nodes, unreadable_stripes, is_complete| {
+            let worst_tolerance = Some(Tolerance {
                 nodes,
                 disks: nodes,
             });
             healthy_cluster().with_stripes(StripeRedundancy {
-                worst_tolerance: worst,
-                unreadable,
-                is_complete: complete,
+                worst_tolerance,
+                unreadable_count: unreadable_stripes,
+                is_complete,
                 ..StripeRedundancy::default()
             })
         };
@@ -421,10 +426,10 @@ mod tests {
         assert!(
             failure_message(&with_stripes(3, 0, false), 2).contains("too many misplaced shards")
         );
-        let failure_with_replicas = |present| {
+        let failure_with_replicas = |responding_count| {
             failure_message(
                 &Health {
-                    metadata: metadata_status(present, 3),
+                    metadata: metadata_status(responding_count, 3),
                     ..healthy_cluster()
                 },
                 0,
@@ -435,12 +440,12 @@ mod tests {
             "no other metadata replica may be lost"
         );
         assert_eq!(failure_with_replicas(1), "a metadata group has no majority");
-        let with_stalled_group = Health {
+        let health_with_stalled_group = Health {
             unavailable_groups: vec![MetaGroupId(1)],
             ..healthy_cluster()
         };
         assert_eq!(
-            failure_message(&with_stalled_group, 0),
+            failure_message(&health_with_stalled_group, 0),
             "a metadata group is not responding"
         );
     }

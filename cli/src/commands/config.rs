@@ -31,7 +31,8 @@ pub enum ConfigCommand {
     /// Create the files for a new cluster: cluster.toml for all hosts, the cluster key, the master
     /// key for encrypted objects, and the root user's keys.
     New(NewArguments),
-    /// Validate a configuration file for any hosts and processes, and show what runs where.
+    /// Validate a configuration file, whether shared or for one process, and show which processes
+    /// run on which hosts.
     Check(CheckArguments),
     /// Show the effective options of a process, including defaults.
     Show(ShowArguments),
@@ -151,7 +152,7 @@ fn create(arguments: &NewArguments) -> Result<()> {
     if replica_count > host_count {
         bail!("{host_count} hosts are too few for {replica_count} metadata replicas");
     }
-    let first_gateway =
+    let first_gateway_index =
         host_count.saturating_sub(gateways.map_or(host_count, |count| count as usize));
     let mut rng = rand::rng();
     let toml_string = |text: &str| toml::Value::String(text.to_owned()).to_string();
@@ -191,18 +192,18 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
         disks = disk_list.join(", "),
         any_address = if is_ipv6 { "[::]" } else { "0.0.0.0" },
     );
-    for (name, position) in host_names.iter().zip(0..) {
+    for (name, host_index) in host_names.iter().zip(0..) {
         text += &format!(
             "\n[[host]]\nname = {}\nid = {}\nnode = true\n",
             toml_string(name),
-            position + 1
+            host_index + 1
         );
-        text += if position < replica_count {
+        text += if host_index < replica_count {
             "meta = true\n"
         } else {
             ""
         };
-        text += if position >= first_gateway {
+        text += if host_index >= first_gateway_index {
             "gateway = true\n"
         } else {
             ""
@@ -260,7 +261,7 @@ fn expand_all(patterns: &[String]) -> Result<Vec<String>> {
 }
 
 fn warn_if_small(disks_per_node: &[usize], replica_count: usize) {
-    // A file may describe no nodes at all.
+    // A file that describes no nodes needs no warning about fault tolerance.
     let tolerance = if disks_per_node.is_empty() {
         Tolerance::MAX
     } else {

@@ -38,8 +38,8 @@ pub struct StatusArguments {
     /// lost. Exits with status 1 if not.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check: Option<usize>,
-    /// Like --check, for N more disks. On its own or with `--check 0`, it accepts a cluster with
-    /// fewer than three metadata replicas.
+    /// Like --check, but for N more disks. If this option is used alone or with `--check 0`, having
+    /// fewer than three metadata replicas does not fail the check.
     #[arg(long, value_name = "N", conflicts_with_all = ["watch", "verbose"])]
     check_disks: Option<usize>,
     /// Also show the gateways' internal counters, and the next free ids.
@@ -193,7 +193,7 @@ impl Report {
                 .filter(|(disk_id, disk_info)| disk_info.node == *id && !is_replaced(**disk_id));
             let (usable_disks, unusable_disks): (Vec<_>, Vec<_>) =
                 node_disks.partition(|(disk_id, _)| effective_map.is_usable(**disk_id));
-            let last_heartbeat = status
+            let heartbeat_age_text = status
                 .silent_ms
                 .get(id)
                 .map_or("-".to_owned(), |silent_ms| format!("{silent_ms} ms"));
@@ -213,7 +213,7 @@ impl Report {
                 SpaceUsage::for_node(status, *id)
                     .used_percent()
                     .map_or("-".to_owned(), |percent| format!("{percent:.1}")),
-                last_heartbeat,
+                heartbeat_age_text,
                 node.rack.clone(),
                 node.endpoints.join(" "),
                 self.host_names
@@ -304,13 +304,13 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
     details
         .iter()
         .for_each(|line| session.print(host_names.annotate(line)));
-    let describe_tolerance = |unit: &str, count: Option<usize>| match count {
+    let describe_tolerance = |unit: &str, tolerated_count: Option<usize>| match tolerated_count {
         _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
         Some(0) => format!("NO further {unit} may be lost"),
         Some(count) => format!("any {count} more may be lost"),
     };
-    let nodes_down = health
+    let down_node_count = health
         .effective_map
         .nodes
         .values()
@@ -322,7 +322,7 @@ fn print_health(session: &Session, health: &Health, host_names: &HostNames) {
         .unzip();
     outln!(
         session,
-        "nodes down: {nodes_down}; {}",
+        "nodes down: {down_node_count}; {}",
         describe_tolerance("node", tolerated_nodes)
     );
     outln!(
@@ -363,12 +363,13 @@ fn print_counter_tables(session: &Session, counters: &Counters) {
     let stage_rows = counters::stage_usage(&Counters::new(), counters)
         .into_iter()
         .map(|stage| {
-            let mean_ms = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.count as f64);
+            let format_mean_ms =
+                |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.count as f64);
             vec![
                 stage.name.to_owned(),
                 stage.count.to_string(),
-                mean_ms(stage.busy_seconds),
-                mean_ms(stage.wall_seconds),
+                format_mean_ms(stage.busy_seconds),
+                format_mean_ms(stage.wall_seconds),
             ]
         });
     session.table(

@@ -4,7 +4,7 @@ use anyhow::Result;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use tenfour_daemon::config::{self, EventsFile, EventsSection, defaults, read_services};
+use tenfour_daemon::config::{self, EventsFile, EventsSection, defaults, read_kms_file};
 use tenfour_daemon::hosts::parse_listen_address;
 use tenfour_daemon::local::cluster::LocalCluster;
 use tenfour_daemon::local::console::ConsoleListen;
@@ -24,15 +24,15 @@ pub struct UpArguments {
     /// Data directory of the cluster; created if it does not exist.
     #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     pub data: PathBuf,
-    /// Address to serve S3 on. Additional gateways use the following ports.
+    /// Address to serve S3 on. Additional gateways use consecutive ports after this one.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9000", value_parser = parse_listen_address)]
     pub s3: SocketAddr,
     /// Address to serve the web console on, or `none` to disable it [default: 127.0.0.1:9001, or
     /// the next free port].
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub console_listen: Option<ConsoleListen>,
-    /// Also serve S3 over RDMA, on this address and on a local socket. Additional gateways use the
-    /// following ports.
+    /// Also serve S3 over RDMA, on this address and on a local socket. Additional gateways use
+    /// consecutive ports after this one.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
     /// Serve S3 over TLS with this PEM certificate, followed by its intermediate certificates.
@@ -57,7 +57,8 @@ pub struct UpArguments {
     /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// ETag algorithm: md5, or fast, which costs no CPU time but is not an MD5.
+    /// ETag algorithm: `md5` or `fast`. `fast` needs no CPU time, but does not produce the MD5 that
+    /// some clients expect.
     #[arg(long, value_name = "KIND", default_value = "md5", value_parser = ["md5", "fast"])]
     pub etag: String,
     /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
@@ -101,8 +102,8 @@ pub struct UpArguments {
     /// can read them.
     #[arg(long)]
     pub sse_c_without_tls: bool,
-    /// Where the legacy Signature Version 2 is accepted: off, presigned (URLs and forms), or on
-    /// (headers too, as git-annex and libs3 send it).
+    /// Where the legacy Signature Version 2 is accepted: `off` (nowhere), `presigned` (in URLs and
+    /// forms), or `on` (also in headers, which git-annex and libs3 need).
     #[arg(long, value_name = "WHERE", default_value_t = defaults::sigv2(), value_parser = ["off", "presigned", "on"])]
     pub sigv2: String,
     /// File with `[[events]]` sections that define targets for bucket notifications; see
@@ -114,7 +115,7 @@ pub struct UpArguments {
     #[arg(long, value_name = "FILE")]
     pub kms: Option<PathBuf>,
     /// Write an audit log to this file: one JSON line per request, with requester, source address,
-    /// action and outcome. Additional gateways write files next to it.
+    /// action and outcome. Additional gateways write their own files in the same directory.
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
     /// File with the master key, which wraps the objects' encryption keys. If omitted, one is
@@ -135,7 +136,7 @@ impl UpArguments {
             s3_address: self.s3,
             console: self.console_listen.unwrap_or(ConsoleListen::Auto),
             rdma_address: self.rdma,
-            tls: self.tls_files()?,
+            tls: self.validate_tls_files()?,
             node_count: self.nodes,
             gateway_count: self.gateways,
             region: self.region.clone(),
@@ -158,7 +159,7 @@ impl UpArguments {
             kms: self
                 .kms
                 .as_deref()
-                .map(read_services)
+                .map(read_kms_file)
                 .transpose()?
                 .unwrap_or_default(),
             audit_log: self
@@ -193,7 +194,7 @@ impl UpArguments {
 
     /// Validates the TLS files and makes their paths absolute. Symlinks are not resolved, because
     /// certificate renewal may repoint them.
-    fn tls_files(&self) -> Result<Option<TlsFiles>> {
+    fn validate_tls_files(&self) -> Result<Option<TlsFiles>> {
         let (Some(certificate), Some(key)) = (&self.tls_certificate, &self.tls_key) else {
             return Ok(None);
         };

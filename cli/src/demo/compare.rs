@@ -1,7 +1,8 @@
 //! The demo's independent verifier: a separate process that reads objects over S3 and compares
 //! every byte with the original.
 //!
-//! It shares only a list with the writing process: each key, and the file or seed of its content.
+//! The verifier shares nothing with the writing process except a list of keys. For each key, the
+//! list gives the source file or the seed from which the content was generated.
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
@@ -81,15 +82,15 @@ impl ObjectList {
 /// Verifies all listed objects. The error names the first mismatch found.
 pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
-    let list: ObjectList =
+    let object_list: ObjectList =
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
             .context("invalid object list")?;
-    let client = list.client()?;
+    let client = object_list.client()?;
     let next_index = std::sync::atomic::AtomicUsize::new(0);
-    let worker = async || -> Result<()> {
+    let run_worker = async || -> Result<()> {
         loop {
-            let position = next_index.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
-            let Some(object) = list.objects.get(position) else {
+            let object_index = next_index.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let Some(object) = object_list.objects.get(object_index) else {
                 return Ok(());
             };
             compare(&client, object)
@@ -97,8 +98,8 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
                 .with_context(|| format!("object {:?}", object.key))?;
         }
     };
-    futures::future::try_join_all((0..CONCURRENCY).map(|_| worker())).await?;
-    println!("{} objects match", list.objects.len());
+    futures::future::try_join_all((0..CONCURRENCY).map(|_| run_worker())).await?;
+    println!("{} objects match", object_list.objects.len());
     Ok(())
 }
 
@@ -117,18 +118,18 @@ async fn compare(client: &S3, object: &StoredObject) -> Result<()> {
 async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<()> {
     let mut file = std::fs::File::open(path).with_path(path)?;
     let mut body = client.get(key, None).await?.into_body();
-    let mut expected = Vec::new();
+    let mut expected_bytes = Vec::new();
     let mut position = 0u64;
     while let Some(frame) = tenfour_client::next_frame(&mut body).await? {
         let Ok(data) = frame.into_data() else {
             continue;
         };
-        expected.resize(data.len(), 0);
-        file.read_exact(&mut expected)
-            .with_context(|| format!("longer than {}", path.display()))?;
-        if expected != data {
+        expected_bytes.resize(data.len(), 0);
+        file.read_exact(&mut expected_bytes)
+            .with_context(|| format!("the object is longer than {}", path.display()))?;
+        if expected_bytes != data {
             bail!(
-                "differs from {} in the {} bytes at offset {position}",
+                "the object differs from {} in the {} bytes at offset {position}",
                 path.display(),
                 data.len()
             );
@@ -137,7 +138,7 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
     }
     if file.read(&mut [0])? != 0 {
         bail!(
-            "ends after {position} bytes, but {} is longer",
+            "the object ends after {position} bytes, but {} is longer",
             path.display()
         );
     }

@@ -44,17 +44,17 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
         result = steps::run(&arguments, seed, dir.path()) => Some(result),
         signal_result = tenfour_daemon::process::shutdown_signal(false) => { signal_result?; None }
     };
-    let Some(failed_checks) = result else {
+    let Some(steps_result) = result else {
         // The child processes exit with this process, and the temporary directory is removed.
-        bail!("stopped");
+        bail!("the demo was interrupted");
     };
-    if arguments.keep || !matches!(failed_checks, Ok(0)) {
+    if arguments.keep || !matches!(steps_result, Ok(0)) {
         let kept_path = dir.keep();
-        println!("kept: {}", kept_path.display());
+        println!("the cluster's directory was kept: {}", kept_path.display());
     }
-    match failed_checks? {
+    match steps_result? {
         0 => Ok(()),
-        failed_checks => bail!("{failed_checks} of the demo's checks failed"),
+        failed_count => bail!("{failed_count} of the demo's checks failed"),
     }
 }
 

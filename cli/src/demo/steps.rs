@@ -1,4 +1,4 @@
-//! The steps of the demo. Each adds a line to the table of results.
+//! The steps of the demo. Each step adds a line to the table of results.
 
 use super::compare::{Content, ObjectList, StoredObject};
 use super::{DataSize, DemoArguments};
@@ -28,17 +28,16 @@ use tokio::process::Command;
 
 /// Number of nodes to kill: the maximum that the 10+4 code tolerates.
 const NODES_TO_KILL: usize = 4;
-/// Timeout of each wait in the demo.
+/// Timeout for each wait in the demo.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of objects written concurrently.
 const CONCURRENCY: usize = 16;
-/// Maximum size of a small object, in bytes.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 const BUCKET: &str = "demo";
 
 /// Runs all steps and returns the number of failed checks.
 pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Result<usize> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     let mut demo = Demo::start(arguments, seed, dir).await?;
     let outcome = demo.run_steps(arguments).await;
     if let Err(error) = &outcome {
@@ -66,7 +65,7 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
         "\n{} of {} checks passed in {:.0} s",
         check_results.len() - failed_count,
         check_results.len(),
-        started.elapsed().as_secs_f64()
+        started_at.elapsed().as_secs_f64()
     );
     Ok(failed_count)
 }
@@ -88,7 +87,7 @@ struct Demo<'a> {
 
 impl<'a> Demo<'a> {
     async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let options = ClusterOptions {
             s3_address: *free_addresses(1, &[])?.first().context("no free port")?,
             console: ConsoleListen::Disabled,
@@ -122,7 +121,7 @@ impl<'a> Demo<'a> {
             start_internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric)
                 .await?;
         let credentials = cluster.credentials().clone();
-        let list = ObjectList {
+        let object_list = ObjectList {
             endpoint: format!("http://{address}"),
             region: cluster.layout.plan.region.clone(),
             bucket: BUCKET.to_owned(),
@@ -133,7 +132,7 @@ impl<'a> Demo<'a> {
         let mut demo = Self {
             cluster,
             gateway,
-            object_list: list,
+            object_list,
             dir,
             rng: StdRng::seed_from_u64(seed),
             results: Vec::new(),
@@ -144,7 +143,7 @@ impl<'a> Demo<'a> {
             process_count == 18,
             format!(
                 "{process_count} processes, {:.1} s",
-                started.elapsed().as_secs_f64()
+                started_at.elapsed().as_secs_f64()
             ),
         );
         Ok(demo)
@@ -152,7 +151,7 @@ impl<'a> Demo<'a> {
 
     async fn run_steps(&mut self, arguments: &DemoArguments) -> Result<()> {
         self.cluster
-            .wait_for_full_width(STEP_TIMEOUT.scaled())
+            .wait_for_all_disks_in_service(STEP_TIMEOUT.scaled())
             .await?;
         self.object_list.client()?.create_bucket().await?;
         let data_size = DataSize::from_arguments(arguments);
@@ -172,47 +171,50 @@ impl<'a> Demo<'a> {
             .check_stripe_widths("every stripe has all its shards", &BTreeSet::new())
             .await?;
 
-        let victims = self.kill_nodes().await?;
+        let killed_node_indexes = self.kill_nodes().await?;
         self.read_back("every byte read back with 4 nodes dead", &objects)
             .await?;
 
-        let degraded_objects = self.generate_objects(
+        let objects_written_during_outage = self.generate_objects(
             "during",
             data_size.large_object_size.0 / 4,
             data_size.small_object_count / 10,
         );
         self.store_objects(
             "new objects stored with 4 nodes dead",
-            degraded_objects.clone(),
+            objects_written_during_outage.clone(),
         )
         .await?;
         self.check_stripe_widths("each new stripe has all its shards", &initial_stripes)
             .await?;
-        self.read_back("the new objects read back", &degraded_objects)
-            .await?;
+        self.read_back(
+            "new objects read back with 4 nodes dead",
+            &objects_written_during_outage,
+        )
+        .await?;
 
-        for victim in victims {
-            if let Some(node) = self.cluster.nodes.get(victim) {
+        for node_index in killed_node_indexes {
+            if let Some(node) = self.cluster.nodes.get(node_index) {
                 node.start().await;
                 node.wait_ready(STEP_TIMEOUT.scaled()).await?;
             }
         }
-        let started = Instant::now();
-        let full_width_result = self
+        let started_at = Instant::now();
+        let recovery_result = self
             .cluster
-            .wait_for_full_width(STEP_TIMEOUT.scaled())
+            .wait_for_all_disks_in_service(STEP_TIMEOUT.scaled())
             .await;
         self.record(
             "the nodes restart, all placement groups at full width",
-            full_width_result.is_ok(),
-            format!("{:.1} s", started.elapsed().as_secs_f64()),
+            recovery_result.is_ok(),
+            format!("{:.1} s", started_at.elapsed().as_secs_f64()),
         );
         self.wait_for_nodes().await;
         self.check_stripe_widths("every stripe has all its shards again", &BTreeSet::new())
             .await?;
         self.read_back(
-            "everything read back again",
-            &[objects, degraded_objects].concat(),
+            "all objects read back after the restart",
+            &[objects, objects_written_during_outage].concat(),
         )
         .await
     }
@@ -221,15 +223,16 @@ impl<'a> Demo<'a> {
     fn generate_objects(
         &mut self,
         prefix: &str,
-        large_bytes: u64,
+        large_object_bytes: u64,
         small_object_count: u64,
     ) -> Vec<StoredObject> {
-        let sizes = (0..small_object_count)
+        let small_object_sizes = (0..small_object_count)
             .map(|_| self.rng.random_range(1..=SMALL_BYTES_MAX))
             .collect::<Vec<_>>();
-        let names = (0..small_object_count).map(|number| format!("{prefix}/small/{number:04}"));
-        let keys_and_sizes =
-            std::iter::once((format!("{prefix}/large"), large_bytes)).chain(names.zip(sizes));
+        let small_object_keys =
+            (0..small_object_count).map(|number| format!("{prefix}/small/{number:04}"));
+        let keys_and_sizes = std::iter::once((format!("{prefix}/large"), large_object_bytes))
+            .chain(small_object_keys.zip(small_object_sizes));
         keys_and_sizes
             .map(|(key, len)| StoredObject {
                 key,
@@ -242,37 +245,37 @@ impl<'a> Demo<'a> {
     }
 
     async fn store_objects(&mut self, label: &str, objects: Vec<StoredObject>) -> Result<()> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let total_bytes = objects
             .iter()
             .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
         let bar = progress_bar("storing", objects.len() as u64);
         let client = self.object_list.client()?;
-        let mut in_flight = tokio::task::JoinSet::new();
+        let mut upload_tasks = tokio::task::JoinSet::new();
         for object in objects.clone() {
-            if in_flight.len() >= CONCURRENCY {
-                in_flight.join_next().await.transpose()?.transpose()?;
+            if upload_tasks.len() >= CONCURRENCY {
+                upload_tasks.join_next().await.transpose()?.transpose()?;
                 bar.inc(1);
             }
             let client = client.clone();
-            in_flight.spawn(async move {
+            upload_tasks.spawn(async move {
                 put(&client, &object)
                     .await
                     .with_context(|| format!("object {:?}", object.key))
             });
         }
-        while let Some(result) = in_flight.join_next().await {
+        while let Some(result) = upload_tasks.join_next().await {
             result??;
             bar.inc(1);
         }
         bar.finish_and_clear();
-        let seconds = started.elapsed().as_secs_f64();
+        let elapsed_seconds = started_at.elapsed().as_secs_f64();
         let detail = format!(
             "{} objects, {}, {:.0} MB/s",
             objects.len(),
             ByteSize(total_bytes),
-            total_bytes as f64 / 1e6 / seconds
+            total_bytes as f64 / 1e6 / elapsed_seconds
         );
         self.object_list.objects.extend(objects);
         self.record(label, true, detail);
@@ -286,36 +289,40 @@ impl<'a> Demo<'a> {
         label: &str,
         skipped_stripes: &BTreeSet<StripeId>,
     ) -> Result<BTreeSet<StripeId>> {
-        let mut rows = all_stripes(self.cluster.metadata()).await?;
-        rows.retain(|row| !skipped_stripes.contains(&row.id));
+        let mut stripe_rows = all_stripes(self.cluster.metadata()).await?;
+        stripe_rows.retain(|row| !skipped_stripes.contains(&row.id));
         let WidthSummary {
             stripes,
             full_width_stripes: full,
             max_missing,
-        } = verify_widths(&self.gateway, &rows).await?;
+        } = verify_widths(&self.gateway, &stripe_rows).await?;
         let passed = stripes > 0 && full == stripes;
         self.record(
             label,
             passed,
             format!("{full} of {stripes} stripes; the worst lacks {max_missing} shards"),
         );
-        Ok(rows.iter().map(|row| row.id).collect())
+        Ok(stripe_rows.iter().map(|row| row.id).collect())
     }
 
-    /// Waits until every shard is on its assigned node. A shard that a slow node missed stays on a
-    /// substitute node until repair moves it, and killing that substitute would lose two shards.
+    /// Waits until every shard is on its assigned node. If a node is too slow to store a shard, a
+    /// substitute node holds the shard until repair moves it. The substitute then has two shards of
+    /// one stripe, so killing that node would lose both.
     async fn wait_for_placement(&self) -> Result<()> {
         let deadline = Instant::now() + STEP_TIMEOUT.scaled();
         loop {
-            let rows = all_stripes(self.cluster.metadata()).await?;
-            let misplaced_count = rows.iter().filter(|row| !row.overrides.is_empty()).count();
+            let stripe_rows = all_stripes(self.cluster.metadata()).await?;
+            let misplaced_count = stripe_rows
+                .iter()
+                .filter(|row| !row.overrides.is_empty())
+                .count();
             if misplaced_count == 0 {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 bail!(
-                    "{misplaced_count} of {} stripes still have two shards on one node",
-                    rows.len()
+                    "timed out waiting for repair: {misplaced_count} of {} stripes still have two shards on one node",
+                    stripe_rows.len()
                 );
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -333,12 +340,12 @@ impl<'a> Demo<'a> {
     }
 
     async fn kill_nodes(&mut self) -> Result<Vec<usize>> {
-        let mut victims: Vec<usize> = (0..self.cluster.nodes.len()).collect();
-        victims.shuffle(&mut self.rng);
-        victims.truncate(NODES_TO_KILL);
-        let mut killed_nodes = Vec::new();
-        for victim in &victims {
-            let Some(node) = self.cluster.nodes.get(*victim) else {
+        let mut victim_indexes: Vec<usize> = (0..self.cluster.nodes.len()).collect();
+        victim_indexes.shuffle(&mut self.rng);
+        victim_indexes.truncate(NODES_TO_KILL);
+        let mut killed_node_labels = Vec::new();
+        for node_index in &victim_indexes {
+            let Some(node) = self.cluster.nodes.get(*node_index) else {
                 continue;
             };
             let pid = node
@@ -351,29 +358,29 @@ impl<'a> Demo<'a> {
                     node.name
                 );
             }
-            killed_nodes.push(format!("{} ({pid})", node.name));
+            killed_node_labels.push(format!("{} ({pid})", node.name));
         }
-        let detail = format!("dead: {}", killed_nodes.join(", "));
+        let detail = format!("dead: {}", killed_node_labels.join(", "));
         self.record(
             "4 of 14 nodes killed by SIGKILL",
-            killed_nodes.len() == NODES_TO_KILL,
+            killed_node_labels.len() == NODES_TO_KILL,
             detail,
         );
-        Ok(victims)
+        Ok(victim_indexes)
     }
 
     /// Drops the page cache, and verifies the objects in a separate process.
     async fn read_back(&mut self, label: &str, objects: &[StoredObject]) -> Result<()> {
-        let list = ObjectList {
+        let object_list = ObjectList {
             objects: objects.to_vec(),
             ..self.object_list.clone()
         };
         let path = self.dir.join("list.json");
-        write_private_text(&path, &serde_json::to_string(&list)?)?;
+        write_private_text(&path, &serde_json::to_string(&object_list)?)?;
         let cache_status = drop_caches();
-        let started = Instant::now();
+        let started_at = Instant::now();
         let bar = ProgressBar::new_spinner()
-            .with_message("reading back and comparing in a separate process …");
+            .with_message("reading and verifying the objects in a separate process …");
         bar.enable_steady_tick(Duration::from_millis(100));
         let output = Command::new(std::env::current_exe()?)
             .arg("demo-compare")
@@ -387,18 +394,18 @@ impl<'a> Demo<'a> {
             .iter()
             .map(|object| object.content.size())
             .sum::<Result<u64>>()?;
-        let seconds = started.elapsed().as_secs_f64();
-        let output_text = if output.status.success() {
+        let elapsed_seconds = started_at.elapsed().as_secs_f64();
+        let output_bytes = if output.status.success() {
             &output.stdout
         } else {
             &output.stderr
         };
-        let output_text = String::from_utf8_lossy(output_text);
+        let output_text = String::from_utf8_lossy(output_bytes);
         let detail = format!(
             "{}, {}, {:.0} MB/s, {cache_status}",
             output_text.trim(),
             ByteSize(total_bytes),
-            total_bytes as f64 / 1e6 / seconds
+            total_bytes as f64 / 1e6 / elapsed_seconds
         );
         self.record(label, output.status.success(), detail);
         Ok(())
@@ -444,7 +451,8 @@ fn progress_bar(label: &'static str, length: u64) -> ProgressBar {
         .with_message(label)
 }
 
-/// Drops the kernel's page cache, which requires root.
+/// Tries to drop the kernel's page cache, which requires root. Returns the outcome as text for the
+/// results table.
 fn drop_caches() -> &'static str {
     rustix::fs::sync();
     match std::fs::write("/proc/sys/vm/drop_caches", "3") {

@@ -11,25 +11,26 @@ fn run_bench(arguments: &[&str]) -> (String, Output) {
         .arg("bench")
         .args(arguments)
         .output()
-        .expect("bench");
+        .expect("failed to run tenfour bench");
     (String::from_utf8_lossy(&output.stdout).into_owned(), output)
 }
 
-fn bench_ok(arguments: &[&str]) -> String {
-    let (text, output) = run_bench(arguments);
+fn run_bench_expecting_success(arguments: &[&str]) -> String {
+    let (stdout, output) = run_bench(arguments);
     assert!(
         output.status.success(),
         "{arguments:?}: {}",
         String::from_utf8_lossy(&output.stderr)
     );
-    text
+    stdout
 }
 
 #[test]
 fn fabric_bench_runs_on_shm_and_tcp() {
-    // The benchmark takes all cores, so no cluster may run meanwhile.
-    let _guard = TestDirectory::new();
-    let text = bench_ok(&[
+    // The benchmark uses all cores, so hold the cluster lock to keep other tests from starting a
+    // cluster.
+    let _cluster_lock = TestDirectory::new();
+    let stdout = run_bench_expecting_success(&[
         "fabric",
         "--fabric",
         "shm,tcp",
@@ -38,10 +39,17 @@ fn fabric_bench_runs_on_shm_and_tcp() {
         "--milliseconds",
         "50",
     ]);
-    for kind in ["WRITE", "WRITE+imm", "READ", "SEND", "grant"] {
+    for operation in ["WRITE", "WRITE+imm", "READ", "SEND", "grant"] {
         for fabric in ["shm", "tcp"] {
-            let is_row = |line: &str| line.split_whitespace().take(3).eq([fabric, "event", kind]);
-            assert!(text.lines().any(is_row), "{fabric} {kind}: {text}");
+            let is_expected_row = |line: &str| {
+                line.split_whitespace()
+                    .take(3)
+                    .eq([fabric, "event", operation])
+            };
+            assert!(
+                stdout.lines().any(is_expected_row),
+                "{fabric} {operation}: {stdout}"
+            );
         }
     }
 }
@@ -50,8 +58,8 @@ fn fabric_bench_runs_on_shm_and_tcp() {
 fn rdma_bench_compares_with_http() {
     let temp_dir = TestDirectory::new();
     let rdma_address = format!("127.0.0.1:{}", first_free_port(1));
-    // Disable the cache, so that every GET reads from the nodes and the breakdown includes their
-    // time.
+    // Disable the cache, so that every GET reads from the nodes and the latency breakdown includes
+    // node time.
     let up_args = [
         "--nodes",
         "3",
@@ -63,11 +71,11 @@ fn rdma_bench_compares_with_http() {
         &rdma_address,
     ];
     let cluster = TestCluster::start(&temp_dir, 1, &up_args);
-    let (dir, json_path) = (
+    let (data_dir, json_path) = (
         cluster.dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
-    let json_file = json_path.display().to_string();
+    let json_path_arg = json_path.display().to_string();
     let options = [
         "--concurrency",
         "2",
@@ -76,30 +84,31 @@ fn rdma_bench_compares_with_http() {
         "--rounds",
         "2",
         "--json",
-        &json_file,
+        &json_path_arg,
     ];
-    let text = bench_ok(
+    let stdout = run_bench_expecting_success(
         &[
-            &["rdma", "--data", &dir, "--fabric", "shm,tcp"],
+            &["rdma", "--data", &data_dir, "--fabric", "shm,tcp"],
             &options[..],
         ]
         .concat(),
     );
     assert!(
-        text.contains("native / http") && text.contains("where the time goes"),
-        "{text}"
+        stdout.contains("native / http") && stdout.contains("where the time goes"),
+        "{stdout}"
     );
     let results = read_results(&json_path);
     let rows = results["rows"].as_array().expect("rows");
     for operation in ["PUT", "GET"] {
-        for bytes in [4 << 10, 1 << 20] {
+        for object_bytes in [4 << 10, 1 << 20] {
             for transport in ["http", "shm", "tcp"] {
                 let row = rows.iter().find(|row| {
                     row["operation"] == operation
-                        && row["object_bytes"] == bytes
+                        && row["object_bytes"] == object_bytes
                         && row["over"] == transport
                 });
-                let row = row.unwrap_or_else(|| panic!("{operation} {bytes} {transport}: {text}"));
+                let row = row
+                    .unwrap_or_else(|| panic!("{operation} {object_bytes} {transport}: {stdout}"));
                 assert_eq!(row["failures"], 0);
                 for field in [
                     "operations_per_second",
@@ -150,7 +159,7 @@ fn rdma_bench_compares_with_http() {
         "--sizes",
         "1B",
     ];
-    let text = bench_ok(
+    let stdout = run_bench_expecting_success(
         &[
             &explicit_endpoint_args[..],
             &credential_args,
@@ -158,8 +167,8 @@ fn rdma_bench_compares_with_http() {
         ]
         .concat(),
     );
-    assert!(text.contains("native / http"), "{text}");
-    let output = run_bench(&["rdma", "--data", &dir, "--fabric", "verbs"]).1;
+    assert!(stdout.contains("native / http"), "{stdout}");
+    let output = run_bench(&["rdma", "--data", &data_dir, "--fabric", "verbs"]).1;
     assert!(
         !output.status.success()
             && String::from_utf8_lossy(&output.stderr).contains("--fabric verbs")
@@ -171,26 +180,26 @@ fn rdma_bench_compares_with_http() {
 fn encryption_bench_compares_with_plaintext_and_openssl() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1", "--timeout-scale", "2"]);
-    let (dir, json_path) = (
+    let (data_dir, json_path) = (
         cluster.dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
-    let json_file = json_path.display().to_string();
+    let json_path_arg = json_path.display().to_string();
     let options = [
         "encryption",
         "--data",
-        &dir,
+        &data_dir,
         "--size",
         "1MiB",
         "--rounds",
         "2",
         "--json",
-        &json_file,
+        &json_path_arg,
     ];
-    let text = bench_ok(&options);
+    let stdout = run_bench_expecting_success(&options);
     assert!(
-        text.contains("added / openssl") && text.contains("One core encrypts"),
-        "{text}"
+        stdout.contains("added / openssl") && stdout.contains("One core encrypts"),
+        "{stdout}"
     );
     let results = read_results(&json_path);
     for (row, operation) in [(&results["rows"][0], "PUT"), (&results["rows"][1], "GET")] {
@@ -205,25 +214,25 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
             );
         }
     }
-    let usage_result = Command::new(tenfour_binary())
-        .args(["admin", "kms", "usage", "--data", &dir])
+    let kms_usage_result = Command::new(tenfour_binary())
+        .args(["admin", "kms", "usage", "--data", &data_dir])
         .output();
     let usage_output =
-        String::from_utf8_lossy(&usage_result.expect("failed to run the command").stdout)
+        String::from_utf8_lossy(&kms_usage_result.expect("failed to run the command").stdout)
             .into_owned();
-    let buckets: Vec<Vec<&str>> = usage_output
+    let encryption_by_bucket: Vec<Vec<&str>> = usage_output
         .lines()
         .skip(1)
         .map(|line| line.split_whitespace().take(2).collect())
         .collect();
     assert_eq!(
-        buckets,
+        encryption_by_bucket,
         [["tenfour-bench", "none"], ["tenfour-bench-sse", "SSE-S3"]]
     );
     let failed_output = run_bench(&[
         "encryption",
         "--data",
-        &dir,
+        &data_dir,
         "--bucket",
         "tenfour-bench-sse",
     ])
@@ -237,7 +246,8 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
 }
 
 fn read_results(json_path: &Path) -> serde_json::Value {
-    serde_json::from_slice(&std::fs::read(json_path).expect("the results")).expect("JSON")
+    serde_json::from_slice(&std::fs::read(json_path).expect("failed to read the results file"))
+        .expect("JSON")
 }
 
 #[test]
@@ -256,13 +266,15 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             &rdma_address,
         ],
     );
-    let (dir, json_path) = (
+    let (data_dir, json_path) = (
         cluster.dir.display().to_string(),
         temp_dir.path().join("rows.json"),
     );
-    let json_file = json_path.display().to_string();
-    // With these sizes, only some images share stripes, shards need several range requests, and a
-    // checkpoint's last part is short.
+    let json_path_arg = json_path.display().to_string();
+    // These sizes cover three cases:
+    // - only some images are small enough to share a stripe;
+    // - a tar shard of the data set needs several range requests;
+    // - a checkpoint's last part is short.
     let data_set_args = [
         "--images",
         "150",
@@ -283,44 +295,46 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         "--step",
         "1ms",
         "--json",
-        &json_file,
+        &json_path_arg,
     ];
     let checkpoint_args = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
     let tenant_args = ["--tenants", "2", "--seconds", "1"];
     let options = [&data_set_args[..], &training_args, &checkpoint_args].concat();
-    let text = bench_ok(&[&["train", "--data", &dir][..], &options, &tenant_args].concat());
+    let stdout = run_bench_expecting_success(
+        &[&["train", "--data", &data_dir][..], &options, &tenant_args].concat(),
+    );
     let results = read_results(&json_path);
     assert_eq!(
         results["stored_objects"], 151,
-        "150 images and a shard: {text}"
+        "expected 150 images and one tar shard: {stdout}"
     );
     for transport in ["http", "shm"] {
         let find_row = |workload: &str| {
             let is_workload_line =
                 |line: &str| line.split_whitespace().take(2).eq([workload, transport]);
             assert!(
-                text.lines().any(is_workload_line),
-                "{workload} over {transport}: {text}"
+                stdout.lines().any(is_workload_line),
+                "{workload} over {transport}: {stdout}"
             );
             let mut rows = results["rows"].as_array().expect("rows").iter();
             rows.find(|row| row["load"] == workload && row["over"] == transport)
-                .expect("a row")
+                .expect("the results should have a row for this workload and transport")
         };
-        let (images, shards) = (find_row("images"), find_row("shards"));
+        let (images_row, shards_row) = (find_row("images"), find_row("shards"));
         assert_eq!(
-            (&images["operations"], &images["requests"]),
+            (&images_row["operations"], &images_row["requests"]),
             (&300.into(), &300.into())
         );
         assert_eq!(
-            (&shards["operations"], &shards["requests"]),
+            (&shards_row["operations"], &shards_row["requests"]),
             (&300.into(), &4.into())
         );
         assert!(
-            shards["bytes"].as_u64() > images["bytes"].as_u64(),
-            "shard reads should include the tar headers"
+            shards_row["bytes"].as_u64() > images_row["bytes"].as_u64(),
+            "the bytes read from tar shards should include the tar headers"
         );
         assert!(
-            images["gpu_idle_percent"]
+            images_row["gpu_idle_percent"]
                 .as_f64()
                 .is_some_and(|idle_percent| (0.0..=100.0).contains(&idle_percent))
         );
@@ -328,7 +342,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             assert_eq!(
                 find_row(workload)["operations"],
                 6,
-                "two ranks with three parts each"
+                "expected two ranks with three parts each"
             );
             assert_eq!(find_row(workload)["bytes"], 24 << 20);
         }
@@ -340,14 +354,17 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
             );
         }
         for workload in ["images", "shards", "save", "resume", "tenants"] {
-            let roles = find_row(workload)["cpu_seconds_by_role"]
+            let cpu_by_role = find_row(workload)["cpu_seconds_by_role"]
                 .as_object()
                 .expect("roles");
-            assert!(roles.keys().eq(["gateway", "meta", "node"]), "{roles:?}");
+            assert!(
+                cpu_by_role.keys().eq(["gateway", "meta", "node"]),
+                "{cpu_by_role:?}"
+            );
         }
     }
 
-    // Run as against any other S3 endpoint, with only an address and credentials.
+    // Run the benchmark as for a third-party S3 endpoint, with only an address and credentials.
     let Credentials {
         access_key,
         secret_key,
@@ -361,7 +378,7 @@ fn training_bench_runs_over_http_and_shm_and_reuses_data() {
         "--secret-key",
     ];
     let minimal_args = ["--ranks", "0", "--tenants", "0"];
-    bench_ok(
+    run_bench_expecting_success(
         &[
             &endpoint_args[..],
             &[secret_key],

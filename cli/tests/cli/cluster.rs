@@ -21,11 +21,11 @@ use tenfour_report::stripes::all_stripes;
 
 #[test]
 fn small_demo_passes() {
-    let _guard = TestDirectory::new();
+    let _cluster_lock = TestDirectory::new();
     let output = Command::new(tenfour_binary())
         .args(["demo", "--small", "--seed", "104"])
         .output()
-        .expect("the demo");
+        .expect("failed to run tenfour demo");
     let output_text = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success(),
@@ -101,19 +101,22 @@ fn data_survives_restart() {
     assert_eq!(
         non_private_files(&cluster.dir),
         "",
-        "the metadata holds all users' secret keys"
+        "all files must be private, since the metadata holds all users' secret keys"
     );
     let replica_dir = cluster.dir.join("meta-1");
     cluster.stop();
-    // Earlier versions created the directory with these permissions.
+    // Earlier versions created the replica directory with these permissions. The restart must
+    // tighten them.
     std::fs::set_permissions(&replica_dir, Permissions::from_mode(0o755)).expect("set permissions");
     // Start with a stale secret key in the environment, as after a rotation.
     let stale_env = [
         ("TENFOUR_ACCESS_KEY", &*credentials.access_key),
         ("TENFOUR_SECRET_KEY", "an-older-secret"),
     ];
-    let cluster = TestCluster::try_start(&temp_dir, 1, &[], &stale_env).expect("failed to start");
-    let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
+    let cluster = TestCluster::try_start(&temp_dir, 1, &[], &stale_env)
+        .expect("failed to restart the cluster");
+    let log_text =
+        std::fs::read_to_string(temp_dir.path().join("up.log")).expect("failed to read up.log");
     assert!(
         log_text.contains("TENFOUR_SECRET_KEY is out of date"),
         "{log_text}"
@@ -128,7 +131,7 @@ fn data_survives_restart() {
         client
             .get_compare("replaced", &Pattern::new(2, 2000))
             .await
-            .expect("the second version");
+            .expect("the overwritten object should have its new content");
         assert!(
             matches!(client.get_bytes("deleted", None).await, Err(ClientError::Status { status, .. }) if status == 404)
         );
@@ -168,7 +171,7 @@ fn two_gateways_see_each_others_writes_immediately() {
                 reader.delete("hot").await.expect("delete");
                 assert!(
                     writer.get_bytes("hot", None).await.is_err(),
-                    "the other gateway sees the deletion"
+                    "the other gateway should see the deletion"
                 );
             }
         }
@@ -217,7 +220,7 @@ fn unmodified_s3_clients_work() {
         Pattern::new(9, 30 << 20).to_bytes(),
     )
     .expect("file");
-    let aws_s3 = |arguments: &[&str]| {
+    let run_aws_s3 = |arguments: &[&str]| {
         let output = Command::new(&aws)
             .args([
                 "--endpoint-url",
@@ -239,7 +242,7 @@ fn unmodified_s3_clients_work() {
         assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    aws_s3(&["mb", "s3://work"]);
+    run_aws_s3(&["mb", "s3://work"]);
     let libraries_script =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_libraries.py");
     let libraries_output = Command::new(python)
@@ -253,20 +256,20 @@ fn unmodified_s3_clients_work() {
         .output()
         .expect("run the training libraries' checks");
     assert_success(&libraries_output);
-    aws_s3(&["cp", "large", "s3://work/large"]);
-    aws_s3(&["cp", "s3://work/large", "back"]);
+    run_aws_s3(&["cp", "large", "s3://work/large"]);
+    run_aws_s3(&["cp", "s3://work/large", "back"]);
     assert!(
         std::fs::read(temp_dir.path().join("back")).expect("back")
             == Pattern::new(9, 30 << 20).to_bytes()
     );
-    aws_s3(&["sync", "files", "s3://work/files"]);
+    run_aws_s3(&["sync", "files", "s3://work/files"]);
     assert_eq!(
-        aws_s3(&["ls", "--recursive", "s3://work/files/"])
+        run_aws_s3(&["ls", "--recursive", "s3://work/files/"])
             .lines()
             .count(),
         60
     );
-    aws_s3(&["sync", "s3://work/files", "again"]);
+    run_aws_s3(&["sync", "s3://work/files", "again"]);
     assert_success(
         &Command::new("diff")
             .args(["-r", "files", "again"])
@@ -274,12 +277,14 @@ fn unmodified_s3_clients_work() {
             .output()
             .expect("diff"),
     );
-    aws_s3(&["rm", "--recursive", "s3://work/files/"]);
+    run_aws_s3(&["rm", "--recursive", "s3://work/files/"]);
     assert_eq!(
-        aws_s3(&["ls", "--recursive", "s3://work/"]).lines().count(),
+        run_aws_s3(&["ls", "--recursive", "s3://work/"])
+            .lines()
+            .count(),
         1
     );
-    aws_s3(&["rb", "--force", "s3://work"]);
+    run_aws_s3(&["rb", "--force", "s3://work"]);
 }
 
 #[test]
@@ -289,19 +294,19 @@ fn client_trusting_the_certificate_is_served_over_tls() {
     };
     let temp_dir = TestDirectory::new();
     let manual = include_str!("../../../docs/operations/deploying.md");
-    let command = manual
+    let text_after_command = manual
         .split("```sh\n")
         .find_map(|text| text.strip_prefix("openssl req -x509"));
-    let command = command
+    let openssl_arguments = text_after_command
         .and_then(|text| text.split_once("\ntenfour up"))
-        .expect("the manual's command")
+        .expect("the manual should contain the openssl command")
         .0;
     let mut shell = Command::new("sh");
     shell
-        .args(["-c", &format!("openssl req -x509{command}")])
+        .args(["-c", &format!("openssl req -x509{openssl_arguments}")])
         .current_dir(temp_dir.path());
     assert_success(&shell.output().expect("openssl"));
-    let [certificate, key] =
+    let [certificate_path, key_path] =
         ["cert.pem", "key.pem"].map(|name| temp_dir.path().join(name).display().to_string());
     let cluster = TestCluster::start(
         &temp_dir,
@@ -310,9 +315,9 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             "--nodes",
             "3",
             "--tls-certificate",
-            &certificate,
+            &certificate_path,
             "--tls-key",
-            &key,
+            &key_path,
         ],
     );
     let endpoint = cluster.endpoints[0].replace("http://", "https://");
@@ -333,7 +338,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
                 "--region",
                 "us-east-1",
                 "--ca-bundle",
-                &certificate,
+                &certificate_path,
                 "s3",
             ])
             .args(arguments.iter().filter(|argument| !argument.is_empty()))
@@ -348,7 +353,8 @@ fn client_trusting_the_certificate_is_served_over_tls() {
         std::fs::read(temp_dir.path().join("back")).expect("back")
             == Pattern::new(1, 20 << 20).to_bytes()
     );
-    // obstore uses rustls, which rejects a CA certificate as a server certificate.
+    // Also check with obstore. It uses rustls, which would reject the certificate if it were marked
+    // as a CA certificate.
     let read_script = "import obstore, sys; from obstore.store import S3Store; from pathlib import Path; \
          options = {'root_certificate': Path('cert.pem').read_bytes()}; store = S3Store('work', \
          endpoint=sys.argv[1], region='us-east-1', client_options=options); assert \
@@ -367,7 +373,7 @@ fn client_trusting_the_certificate_is_served_over_tls() {
             "--endpoint",
             &endpoint,
             "--ca-bundle",
-            &certificate,
+            &certificate_path,
         ])
         .args(["--sizes", "4KiB", "--concurrency", "1", "--seconds", "1"])
         .env("AWS_ACCESS_KEY_ID", &cluster.credentials.access_key)
@@ -419,12 +425,12 @@ fn conflicting_cluster_start_is_rejected() {
         !output.status.success() && output_text.contains("3 nodes"),
         "{output_text}"
     );
-    let other_root_env = [
+    let different_root_keys_env = [
         ("TENFOUR_ACCESS_KEY", "another"),
         ("TENFOUR_SECRET_KEY", "another-secret"),
     ];
-    let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &other_root_env) else {
-        panic!("the cluster started with another root user")
+    let Err(error) = TestCluster::try_start(&temp_dir, 1, &[], &different_root_keys_env) else {
+        panic!("the cluster started although the root access key had changed")
     };
     assert!(error.contains("root access key differs"), "{error}");
 }
@@ -440,43 +446,46 @@ fn processes_raise_open_file_limit_to_hard_limit() {
             ..original_limit
         },
     )
-    .expect("a lower limit");
+    .expect("failed to lower the open file limit");
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    setrlimit(Resource::Nofile, original_limit).expect("the usual limit");
+    setrlimit(Resource::Nofile, original_limit).expect("failed to restore the open file limit");
     for pid in ["meta", "node", "gateway"]
         .into_iter()
         .flat_map(|role| cluster.pids(role))
     {
-        let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).expect("its limits");
+        let limits = std::fs::read_to_string(format!("/proc/{pid}/limits"))
+            .expect("failed to read the process's limits");
         let limit_line = limits
             .lines()
             .find_map(|line| line.strip_prefix("Max open files"))
-            .expect("a limit");
-        let [soft, hard, _] = limit_line.split_whitespace().collect::<Vec<_>>()[..] else {
+            .expect("the limits file should list the open file limit");
+        let [soft_limit, hard_limit, _] = limit_line.split_whitespace().collect::<Vec<_>>()[..]
+        else {
             panic!("{limit_line}")
         };
-        assert_eq!(soft, hard);
+        assert_eq!(soft_limit, hard_limit);
     }
 }
 
 #[test]
 fn objects_deleted_during_verify_are_not_reported_as_damage() {
     let temp_dir = TestDirectory::new();
-    // A backup would pin the deleted data.
+    // Disable metadata backups, since a backup would keep the deleted data from being collected.
     let cluster = TestCluster::start(
         &temp_dir,
         1,
         &["--nodes", "3", "--metadata-backup-every", "0"],
     );
-    let section = cluster_section_of(&cluster.dir).expect("its plan");
+    let cluster_config =
+        cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
     let client = cluster.client(0, "verified");
-    let verification = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
+    let verify_future = with_internal_gateway(&cluster_config, Fabric::Auto, async |gateway| {
         client.create_bucket().await?;
         client.put("kept", Pattern::new(1, 1 << 20)).await?;
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
-        let rows = all_stripes(gateway.metadata()).await?;
+        let stripe_rows = all_stripes(gateway.metadata()).await?;
         assert_eq!(
-            verify_widths(gateway, &rows).await?,
+            verify_widths(gateway, &stripe_rows).await?,
             WidthSummary {
                 stripes: 2,
                 full_width_stripes: 2,
@@ -484,21 +493,21 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
             }
         );
         client.delete("deleted").await?;
-        let started = Instant::now();
+        let started_at = Instant::now();
         while gateway
-            .count_intact_shards(&rows)
+            .count_intact_shards(&stripe_rows)
             .await
             .iter()
             .all(|intact_shards| *intact_shards == 12)
         {
             assert!(
-                started.elapsed() < Duration::from_secs(120),
-                "the deleted object's shards were not collected"
+                started_at.elapsed() < Duration::from_secs(120),
+                "the deleted object's shards were not garbage-collected"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(
-            verify_widths(gateway, &rows).await?,
+            verify_widths(gateway, &stripe_rows).await?,
             WidthSummary {
                 stripes: 1,
                 full_width_stripes: 1,
@@ -507,15 +516,16 @@ fn objects_deleted_during_verify_are_not_reported_as_damage() {
         );
         Ok(())
     });
-    block_on(verification).expect("verification failed");
+    block_on(verify_future).expect("verification failed");
 }
 
 #[test]
 fn interrupted_command_releases_its_lease() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    let section = cluster_section_of(&cluster.dir).expect("its plan");
-    let interrupted_command = with_internal_gateway(&section, Fabric::Auto, async |_| {
+    let cluster_config =
+        cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration");
+    let interrupted_command = with_internal_gateway(&cluster_config, Fabric::Auto, async |_| {
         send_signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
@@ -525,18 +535,18 @@ fn interrupted_command_releases_its_lease() {
             .to_string(),
         "interrupted"
     );
-    let status = Command::new(tenfour_binary())
+    let status_output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
         .arg(&cluster.dir)
         .output();
     let status: serde_json::Value =
-        serde_json::from_slice(&status.expect("the status").stdout).expect("JSON");
+        serde_json::from_slice(&status_output.expect("the status").stdout).expect("JSON");
     let leases = status["leases"].as_array().expect("leases");
-    let holders: Vec<_> = leases
+    let lease_holders: Vec<_> = leases
         .iter()
         .map(|lease| lease["gateway"].as_str())
         .collect();
-    assert_eq!(holders, [Some("gateway-1")]);
+    assert_eq!(lease_holders, [Some("gateway-1")]);
 }
 
 #[test]
@@ -567,12 +577,14 @@ fn exporter_reports_cluster_state() {
             .await
             .expect("put");
     });
-    let mut exporter = Command::new(tenfour_binary());
-    exporter
+    let mut exporter_command = Command::new(tenfour_binary());
+    exporter_command
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&cluster.dir)
         .stdout(Stdio::piped());
-    let mut exporter = exporter.spawn().expect("failed to start");
+    let mut exporter = exporter_command
+        .spawn()
+        .expect("failed to start the exporter");
     let mut stdout_lines = BufReader::new(exporter.stdout.take().expect("piped")).lines();
     let first_line = stdout_lines.next().expect("a line").expect("text");
     let address = first_line.split('/').nth(2).expect("an address").to_owned();
@@ -582,10 +594,10 @@ fn exporter_reports_cluster_state() {
             page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"),
             "{page}"
         );
-        let line = page
+        let value_text = page
             .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.map(|value| value.parse::<f64>().expect("a number"))
+        value_text.map(|value| value.parse::<f64>().expect("a number"))
     };
     assert_eq!(metric_value("tenfour_metadata_answers"), Some(1.0));
     // A shard that a slow node missed lowers the tolerance until repair has moved it.
@@ -615,12 +627,12 @@ fn exporter_reports_cluster_state() {
     );
     // This node holds four of the first stripe's twelve 1 MiB shards, and reports them with its
     // next heartbeat.
-    let started = Instant::now();
+    let started_at = Instant::now();
     while metric_value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}")
         < Some(f64::from(4 << 20))
     {
         assert!(
-            started.elapsed() < Duration::from_secs(60),
+            started_at.elapsed() < Duration::from_secs(60),
             "{}",
             http_get(&address, "/metrics")
         );
@@ -630,10 +642,10 @@ fn exporter_reports_cluster_state() {
     assert_eq!(
         metric_value("tenfour_metadata_answers"),
         Some(0.0),
-        "the exporter keeps running without the cluster"
+        "the exporter should keep running after the cluster stops"
     );
     send_signal(&[exporter.id()], "-TERM");
-    assert!(exporter.wait().expect("it should terminate").success());
+    assert!(exporter.wait().expect("the exporter should exit").success());
 }
 
 /// Returns the exit status and standard output of `status --check`, and asserts that standard error
@@ -643,7 +655,7 @@ fn run_status_check(required_nodes: &str, cluster_args: &[&str]) -> (Option<i32>
         .args(["status", "--check", required_nodes])
         .args(cluster_args)
         .output();
-    let output = output.expect("the check");
+    let output = output.expect("failed to run tenfour status --check");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     (
         output.status.code(),
@@ -652,18 +664,18 @@ fn run_status_check(required_nodes: &str, cluster_args: &[&str]) -> (Option<i32>
 }
 
 #[test]
-fn check_exit_status_reflects_tolerance() {
+fn status_check_fails_if_fault_tolerance_is_too_low() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "7"]);
     let dir = cluster.dir.to_str().expect("a UTF-8 path").to_owned();
-    let started = Instant::now();
-    let wait_for_check_result = |required_nodes, exit_code, text: &str| {
+    let started_at = Instant::now();
+    let wait_for_check_result = |required_nodes, expected_exit_code, expected_line: &str| {
         // Retry, since a busy machine may delay a heartbeat.
         while run_status_check(required_nodes, &["--data", &dir])
-            != (Some(exit_code), format!("{text}\n"))
+            != (Some(expected_exit_code), format!("{expected_line}\n"))
         {
             assert!(
-                started.elapsed() < Duration::from_secs(120),
+                started_at.elapsed() < Duration::from_secs(120),
                 "{:?}",
                 run_status_check(required_nodes, &["--data", &dir])
             );
@@ -680,26 +692,27 @@ fn check_exit_status_reflects_tolerance() {
         "FAILED: only 2 more nodes may be lost, but 3 are required",
     );
     cluster.stop();
-    let (config, short_timeout_config) = (
+    let (config_path, short_timeout_config_path) = (
         Path::new(&dir).join("meta-1/config.toml"),
         temp_dir.path().join("hurried.toml"),
     );
-    let text = std::fs::read_to_string(config).expect("its configuration");
+    let text =
+        std::fs::read_to_string(config_path).expect("failed to read the replica's configuration");
     std::fs::write(
-        &short_timeout_config,
+        &short_timeout_config_path,
         text.replace("timeout_scale = 1.0", "timeout_scale = 0.1"),
     )
-    .expect("written");
-    let (code, output_text) = run_status_check(
+    .expect("failed to write the configuration");
+    let (exit_code, output_text) = run_status_check(
         "0",
         &[
             "--config",
-            short_timeout_config.to_str().expect("a UTF-8 path"),
+            short_timeout_config_path.to_str().expect("a UTF-8 path"),
         ],
     );
-    assert_eq!(code, Some(1));
-    // The message may name either no majority or no replica at all, depending on which timeout
-    // expires on a busy machine.
+    assert_eq!(exit_code, Some(1));
+    // On a busy machine, either of two timeouts may expire first. The message then says either that
+    // no majority responded or that no replica responded.
     assert!(output_text.starts_with("FAILED: no "), "{output_text}");
 }
 
@@ -714,7 +727,7 @@ fn users_own_their_buckets() {
             .arg("--data")
             .arg(&cluster.dir)
             .output()
-            .expect("admin");
+            .expect("failed to run tenfour admin");
         assert_success(&output);
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
@@ -730,30 +743,33 @@ fn users_own_their_buckets() {
         ]);
     }
     block_on(async {
-        let client_for = |gateway: usize, user: &str, secret: &str| {
+        let client_for = |gateway_index: usize, access_key: &str, secret: &str| {
             tenfour_client::S3::new(
-                &cluster.endpoints[gateway],
+                &cluster.endpoints[gateway_index],
                 "us-east-1",
                 "alices",
-                user,
+                access_key,
                 secret,
             )
             .expect("client")
         };
         let is_denied = |result: Result<_, ClientError>| matches!(result, Err(ClientError::Status { status, .. }) if status == 403);
-        let alice = client_for(0, "alice", "a-secret-of-sixteen");
-        alice.create_bucket().await.expect("the user's bucket");
-        alice
+        let alice_client = client_for(0, "alice", "a-secret-of-sixteen");
+        alice_client
+            .create_bucket()
+            .await
+            .expect("the user should be able to create a bucket");
+        alice_client
             .put("key", Pattern::new(1, 10))
             .await
-            .expect("the user's object");
+            .expect("the user should be able to store an object");
         assert!(
             is_denied(
                 client_for(1, "bobby", "a-secret-of-sixteen")
                     .get_bytes("key", None)
                     .await
             ),
-            "another user"
+            "another user must be denied"
         );
         assert!(
             is_denied(
@@ -761,7 +777,7 @@ fn users_own_their_buckets() {
                     .get_bytes("key", None)
                     .await
             ),
-            "a wrong secret"
+            "a wrong secret key must be rejected"
         );
         assert!(
             is_denied(
@@ -769,13 +785,13 @@ fn users_own_their_buckets() {
                     .get_bytes("key", None)
                     .await
             ),
-            "an unknown user"
+            "an unknown user must be rejected"
         );
         cluster
             .client(1, "alices")
             .get_compare("key", &Pattern::new(1, 10))
             .await
-            .expect("root");
+            .expect("root should be able to read the object");
         run_admin(&["user", "disable", "alice"]);
         for gateway in 0..2 {
             assert!(
@@ -784,35 +800,35 @@ fn users_own_their_buckets() {
                         .get_bytes("key", None)
                         .await
                 ),
-                "disabled"
+                "a disabled user must be denied"
             );
         }
         run_admin(&["user", "enable", "alice"]);
         client_for(1, "alice", "a-secret-of-sixteen")
             .get_compare("key", &Pattern::new(1, 10))
             .await
-            .expect("failed to re-enable");
+            .expect("the re-enabled user should be able to read the object");
 
         let old_root_client = cluster.client(0, "alices");
-        let rotate_secret = |key: &str| {
-            let output_text = run_admin(&["user", "rotate-secret", key]);
+        let rotate_secret = |access_key: &str| {
+            let output_text = run_admin(&["user", "rotate-secret", access_key]);
             output_text
                 .lines()
                 .find_map(|line| line.trim().strip_prefix("secret key  "))
-                .expect("a secret")
+                .expect("rotate-secret should print the new secret key")
                 .to_owned()
         };
-        let secret = rotate_secret("alice");
+        let new_secret = rotate_secret("alice");
         for gateway in 0..2 {
             let old_secret_result = client_for(gateway, "alice", "a-secret-of-sixteen")
                 .get_bytes("key", None)
                 .await;
             assert!(
                 is_denied(old_secret_result),
-                "the rotated secret must be rejected"
+                "the old secret must be rejected after the rotation"
             );
-            let alice = client_for(gateway, "alice", &secret);
-            alice
+            let alice_client = client_for(gateway, "alice", &new_secret);
+            alice_client
                 .get_compare("key", &Pattern::new(1, 10))
                 .await
                 .expect("the user should still own the bucket");
@@ -837,8 +853,8 @@ fn users_own_their_buckets() {
             is_denied(old_root_client.get_bytes("key", None).await),
             "root's old secret must be rejected"
         );
-        let saved_credentials: Credentials =
-            config::read(&cluster.dir.join("credentials")).expect("root's keys");
+        let saved_credentials: Credentials = config::read(&cluster.dir.join("credentials"))
+            .expect("failed to read root's credentials file");
         assert_eq!(saved_credentials.access_key, cluster.credentials.access_key);
         assert_eq!(saved_credentials.secret_key, "another-secret-of-root");
         let root_client = client_for(
@@ -849,7 +865,7 @@ fn users_own_their_buckets() {
         root_client
             .get_compare("key", &Pattern::new(1, 10))
             .await
-            .expect("root");
+            .expect("root's new secret should be accepted");
     });
 }
 

@@ -32,8 +32,8 @@ pub struct TestCluster {
     _stdout: BufReader<ChildStdout>,
 }
 
-/// A temporary directory that holds the cluster lock, so that no other test in this binary starts a
-/// cluster meanwhile.
+/// A temporary directory for one test. It holds the cluster lock while it exists, so that no other
+/// test in this binary starts a cluster meanwhile.
 pub struct TestDirectory {
     _guard: MutexGuard<'static, ()>,
     dir: TempDir,
@@ -56,7 +56,7 @@ impl TestCluster {
     /// Starts a cluster in the test directory, or restarts the one that is already there.
     pub fn start(test_dir: &TestDirectory, gateway_count: u16, extra_args: &[&str]) -> Self {
         Self::try_start(test_dir, gateway_count, extra_args, &[])
-            .unwrap_or_else(|text| panic!("the cluster did not start: {text}"))
+            .unwrap_or_else(|startup_log| panic!("the cluster did not start: {startup_log}"))
     }
 
     /// Starts a cluster with extra environment variables, which its processes inherit.
@@ -112,10 +112,10 @@ impl TestCluster {
         })
     }
 
-    pub fn client(&self, gateway: usize, bucket: &str) -> S3 {
+    pub fn client(&self, gateway_index: usize, bucket: &str) -> S3 {
         let credentials = &self.credentials;
         S3::new(
-            &self.endpoints[gateway],
+            &self.endpoints[gateway_index],
             "us-east-1",
             bucket,
             &credentials.access_key,
@@ -129,7 +129,7 @@ impl TestCluster {
         self.shut_down();
     }
 
-    /// Process ids of this cluster by role, from /proc.
+    /// Returns the pids of this cluster's processes that run `role`, as found in /proc.
     pub fn pids(&self, role: &str) -> Vec<u32> {
         self.processes(role)
             .into_iter()
@@ -137,21 +137,22 @@ impl TestCluster {
             .collect()
     }
 
-    /// The process ids of these nodes, by number.
-    pub fn node_pids(&self, numbers: &[u32]) -> Vec<u32> {
-        numbers
+    /// Returns the pids of the nodes with the given numbers.
+    pub fn node_pids(&self, node_numbers: &[u32]) -> Vec<u32> {
+        node_numbers
             .iter()
             .flat_map(|number| self.pids_by_name(&format!("node-{number:02}")))
             .collect()
     }
 
-    /// Returns the pid of the process with this directory name; empty if it is not running.
+    /// Returns the pid of the process whose directory is called `name`, or an empty list if that
+    /// process is not running.
     pub fn pids_by_name(&self, name: &str) -> Vec<u32> {
         let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
         let processes = self.processes(role).into_iter();
         processes
-            .filter(|(_, config)| config.starts_with(&dir))
+            .filter(|(_, config_path)| config_path.starts_with(&dir))
             .map(|(pid, _)| pid)
             .collect()
     }
@@ -167,28 +168,28 @@ impl TestCluster {
             else {
                 continue;
             };
-            let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-            let command = String::from_utf8_lossy(&command).into_owned();
-            let words: Vec<&str> = command.split('\0').collect();
-            let config = words.get(3).map(PathBuf::from).unwrap_or_default();
-            if words.get(1) == Some(&role) && config.starts_with(&self.dir) {
-                processes.push((pid, config));
+            let cmdline_bytes = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+            let cmdline = String::from_utf8_lossy(&cmdline_bytes).into_owned();
+            let args: Vec<&str> = cmdline.split('\0').collect();
+            let config_path = args.get(3).map(PathBuf::from).unwrap_or_default();
+            if args.get(1) == Some(&role) && config_path.starts_with(&self.dir) {
+                processes.push((pid, config_path));
             }
         }
         processes
     }
 
     /// Returns a process's log.
-    pub fn log(&self, process: &str) -> String {
-        std::fs::read_to_string(self.dir.join("logs").join(format!("{process}.log")))
+    pub fn log(&self, process_name: &str) -> String {
+        std::fs::read_to_string(self.dir.join("logs").join(format!("{process_name}.log")))
             .unwrap_or_default()
     }
 
     fn shut_down(&mut self) {
         drop(self.child.stdin.take());
-        let started = Instant::now();
+        let started_at = Instant::now();
         while matches!(self.child.try_wait(), Ok(None)) {
-            if started.elapsed() > TIMEOUT {
+            if started_at.elapsed() > TIMEOUT {
                 let _ = self.child.kill();
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -200,16 +201,16 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         self.shut_down();
         if std::thread::panicking() {
-            for log in std::fs::read_dir(self.dir.join("logs"))
+            for log_entry in std::fs::read_dir(self.dir.join("logs"))
                 .into_iter()
                 .flatten()
                 .flatten()
             {
-                let text = std::fs::read_to_string(log.path()).unwrap_or_default();
+                let text = std::fs::read_to_string(log_entry.path()).unwrap_or_default();
                 let tail: Vec<&str> = text.lines().rev().take(8).collect();
                 eprintln!(
                     "--- {}\n{}",
-                    log.path().display(),
+                    log_entry.path().display(),
                     tail.into_iter().rev().collect::<Vec<_>>().join("\n")
                 );
             }
@@ -228,10 +229,10 @@ impl Drop for ChildGuard {
 }
 
 /// Sends a signal, given as an argument of `kill` such as `-TERM`.
-pub fn send_signal(pids: &[u32], name: &str) {
+pub fn send_signal(pids: &[u32], signal_flag: &str) {
     let pids = pids.iter().map(u32::to_string);
     let status = Command::new("kill")
-        .arg(name)
+        .arg(signal_flag)
         .args(pids)
         .status()
         .expect("kill");
@@ -242,23 +243,24 @@ pub fn send_signal(pids: &[u32], name: &str) {
 pub fn wipe(dir: &Path) {
     let renamed_dir = dir.with_extension("wiped");
     std::fs::rename(dir, &renamed_dir).expect("failed to rename the directory");
-    let started = Instant::now();
+    let started_at = Instant::now();
     while let Err(error) = std::fs::remove_dir_all(&renamed_dir) {
         assert!(
-            started.elapsed() < TIMEOUT,
+            started_at.elapsed() < TIMEOUT,
             "{}: {error}",
             renamed_dir.display()
         );
     }
 }
 
-/// Retries `attempt` until it succeeds; requests can fail during a metadata leader election.
+/// Retries `attempt` until it succeeds. Needed because requests can fail during a metadata leader
+/// election.
 pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         match attempt().await {
             Ok(value) => return value,
-            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
@@ -283,7 +285,7 @@ pub fn first_free_port(count: u16) -> u16 {
         .find(|first_port| {
             (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first_port + offset)).is_ok())
         })
-        .expect("free ports")
+        .expect("failed to find consecutive free ports")
 }
 
 /// Runs `future` to completion on a new runtime.
@@ -301,8 +303,8 @@ pub fn python_tool(name: &str) -> Option<PathBuf> {
     installed_tool(&format!("venv/bin/{name}"))
 }
 
-/// Returns the path of a tool that `./check` installs under `target`. If it is missing, the test is
-/// skipped with a message, or fails in CI.
+/// Returns the path of a tool that `./check` installs under `target`. If the tool is missing,
+/// panics in CI. Elsewhere, prints a message and returns `None`, so that the caller skips the test.
 pub fn installed_tool(path: &str) -> Option<PathBuf> {
     let tool = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target")

@@ -72,7 +72,7 @@ fn transport_used_is_reported() {
 #[test]
 fn unavailable_fabric_is_reported_before_startup() {
     let temp_dir = TestDirectory::new();
-    let startup_error = |arguments: &[&str]| {
+    let startup_error_for = |arguments: &[&str]| {
         let data_dir = temp_dir.path().join("never");
         let output = Command::new(tenfour_binary())
             .args(["up", "--data"])
@@ -86,23 +86,25 @@ fn unavailable_fabric_is_reported_before_startup() {
         );
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    assert!(startup_error(&["--fabric", "infiniband"]).contains("must be auto, verbs, shm or tcp"));
-    assert!(startup_error(&["--timeout-scale", "0"]).contains("between 0.1 and 1000"));
-    let stderr = startup_error(&["--fabric", "verbs"]);
+    assert!(
+        startup_error_for(&["--fabric", "infiniband"]).contains("must be auto, verbs, shm or tcp")
+    );
+    assert!(startup_error_for(&["--timeout-scale", "0"]).contains("between 0.1 and 1000"));
+    let stderr = startup_error_for(&["--fabric", "verbs"]);
     assert!(
         stderr.contains("fabric = verbs is unavailable: ") || stderr.contains("--node-addresses"),
         "{stderr}"
     );
 }
 
-/// Captures traffic in a separate network namespace, which requires root.
+/// The script captures traffic in a separate network namespace, which requires root.
 #[test]
 fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = python_tool("python") else {
         return;
     };
-    // One cluster at a time.
-    let _temp_dir = TestDirectory::new();
+    // Hold the cluster lock, since the script starts a cluster.
+    let _cluster_lock = TestDirectory::new();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");
     command

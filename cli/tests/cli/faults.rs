@@ -1,5 +1,5 @@
-//! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before it
-//! is acknowledged.
+//! Tests what a PUT leaves behind when its gateway crashes, and that shards are flushed before a
+//! PUT is acknowledged.
 
 use crate::common::{TestCluster, TestDirectory, block_on, tenfour_binary};
 use std::io::{BufRead, BufReader};
@@ -11,7 +11,7 @@ use tenfour_daemon::config::{self, GatewayFile};
 use tenfour_gateway::failpoints;
 use tenfour_types::Shape;
 
-/// Two stripes, so that a crash can fall between them.
+/// The object spans two stripes, so that a crash can occur between them.
 const OBJECT_BYTES: u64 = 11 << 20;
 
 /// An extra gateway that crashes at a given failpoint.
@@ -23,33 +23,34 @@ struct CrashingGateway {
 
 impl CrashingGateway {
     fn start(cluster: &TestCluster, test_dir: &TestDirectory, failpoint: &str) -> Self {
-        Self::start_as("armed", cluster, test_dir, failpoint)
+        Self::start_with_name("armed", cluster, test_dir, failpoint)
     }
 
-    fn start_as(
+    fn start_with_name(
         name: &str,
         cluster: &TestCluster,
         test_dir: &TestDirectory,
         failpoint: &str,
     ) -> Self {
-        let mut config: GatewayFile =
-            config::read(&cluster.dir.join("gateway-1/config.toml")).expect("a configuration");
+        let mut config: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
+            .expect("failed to read gateway-1's configuration");
         config.name = Some(name.to_owned());
         config.listen = std::net::TcpListener::bind("127.0.0.1:0")
             .and_then(|socket| socket.local_addr())
-            .expect("a port")
+            .expect("failed to find a free port")
             .into();
-        let file = test_dir.path().join("armed.toml");
-        config::write_private(&file, &config).expect("written");
+        let config_path = test_dir.path().join("armed.toml");
+        config::write_private(&config_path, &config)
+            .expect("failed to write the gateway's configuration");
         let mut child = Command::new(tenfour_binary())
             .args(["gateway", "--end-with-stdin", "--config"])
-            .arg(&file)
+            .arg(&config_path)
             .env("TENFOUR_STOP_AT", failpoint)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .expect("a gateway");
+            .expect("failed to start the gateway");
         let mut first_line = String::new();
         BufReader::new(child.stdout.take().expect("piped"))
             .read_line(&mut first_line)
@@ -58,15 +59,20 @@ impl CrashingGateway {
         Self {
             child,
             endpoint: format!("http://{}", config.listen),
-            config_file: file,
+            config_file: config_path,
         }
     }
 
     /// Waits for the gateway to exit. Returns `false` if it had to be killed.
     fn wait_for_exit(mut self) -> bool {
-        let started = Instant::now();
-        while started.elapsed() < Duration::from_secs(10) {
-            if self.child.try_wait().expect("a child").is_some() {
+        let started_at = Instant::now();
+        while started_at.elapsed() < Duration::from_secs(10) {
+            if self
+                .child
+                .try_wait()
+                .expect("failed to poll the gateway process")
+                .is_some()
+            {
                 return true;
             }
             std::thread::sleep(Duration::from_millis(10));
@@ -90,7 +96,8 @@ fn duplicate_gateway_name_is_reported() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "3"]);
     let client = cluster.client(0, "shared");
-    let duplicate_gateway = CrashingGateway::start_as("gateway-1", &cluster, &test_dir, "nowhere");
+    let duplicate_gateway =
+        CrashingGateway::start_with_name("gateway-1", &cluster, &test_dir, "nowhere");
     let credentials = &cluster.credentials;
     let other_client = S3::new(
         &duplicate_gateway.endpoint,
@@ -101,13 +108,13 @@ fn duplicate_gateway_name_is_reported() {
     );
     let other_client = other_client.expect("client");
     block_on(async {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !cluster
             .log("gateway-1")
             .contains("another gateway runs under the same name")
         {
             assert!(
-                started.elapsed() < Duration::from_secs(120),
+                started_at.elapsed() < Duration::from_secs(120),
                 "{}",
                 cluster.log("gateway-1")
             );
@@ -126,19 +133,19 @@ fn crash_points() -> Vec<(String, ExpectedVersion)> {
     let pre_commit_points = failpoints::NAMES
         .iter()
         .take_while(|name| **name != failpoints::COMMITTING);
-    let mut crashes: Vec<(String, ExpectedVersion)> = pre_commit_points
+    let mut crash_cases: Vec<(String, ExpectedVersion)> = pre_commit_points
         .map(|name| ((*name).to_owned(), ExpectedVersion::Old))
         .collect();
-    crashes.extend((1..=15).map(|occurrence| {
+    crash_cases.extend((1..=15).map(|occurrence| {
         (
             format!("{}:{occurrence}", failpoints::SENDING),
             ExpectedVersion::Old,
         )
     }));
-    crashes.push((format!("{}:2", failpoints::DURABLE), ExpectedVersion::Old));
-    crashes.push((failpoints::COMMITTING.to_owned(), ExpectedVersion::Either));
-    crashes.push((failpoints::COMMITTED.to_owned(), ExpectedVersion::New));
-    crashes
+    crash_cases.push((format!("{}:2", failpoints::DURABLE), ExpectedVersion::Old));
+    crash_cases.push((failpoints::COMMITTING.to_owned(), ExpectedVersion::Either));
+    crash_cases.push((failpoints::COMMITTED.to_owned(), ExpectedVersion::New));
+    crash_cases
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -163,7 +170,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
             client
                 .put(&replaced_key, old_content)
                 .await
-                .expect("the first version");
+                .expect("failed to store the first version");
             for (key, previous_content) in
                 [(&replaced_key, Some(&old_content)), (&created_key, None)]
             {
@@ -187,13 +194,13 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                     gateway.wait_for_exit(),
                     "{failpoint}: the gateway did not reach the failpoint"
                 );
-                let is_new = read_is_new_version(&client, key, previous_content, &new_content)
+                let is_new_version = has_new_version(&client, key, previous_content, &new_content)
                     .await
                     .unwrap_or_else(|error| panic!("{failpoint}: {key}: {error}"));
                 assert!(
                     expected_version == ExpectedVersion::Either
-                        || (expected_version == ExpectedVersion::New) == is_new,
-                    "{failpoint}: {key}: is_new is {is_new}, but the expected version is \
+                        || (expected_version == ExpectedVersion::New) == is_new_version,
+                    "{failpoint}: {key}: is_new is {is_new_version}, but the expected version is \
                      {expected_version:?}"
                 );
                 let listing = client.list(key, None, None).await.expect("list").objects;
@@ -206,16 +213,17 @@ fn put_is_atomic_at_every_gateway_crash_point() {
                 );
                 // The crashed gateway's commit may still take effect between the read and the
                 // listing.
-                let may_still_commit = expected_version == ExpectedVersion::Either && !is_new;
+                let may_still_commit =
+                    expected_version == ExpectedVersion::Either && !is_new_version;
                 assert!(
                     listing
-                        == if is_new {
+                        == if is_new_version {
                             new_listing.clone()
                         } else {
                             old_listing
                         }
                         || may_still_commit && listing == new_listing,
-                    "{failpoint}: is_new is {is_new}, but the listing is {listing:?}"
+                    "{failpoint}: is_new is {is_new_version}, but the listing is {listing:?}"
                 );
             }
         }
@@ -233,7 +241,7 @@ fn put_is_atomic_at_every_gateway_crash_point() {
 }
 
 /// Reads the key once, and returns whether it has the new version. Fails if it has neither version.
-async fn read_is_new_version(
+async fn has_new_version(
     client: &S3,
     key: &str,
     old_content: Option<&Pattern>,
@@ -245,12 +253,18 @@ async fn read_is_new_version(
         }
         result => result.map_err(|error| error.to_string())?,
     };
-    let matches =
+    let matches_content =
         |pattern: &Pattern| pattern.len() == bytes.len() as u64 && pattern.matches(0, &bytes);
-    match (matches(new_content), old_content.is_some_and(matches)) {
+    match (
+        matches_content(new_content),
+        old_content.is_some_and(matches_content),
+    ) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),
-        (false, false) => Err(format!("{} bytes that match neither version", bytes.len())),
+        (false, false) => Err(format!(
+            "the object's {} bytes match neither the old nor the new version",
+            bytes.len()
+        )),
     }
 }
 
@@ -266,7 +280,8 @@ fn flushes_of_all_shards_precede_the_response() {
         return;
     }
     let test_dir = TestDirectory::new();
-    // Traced nodes are slow. Raise the timeouts, so that no shard is hedged to another node.
+    // Nodes are slow under strace. Raise the timeouts, so that the gateway does not send any shard
+    // to a substitute node.
     let cluster = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
     let client = cluster.client(0, "flushed");
     block_on(client.create_bucket()).expect("bucket");
@@ -277,16 +292,19 @@ fn flushes_of_all_shards_precede_the_response() {
         let shards =
             Shape::cheapest(&(Shape::NARROWEST..=Shape::FULL), bytes as usize).total_shards();
         let log_path = test_dir.path().join("strace.log");
-        let mut strace = Command::new("strace");
-        strace
+        let mut strace_command = Command::new("strace");
+        strace_command
             .args(["-f", "-ttt", "-q", "-e", "trace=fdatasync", "-o"])
             .arg(&log_path);
         for pid in &node_pids {
-            strace.args(["-p", &pid.to_string()]);
+            strace_command.args(["-p", &pid.to_string()]);
         }
-        let mut strace = strace.stderr(Stdio::null()).spawn().expect("strace");
+        let mut strace = strace_command
+            .stderr(Stdio::null())
+            .spawn()
+            .expect("strace");
         wait_until_traced(&node_pids);
-        let started = unix_time_seconds();
+        let started_at = unix_time_seconds();
         block_on(client.put("traced", Pattern::new(2, bytes))).expect("put");
         let responded_at = unix_time_seconds();
         Command::new("kill")
@@ -294,12 +312,12 @@ fn flushes_of_all_shards_precede_the_response() {
             .status()
             .expect("kill");
         strace.wait().expect("strace");
-        let trace = std::fs::read_to_string(&log_path).expect("its log");
-        let flushed_count = count_flushed_nodes(&trace, &node_pids, started, responded_at);
+        let trace = std::fs::read_to_string(&log_path).expect("failed to read the strace log");
+        let flushed_count = count_flushed_nodes(&trace, &node_pids, started_at, responded_at);
         // A node without a shard may flush for reasons of its own.
         assert!(
             flushed_count >= shards,
-            "{bytes} bytes: nodes that flushed between {started} and {responded_at}:\n{trace}"
+            "PUT of {bytes} bytes: expected 14 nodes to flush between {started_at} and {responded_at}:\n{trace}"
         );
     }
 }
@@ -318,10 +336,10 @@ fn wait_until_traced(pids: &[u32]) {
             .lines()
             .any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
     };
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !pids.iter().all(is_traced) {
         assert!(
-            started.elapsed() < Duration::from_secs(10),
+            started_at.elapsed() < Duration::from_secs(10),
             "strace did not attach"
         );
         std::thread::sleep(Duration::from_millis(20));
@@ -329,27 +347,29 @@ fn wait_until_traced(pids: &[u32]) {
     std::thread::sleep(Duration::from_millis(300));
 }
 
-/// Counts the processes with a successful fdatasync in the interval. Each log line is
-/// `thread time fdatasync(fd) = 0`.
-fn count_flushed_nodes(log: &str, pids: &[u32], started: f64, responded_at: f64) -> usize {
-    let flushing_threads: Vec<u32> = log
+/// Counts the processes that completed an fdatasync between `started_at` and `responded_at`. Each
+/// log line has the form `thread time fdatasync(fd) = 0`.
+fn count_flushed_nodes(log: &str, pids: &[u32], started_at: f64, responded_at: f64) -> usize {
+    let flushing_thread_ids: Vec<u32> = log
         .lines()
         .filter(|line| line.contains("fdatasync") && line.trim_end().ends_with("= 0"))
         .filter_map(|line| {
-            let mut words = line.split_whitespace();
-            let thread: u32 = words.next()?.parse().ok()?;
-            let time: f64 = words.next()?.parse().ok()?;
-            (started..=responded_at).contains(&time).then_some(thread)
+            let mut fields = line.split_whitespace();
+            let thread_id: u32 = fields.next()?.parse().ok()?;
+            let timestamp: f64 = fields.next()?.parse().ok()?;
+            (started_at..=responded_at)
+                .contains(&timestamp)
+                .then_some(thread_id)
         })
         .collect();
-    let is_thread_of = |thread: u32, pid: u32| {
-        std::path::Path::new(&format!("/proc/{pid}/task/{thread}")).exists()
+    let is_thread_of = |thread_id: u32, pid: u32| {
+        std::path::Path::new(&format!("/proc/{pid}/task/{thread_id}")).exists()
     };
     pids.iter()
         .filter(|pid| {
-            flushing_threads
+            flushing_thread_ids
                 .iter()
-                .any(|thread| is_thread_of(*thread, **pid))
+                .any(|thread_id| is_thread_of(*thread_id, **pid))
         })
         .count()
 }

@@ -11,21 +11,22 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::{ClientError, Pattern, S3};
 
-/// Sizes that give a nearly full stripe, a half-full one, and a shared one.
-const OBJECT_BYTES: [u64; 3] = [10 << 20, 5 << 20, 30_000];
-/// Number of concurrent clients.
-const CLIENTS: u64 = 3;
-/// Maximum number of objects per client, which is more than the disks can hold.
-const OBJECTS_MAX: u64 = 400;
-/// The disks count as full once each client has been rejected this many times.
+/// Object sizes that produce a nearly full stripe, a half-full stripe, and a stripe shared with
+/// other small objects.
+const OBJECT_SIZES: [u64; 3] = [10 << 20, 5 << 20, 30_000];
+const CLIENT_COUNT: u64 = 3;
+/// Upper bound on the objects that each client writes. The disks fill up before it is reached.
+const OBJECTS_PER_CLIENT_MAX: u64 = 400;
+/// A client stops writing once this many of its PUTs have been rejected for lack of space.
 const REJECTIONS_UNTIL_FULL: usize = 3;
-/// Delay after a rejection; longer than the time for which a gateway remembers that a disk is full.
+/// Delay after a rejected PUT. It is longer than the time for which a gateway remembers that a disk
+/// is full.
 const RETRY_DELAY: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Launcher script that gives nodes 1 to 5 small disks, 12 to 14 large ones, and the others medium
-/// ones.
-const LAUNCHER: &str = r#"#!/bin/sh
+/// Launcher script that gives small disks to nodes 1 to 5, medium disks to nodes 6 to 11, and large
+/// disks to nodes 12 to 14.
+const LAUNCHER_SCRIPT: &str = r#"#!/bin/sh
 name=$1; shift
 case $name in
     node-0[1-5]) size=32MiB ;;
@@ -40,14 +41,14 @@ exec "$@"
 fn object(number: u64) -> (String, Pattern) {
     (
         format!("object-{number}"),
-        Pattern::new(number, OBJECT_BYTES[(number / CLIENTS % 3) as usize]),
+        Pattern::new(number, OBJECT_SIZES[(number / CLIENT_COUNT % 3) as usize]),
     )
 }
 
 /// Stores objects until the cluster is full, and returns the numbers of the acknowledged ones.
 async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
-    let (mut stored_numbers, mut rejections) = (Vec::new(), 0);
-    for number in (0..OBJECTS_MAX).map(|round| first_number + round * CLIENTS) {
+    let (mut stored_numbers, mut rejection_count) = (Vec::new(), 0);
+    for number in (0..OBJECTS_PER_CLIENT_MAX).map(|round| first_number + round * CLIENT_COUNT) {
         let (key, body) = object(number);
         match client.put(&key, body).await {
             Ok(_) => stored_numbers.push(number),
@@ -56,13 +57,13 @@ async fn fill_cluster(client: S3, first_number: u64) -> Vec<u64> {
                     text.contains("InsufficientStorage") && text.contains("these disks are full"),
                     "{text}"
                 );
-                rejections += 1;
-                if rejections == REJECTIONS_UNTIL_FULL {
+                rejection_count += 1;
+                if rejection_count == REJECTIONS_UNTIL_FULL {
                     return stored_numbers;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            // Not acknowledged: the request may time out on a busy machine.
+            // A PUT may time out on a busy machine. The object then does not count as stored.
             Err(ClientError::Status { status, text }) if status.as_u16() == 503 => {
                 println!("{key}: {text}");
             }
@@ -79,14 +80,14 @@ fn run_status(cluster: &TestCluster, arguments: &[&str]) -> String {
         .arg("--data")
         .arg(&cluster.dir)
         .output();
-    String::from_utf8_lossy(&output.expect("the status").stdout).into_owned()
+    String::from_utf8_lossy(&output.expect("failed to run tenfour status").stdout).into_owned()
 }
 
 #[test]
 fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     let temp_dir = TestDirectory::new();
     let launcher = temp_dir.path().join("launcher");
-    std::fs::write(&launcher, LAUNCHER).expect("a script");
+    std::fs::write(&launcher, LAUNCHER_SCRIPT).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
     let cluster = TestCluster::try_start(
@@ -95,17 +96,17 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         &["--cache", "0"],
         &[("TENFOUR_LAUNCHER", launcher)],
     )
-    .expect("failed to start");
+    .expect("failed to start the cluster");
     let client = cluster.client(0, "brim");
-    let started = Instant::now();
+    let started_at = Instant::now();
     let stored_numbers: Vec<u64> = block_on(async {
         client.create_bucket().await.expect("bucket");
-        let fill_tasks: Vec<_> = (0..CLIENTS)
+        let fill_tasks: Vec<_> = (0..CLIENT_COUNT)
             .map(|first_number| tokio::spawn(fill_cluster(cluster.client(0, "brim"), first_number)))
             .collect();
         let mut stored_numbers = Vec::new();
         for fill_task in fill_tasks {
-            stored_numbers.extend(fill_task.await.expect("it should terminate"));
+            stored_numbers.extend(fill_task.await.expect("the fill task should finish"));
         }
         stored_numbers
     });
@@ -117,9 +118,10 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         "{} objects of {} MiB in {:?}",
         stored_numbers.len(),
         stored_bytes >> 20,
-        started.elapsed()
+        started_at.elapsed()
     );
-    // The small disks are full after 280 MiB, and the others accept some more.
+    // The small disks are full once 280 MiB of objects are stored. The other disks then accept a
+    // little more.
     assert!(stored_bytes > 290 << 20, "{stored_bytes}");
 
     let status: serde_json::Value =
@@ -143,26 +145,28 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
         .zip(status["space"]["used_bytes"].as_u64());
     let free_bytes = capacity_and_used
         .map(|(capacity, used)| capacity - used)
-        .expect("numbers");
+        .expect("the status should report capacity and used bytes");
     let usable_bytes = status["space"]["object_bytes_left"]
         .as_u64()
         .expect("a number");
     assert!(
         free_bytes > 100 << 20 && usable_bytes < free_bytes / 3,
-        "free space on only three large disks is not usable capacity: {status:#}"
+        "free space that is confined to the three large disks must not count as usable: {status:#}"
     );
 
-    // The large nodes hold the most shards.
-    for lost_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
-        let pids = cluster.node_pids(lost_nodes);
-        assert_eq!(pids.len(), lost_nodes.len());
+    // Most cases stop nodes with large disks (12 to 14), since these hold the most shards.
+    for stopped_nodes in [&[13][..], &[2], &[12, 14], &[6, 13]] {
+        let pids = cluster.node_pids(stopped_nodes);
+        assert_eq!(pids.len(), stopped_nodes.len());
         send_signal(&pids, "-STOP");
         block_on(async {
             for (key, body) in stored_numbers.iter().map(|number| object(*number)) {
                 client
                     .get_compare(&key, &body)
                     .await
-                    .unwrap_or_else(|error| panic!("{key} without {lost_nodes:?}: {error}"));
+                    .unwrap_or_else(|error| {
+                        panic!("failed to read {key} with nodes {stopped_nodes:?} stopped: {error}")
+                    });
             }
         });
         send_signal(&pids, "-CONT");
@@ -170,21 +174,25 @@ fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
     assert_all_outputs_report_unreadable(&cluster, &[12, 13, 14]);
 }
 
-/// Stops nodes that together hold more shards of some objects than can be lost, and checks that all
-/// outputs report it.
+/// Stops enough nodes to make some objects unreadable, and checks that the metrics, `status
+/// --check` and `status --json` all report the outage.
 fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[u32]) {
-    let mut exporter = Command::new(tenfour_binary());
-    exporter
+    let mut exporter_command = Command::new(tenfour_binary());
+    exporter_command
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&cluster.dir)
         .stdout(Stdio::piped());
-    let mut exporter = ChildGuard(exporter.spawn().expect("failed to start"));
+    let mut exporter = ChildGuard(
+        exporter_command
+            .spawn()
+            .expect("failed to start the exporter"),
+    );
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let first_line = lines.next().expect("a line").expect("text");
     let address = first_line.split('/').nth(2).expect("an address");
     let pids = cluster.node_pids(stopped_nodes);
     send_signal(&pids, "-STOP");
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         let page = http_get(address, "/metrics");
         if page
@@ -193,7 +201,7 @@ fn assert_all_outputs_report_unreadable(cluster: &TestCluster, stopped_nodes: &[
         {
             break;
         }
-        assert!(started.elapsed() < TIMEOUT, "{page}");
+        assert!(started_at.elapsed() < TIMEOUT, "{page}");
         std::thread::sleep(Duration::from_millis(200));
     }
     let check_output = run_status(cluster, &["--check", "0"]);

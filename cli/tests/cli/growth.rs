@@ -1,5 +1,6 @@
-//! Grows a cluster from 3 to 15 nodes, drains one and replaces one, under client load. All objects
-//! must stay intact, and little more than the minimum may move. Also moves a metadata replica.
+//! Grows a cluster from 3 to 15 nodes under client load, then drains one node and replaces another.
+//! All objects must stay intact, and the amount of data moved must be close to the theoretical
+//! minimum. A further test moves a metadata replica.
 
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, eventually, first_free_port, send_signal,
@@ -21,8 +22,11 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn objects() -> impl Iterator<Item = (String, Pattern)> {
     (0..OBJECT_COUNT).map(|number| {
-        let bytes = [0, 700, 20_000, 300_000, 1 << 20][(number % 5) as usize] + number;
-        (format!("object-{number}"), Pattern::new(number, bytes))
+        let object_bytes = [0, 700, 20_000, 300_000, 1 << 20][(number % 5) as usize] + number;
+        (
+            format!("object-{number}"),
+            Pattern::new(number, object_bytes),
+        )
     })
 }
 
@@ -41,39 +45,44 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Result<String, Stri
     }
 }
 
-fn admin_node(cluster: &TestCluster, arguments: &[&str]) -> String {
+fn run_admin_node(cluster: &TestCluster, arguments: &[&str]) -> String {
     run_tenfour(cluster, &[&["admin", "node"], arguments].concat())
         .unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
 }
 
 fn status(cluster: &TestCluster) -> serde_json::Value {
-    serde_json::from_str(&run_tenfour(cluster, &["status", "--json"]).expect("the status"))
-        .expect("JSON")
+    serde_json::from_str(
+        &run_tenfour(cluster, &["status", "--json"]).expect("failed to run tenfour status"),
+    )
+    .expect("JSON")
 }
 
 /// Waits until rebalancing and repair have finished, and returns the status.
 fn wait_until_settled(cluster: &TestCluster) -> serde_json::Value {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         let status = status(cluster);
         let rebalancing = &status["rebalancing"];
         let is_settled = rebalancing["slots_moving"] == 0 && rebalancing["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
-            // Counters are sampled before a heartbeat is sent, so only each node's second heartbeat
-            // from now is guaranteed to be up to date.
-            fresh_status(cluster);
-            return fresh_status(cluster);
+            // A node samples its counters before it sends a heartbeat, so the next heartbeat may
+            // carry old values. Wait for two heartbeats.
+            status_after_next_heartbeats(cluster);
+            return status_after_next_heartbeats(cluster);
         }
-        assert!(started.elapsed() < TIMEOUT, "not settled: {status:#}");
+        assert!(
+            started_at.elapsed() < TIMEOUT,
+            "timed out waiting for rebalancing and repair to finish: {status:#}"
+        );
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 /// Waits for a new heartbeat from every node, and returns the status.
-fn fresh_status(cluster: &TestCluster) -> serde_json::Value {
-    let started = Instant::now();
+fn status_after_next_heartbeats(cluster: &TestCluster) -> serde_json::Value {
+    let started_at = Instant::now();
     loop {
-        let elapsed_ms = started.elapsed().as_millis() as u64;
+        let elapsed_ms = started_at.elapsed().as_millis() as u64;
         let status = status(cluster);
         let nodes = status["nodes"].as_array().expect("nodes");
         if nodes.iter().all(|node| {
@@ -84,7 +93,7 @@ fn fresh_status(cluster: &TestCluster) -> serde_json::Value {
             return status;
         }
         assert!(
-            started.elapsed() < TIMEOUT,
+            started_at.elapsed() < TIMEOUT,
             "a node sent no heartbeat: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(100));
@@ -98,20 +107,20 @@ fn moved_bytes(status: &serde_json::Value) -> f64 {
         .expect("a number")
 }
 
-/// Overwrites and reads a few keys until `stop` is set, and counts the completed rounds.
-async fn run_load(client: &S3, stop: &AtomicBool, completed_rounds: &AtomicU64) {
+/// Overwrites and reads a few keys until `stop_flag` is set, and counts the completed rounds.
+async fn run_load(client: &S3, stop_flag: &AtomicBool, completed_rounds: &AtomicU64) {
     let mut round = 0;
-    while !stop.load(Ordering::Relaxed) {
+    while !stop_flag.load(Ordering::Relaxed) {
         let key = format!("load-{}", round % 8);
         let pattern = Pattern::new(10_000 + round, 1000 + round);
         client
             .put(&key, pattern)
             .await
-            .expect("a PUT during rebalancing");
+            .expect("a PUT failed during rebalancing");
         client
             .get_compare(&key, &pattern)
             .await
-            .expect("a GET during rebalancing");
+            .expect("a GET failed during rebalancing");
         (round, _) = (round + 1, completed_rounds.fetch_add(1, Ordering::Relaxed));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -124,9 +133,10 @@ async fn verify_objects(client: &S3) {
 }
 
 #[test]
-fn grow_drain_and_replace_nodes_under_load() {
+fn objects_survive_node_add_drain_and_replace_under_load() {
     let temp_dir = TestDirectory::new();
-    // A backup would pin overwritten data, which would then be moved too.
+    // Disable metadata backups. A backup would retain overwritten data, which would add to the
+    // bytes moved.
     let cluster = TestCluster::start(
         &temp_dir,
         1,
@@ -142,28 +152,28 @@ fn grow_drain_and_replace_nodes_under_load() {
     let stored_bytes: f64 = objects()
         .map(|(_, pattern)| total_shard_bytes(pattern.len()))
         .sum();
-    let (stop, completed_rounds) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (stop_flag, completed_rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        scope.spawn(|| block_on(run_load(&client, &stop, &completed_rounds)));
-        let stop_guard = StopOnDrop(&stop);
+        scope.spawn(|| block_on(run_load(&client, &stop_flag, &completed_rounds)));
+        let stop_guard = StopOnDrop(&stop_flag);
 
-        let started = Instant::now();
-        let text = admin_node(&cluster, &["add", "--count", "12"]);
+        let started_at = Instant::now();
+        let add_output = run_admin_node(&cluster, &["add", "--count", "12"]);
         assert!(
-            text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"),
-            "{text}"
+            add_output.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"),
+            "{add_output}"
         );
-        let grown_status = wait_until_settled(&cluster);
+        let status_after_growth = wait_until_settled(&cluster);
         assert_eq!(
-            grown_status["nodes_that_may_be_lost"], 4,
-            "fourteen shards on fourteen nodes: {grown_status:#}"
+            status_after_growth["nodes_that_may_be_lost"], 4,
+            "each stripe's 14 shards should be on 14 different nodes: {status_after_growth:#}"
         );
-        let ratio = moved_bytes(&grown_status) / (stored_bytes * 12.0 / 15.0);
+        let moved_ratio = moved_bytes(&status_after_growth) / (stored_bytes * 12.0 / 15.0);
         eprintln!(
-            "3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum",
-            started.elapsed()
+            "grew from 3 to 15 nodes in {:.1?}; moved {moved_ratio:.2} times the minimum bytes",
+            started_at.elapsed()
         );
-        assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
+        assert!(moved_ratio <= MOVED_RATIO_MAX, "{moved_ratio}");
 
         for wait_flag in [None, Some("--wait")] {
             let remove_args = ["admin", "node", "remove", "2"]
@@ -171,40 +181,41 @@ fn grow_drain_and_replace_nodes_under_load() {
                 .chain(wait_flag)
                 .collect::<Vec<_>>();
             let error_text = run_tenfour(&cluster, &remove_args)
-                .expect_err("the node holds shards and is not draining");
+                .expect_err("removing a node that holds shards and is not draining should fail");
             assert!(
                 error_text.contains("tenfour admin node drain 2"),
                 "{error_text}"
             );
         }
-        let started = Instant::now();
-        admin_node(&cluster, &["drain", "2", "--wait"]);
-        let drained_status = wait_until_settled(&cluster);
-        let ratio =
-            (moved_bytes(&drained_status) - moved_bytes(&grown_status)) / (stored_bytes / 15.0);
+        let started_at = Instant::now();
+        run_admin_node(&cluster, &["drain", "2", "--wait"]);
+        let status_after_drain = wait_until_settled(&cluster);
+        let moved_ratio = (moved_bytes(&status_after_drain) - moved_bytes(&status_after_growth))
+            / (stored_bytes / 15.0);
         eprintln!(
-            "one drained in {:.1?}: moved {ratio:.2} of the minimum",
-            started.elapsed()
+            "drained one node in {:.1?}; moved {moved_ratio:.2} times the minimum bytes",
+            started_at.elapsed()
         );
-        assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
-        assert_eq!(drained_status["nodes_that_may_be_lost"], 4);
-        admin_node(&cluster, &["remove", "2"]);
-        let error_text =
-            run_tenfour(&cluster, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
+        assert!(moved_ratio <= MOVED_RATIO_MAX, "{moved_ratio}");
+        assert_eq!(status_after_drain["nodes_that_may_be_lost"], 4);
+        run_admin_node(&cluster, &["remove", "2"]);
+        let error_text = run_tenfour(&cluster, &["admin", "node", "drain", "3"])
+            .expect_err("draining down to 13 nodes should be rejected");
         assert!(error_text.contains("survive the loss of"), "{error_text}");
 
         // Take a new baseline, without the removed node's counters.
         let baseline_bytes = moved_bytes(&status(&cluster));
-        let started = Instant::now();
-        admin_node(&cluster, &["replace", "3", "--wait"]);
-        let replaced_status = wait_until_settled(&cluster);
-        let ratio = (moved_bytes(&replaced_status) - baseline_bytes) / (stored_bytes / 14.0);
+        let started_at = Instant::now();
+        run_admin_node(&cluster, &["replace", "3", "--wait"]);
+        let status_after_replacement = wait_until_settled(&cluster);
+        let moved_ratio =
+            (moved_bytes(&status_after_replacement) - baseline_bytes) / (stored_bytes / 14.0);
         eprintln!(
-            "one replaced in {:.1?}: moved {ratio:.2} of the minimum",
-            started.elapsed()
+            "replaced one node in {:.1?}; moved {moved_ratio:.2} times the minimum bytes",
+            started_at.elapsed()
         );
-        assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
-        admin_node(&cluster, &["remove", "3"]);
+        assert!(moved_ratio <= MOVED_RATIO_MAX, "{moved_ratio}");
+        run_admin_node(&cluster, &["remove", "3"]);
         let node_count = status(&cluster)["nodes"].as_array().expect("nodes").len();
         assert_eq!(node_count, 14);
         drop(stop_guard);
@@ -215,7 +226,8 @@ fn grow_drain_and_replace_nodes_under_load() {
     );
     assert!(completed_rounds.load(Ordering::Relaxed) > 20);
     block_on(verify_objects(&client));
-    let verify_output = run_tenfour(&cluster, &["admin", "verify"]).expect("every shard is intact");
+    let verify_output =
+        run_tenfour(&cluster, &["admin", "verify"]).expect("every shard should be intact");
     eprint!("{verify_output}");
 }
 
@@ -223,7 +235,7 @@ fn grow_drain_and_replace_nodes_under_load() {
 fn remotely_removed_node_is_not_restarted() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "3"]);
-    admin_node(&cluster, &["add", "--hold"]);
+    run_admin_node(&cluster, &["add", "--hold"]);
     let mut remove_command = Command::new(tenfour_binary());
     remove_command
         .args(["admin", "node", "remove", "4", "--config"])
@@ -234,21 +246,22 @@ fn remotely_removed_node_is_not_restarted() {
             .expect("failed to run the command")
             .success()
     );
-    // Service managers do not restart a process with this exit status.
+    // A removed node exits with status 77, which tells the service manager not to restart it.
     let mut node_command = Command::new(tenfour_binary());
     let node_result = node_command
         .args(["node", "--config"])
         .arg(cluster.dir.join("node-04/config.toml"))
         .output();
     let node_output = node_result.expect("failed to run the command");
-    let reason = String::from_utf8_lossy(&node_output.stderr);
+    let stderr = String::from_utf8_lossy(&node_output.stderr);
     assert!(
-        node_output.status.code() == Some(77) && reason.contains("was removed from the cluster"),
-        "{reason}"
+        node_output.status.code() == Some(77) && stderr.contains("was removed from the cluster"),
+        "{stderr}"
     );
     cluster.stop();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let plan: Plan = config::read(&cluster.dir.join("cluster.toml")).expect("its plan");
+    let plan: Plan =
+        config::read(&cluster.dir.join("cluster.toml")).expect("failed to read cluster.toml");
     assert_eq!(plan.node_ids(), [1, 2, 3]);
     assert_eq!(cluster.pids("node").len(), 3);
 }
@@ -261,30 +274,36 @@ fn metadata_replica_moves_to_another_machine() {
     let (key, pattern) = objects().nth(2).expect("an object");
     block_on(async {
         client.create_bucket().await.expect("bucket");
-        client.put(&key, pattern).await.expect("stored");
+        client
+            .put(&key, pattern)
+            .await
+            .expect("failed to store the object");
     });
-    let admin_replica =
+    let run_admin_replica =
         |arguments: &[&str]| run_tenfour(&cluster, &[&["admin", "replica"], arguments].concat());
 
-    let listen = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
-    let address = format!("localhost:{}", listen.port());
+    let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
+    let address = format!("localhost:{}", listen_address.port());
     let error_text =
-        admin_replica(&["replace", "1", &address]).expect_err("no replica is running there");
+        run_admin_replica(&["replace", "1", &address]).expect_err("no replica is running there");
     assert!(error_text.contains("start it there first"), "{error_text}");
 
     let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
-        .expect("a replica configuration file");
+        .expect("failed to read the replica's configuration file");
     (
         replica_config.id,
         replica_config.listen,
         replica_config.folder,
-    ) = (9, listen.into(), temp_dir.path().join("meta-9"));
-    replica_config.peers.insert("9".to_owned(), listen.into());
+    ) = (9, listen_address.into(), temp_dir.path().join("meta-9"));
+    replica_config
+        .peers
+        .insert("9".to_owned(), listen_address.into());
     let config_file = temp_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &replica_config)
-        .expect("the new replica's configuration file");
+        .expect("failed to write the new replica's configuration file");
     let mut new_replica_command = Command::new(tenfour_binary());
-    // The new replica logs to `/dev/full`, as on a full disk.
+    // Send the new replica's logs to `/dev/full`, to check that it works even if its log disk is
+    // full.
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("open /dev/full"));
     new_replica_command
         .arg("meta")
@@ -292,12 +311,16 @@ fn metadata_replica_moves_to_another_machine() {
         .arg(&config_file)
         .stdout(stdout)
         .stderr(stderr);
-    let _new_replica = ChildGuard(new_replica_command.spawn().expect("failed to start"));
-    let started = Instant::now();
+    let _new_replica = ChildGuard(
+        new_replica_command
+            .spawn()
+            .expect("failed to start the new replica"),
+    );
+    let started_at = Instant::now();
     let output = loop {
-        match admin_replica(&["replace", "1", &address]) {
+        match run_admin_replica(&["replace", "1", &address]) {
             Ok(text) => break text,
-            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
         }
     };
     assert!(output.contains("has replaced 1 as a voter"), "{output}");
@@ -305,17 +328,17 @@ fn metadata_replica_moves_to_another_machine() {
     // The old replica is no longer a member, so the cluster survives losing it and one more
     // replica.
     send_signal(&cluster.pids_by_name("meta-1"), "-STOP");
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
-        let error_text =
-            admin_replica(&["remove", "2"]).expect_err("two replicas tolerate no failure");
+        let error_text = run_admin_replica(&["remove", "2"])
+            .expect_err("shrinking to two replicas should be rejected");
         if error_text.contains("--force") {
             break;
         }
-        assert!(started.elapsed() < TIMEOUT, "{error_text}");
+        assert!(started_at.elapsed() < TIMEOUT, "{error_text}");
     }
-    let error_text =
-        admin_replica(&["replace", "2", &address]).expect_err("the replica is already a voter");
+    let error_text = run_admin_replica(&["replace", "2", &address])
+        .expect_err("a replica that is already a voter should be rejected as a replacement");
     assert!(
         error_text.contains("give the address of a new replica"),
         "{error_text}"

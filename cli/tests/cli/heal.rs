@@ -19,20 +19,23 @@ use tenfour_daemon::process::READY_LINE;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_report::units::ByteSize;
-use tenfour_types::level::VERIFY_AT_READER;
+use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::{Level, NodeId};
 
-/// Time allowed for a 14-node cluster to return to full width after one node is wiped.
+/// Time allowed for a 14-node cluster to rebuild all shards of one wiped node.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const OBJECT_COUNT: u64 = 24;
 
-/// Objects from empty to several stripes in size.
+/// Returns test objects whose sizes range from empty to more than one stripe.
 fn objects() -> Vec<(String, Pattern)> {
     (0..OBJECT_COUNT)
         .map(|number| {
-            let bytes =
+            let object_bytes =
                 [0, 1, 5_000, 70_000, 600_000, 3 << 20, 11 << 20][(number % 7) as usize] + number;
-            (format!("object-{number}"), Pattern::new(number, bytes))
+            (
+                format!("object-{number}"),
+                Pattern::new(number, object_bytes),
+            )
         })
         .collect()
 }
@@ -42,7 +45,7 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
         .args(["status", "--json", "--data"])
         .arg(&cluster.dir)
         .output()
-        .expect("the status");
+        .expect("failed to run tenfour status");
     assert!(
         output.status.success(),
         "{}",
@@ -51,7 +54,7 @@ fn status(cluster: &TestCluster) -> serde_json::Value {
     serde_json::from_slice(&output.stdout).expect("JSON")
 }
 
-fn is_full_width(status: &serde_json::Value) -> bool {
+fn is_fully_redundant(status: &serde_json::Value) -> bool {
     status["groups"] == status["groups_at_full_width"] && status["stripes_below_full_width"] == 0
 }
 
@@ -60,14 +63,14 @@ fn wait_until(
     description: &str,
     condition: impl Fn(&serde_json::Value) -> bool,
 ) -> serde_json::Value {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         let status = status(cluster);
         if condition(&status) {
             return status;
         }
         assert!(
-            started.elapsed() < REPAIR_TIMEOUT,
+            started_at.elapsed() < REPAIR_TIMEOUT,
             "{description}: timed out after {REPAIR_TIMEOUT:?}: {status:#}"
         );
         std::thread::sleep(Duration::from_millis(300));
@@ -75,7 +78,7 @@ fn wait_until(
 }
 
 #[test]
-fn wiped_node_is_repaired_and_four_more_can_fail() {
+fn data_survives_four_node_failures_after_wiped_node_is_repaired() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "healed");
@@ -85,16 +88,20 @@ fn wiped_node_is_repaired_and_four_more_can_fail() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let status_before = wait_until(&cluster, "at first", is_full_width);
+    let status_before = wait_until(
+        &cluster,
+        "the cluster is initially healthy",
+        is_fully_redundant,
+    );
     wipe(&cluster.dir.join("node-05"));
-    wait_until(&cluster, "the loss is noticed", |status| {
+    wait_until(&cluster, "the wiped node is detected", |status| {
         status["stripes_below_full_width"].as_u64() > Some(0)
             && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
-    // Rebuilt shards are reported with the next heartbeat.
+    // Also wait for the count of rebuilt shards, which nodes report only with their next heartbeat.
     let status_after = wait_until(&cluster, "repair has finished", |status| {
-        is_full_width(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+        is_fully_redundant(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     assert!(status_after["epoch"].as_u64() > status_before["epoch"].as_u64());
     let verify_result = Command::new(tenfour_binary())
@@ -135,12 +142,13 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
         .expect("failed to overwrite the superblock");
     let launcher = temp_dir.path().join("launcher");
     let script = "#!/bin/sh\nname=$1; shift\n[ $name = node-06 ] && exit 7\nexec \"$@\"\n";
-    std::fs::write(&launcher, script).expect("a script");
+    std::fs::write(&launcher, script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("set permissions");
     let launcher = launcher.to_str().expect("a UTF-8 path");
     let cluster = TestCluster::try_start(&temp_dir, 1, &[], &[("TENFOUR_LAUNCHER", launcher)])
-        .expect("failed to start");
-    let log_text = std::fs::read_to_string(temp_dir.path().join("up.log")).expect("its log");
+        .expect("failed to restart the cluster");
+    let log_text =
+        std::fs::read_to_string(temp_dir.path().join("up.log")).expect("failed to read up.log");
     assert!(
         log_text.contains("without one of its nodes: node-06"),
         "{log_text}"
@@ -164,22 +172,22 @@ fn cluster_starts_despite_damaged_disk_and_failing_node() {
             .await
             .expect("put");
     });
-    wait_until(&cluster, "rebuilt", |status| {
+    wait_until(&cluster, "shards are rebuilt", |status| {
         status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
 }
 
 #[test]
-fn out_node_idles_until_returned_to_service() {
+fn node_marked_out_stays_idle_until_returned_to_service() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "outside");
     let (body, original_pids) = (Pattern::new(1, 3 << 20), cluster.node_pids(&[7]));
     let wait_for_log = |expected_text| {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !cluster.log("node-07").contains(expected_text) {
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT,
+                started_at.elapsed() < REPAIR_TIMEOUT,
                 "{expected_text}: {}",
                 cluster.log("node-07")
             );
@@ -189,9 +197,11 @@ fn out_node_idles_until_returned_to_service() {
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         let command = ClusterCommand::SetNodeState {
             node: NodeId(7),
             state: NodeState::Out,
@@ -199,25 +209,32 @@ fn out_node_idles_until_returned_to_service() {
         metadata
             .cluster_command(command)
             .await
-            .expect("metadata")
+            .expect("the metadata service should respond")
             .expect("the node should be marked out");
         wait_for_log("was taken out of the cluster");
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
     });
-    let mut return_command = Command::new(tenfour_binary());
-    return_command
+    let mut return_to_service_command = Command::new(tenfour_binary());
+    return_to_service_command
         .args(["admin", "node", "return", "7", "--data"])
         .arg(&cluster.dir);
-    assert!(return_command.status().expect("the command").success());
+    assert!(
+        return_to_service_command
+            .status()
+            .expect("failed to run the command")
+            .success()
+    );
     wait_for_log("was returned to service");
-    wait_until(&cluster, "full width again", |status| {
-        is_full_width(status) && status["nodes"][6]["state"] == "up"
-    });
+    wait_until(
+        &cluster,
+        "node 7 is up and no stripe is degraded",
+        |status| is_fully_redundant(status) && status["nodes"][6]["state"] == "up",
+    );
     assert_eq!(
         cluster.node_pids(&[7]),
         original_pids,
-        "the process was not restarted"
+        "the node's process should not have been restarted"
     );
     block_on(async {
         client.get_compare("meanwhile", &body).await.expect("get");
@@ -228,32 +245,42 @@ fn out_node_idles_until_returned_to_service() {
 fn node_handles_missing_unmounted_and_renumbered_disks() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
-    let [config_file, log_path, mounted_dir, moved_dir, unmounted_dir] =
-        ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
-            .map(|name| temp_dir.path().join(name));
-    let mut node_config: NodeFile =
-        config::read(&cluster.dir.join("node-01/config.toml")).expect("a node configuration file");
+    let [
+        config_file,
+        log_path,
+        mounted_dir,
+        relocated_disk_dir,
+        unmounted_dir,
+    ] = ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"]
+        .map(|name| temp_dir.path().join(name));
+    let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
+        .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
     node_config.targets = vec![
         disk_section(21, &mounted_dir, 128 << 20),
         disk_section(22, &unmounted_dir, 1 << 60),
     ];
-    let start_node = |node_config: &NodeFile, expected_log: &str| {
-        config::write_private(&config_file, node_config).expect("its file");
-        let log_file = std::fs::File::create(&log_path).expect("its log");
+    let start_node = |node_config: &NodeFile, expected_log_text: &str| {
+        config::write_private(&config_file, node_config)
+            .expect("failed to write the node's configuration");
+        let log_file = std::fs::File::create(&log_path).expect("failed to create the node's log");
         let mut node_command = Command::new(tenfour_binary());
         node_command
             .arg("node")
             .arg("--config")
             .arg(&config_file)
-            .stdout(log_file.try_clone().expect("a file"))
+            .stdout(
+                log_file
+                    .try_clone()
+                    .expect("failed to clone the log file handle"),
+            )
             .stderr(log_file);
-        let node = ChildGuard(node_command.spawn().expect("failed to start"));
-        (node, wait_for_log_text(&log_path, expected_log))
+        let node = ChildGuard(node_command.spawn().expect("failed to start the node"));
+        (node, wait_for_log_text(&log_path, expected_log_text))
     };
     let stop_node = |mut node: ChildGuard| {
         send_signal(&[node.0.id()], "-TERM");
-        assert!(node.0.wait().expect("it should terminate").success());
+        assert!(node.0.wait().expect("the node should exit").success());
     };
     let (node, log_text) = start_node(&node_config, READY_LINE);
     assert!(
@@ -262,32 +289,34 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
     );
     stop_node(node);
 
-    std::fs::rename(&mounted_dir, &moved_dir).expect("failed to move the disk directory away");
+    std::fs::rename(&mounted_dir, &relocated_disk_dir)
+        .expect("failed to move the disk directory away");
     stop_node(start_node(&node_config, "none of the node's disks was found").0);
     let (node, _) = start_node(&node_config, "none of the node's disks was found");
-    std::fs::rename(&moved_dir, &mounted_dir).expect("failed to move the disk directory back");
+    std::fs::rename(&relocated_disk_dir, &mounted_dir)
+        .expect("failed to move the disk directory back");
     wait_for_log_text(&log_path, READY_LINE);
     stop_node(node);
 
-    let new_listen = vec![node_config.listen[0].replace("127.0.0.1", "127.0.0.2")];
-    let original_listen = std::mem::replace(&mut node_config.listen, new_listen.clone());
+    let new_addresses = vec![node_config.listen[0].replace("127.0.0.1", "127.0.0.2")];
+    let original_addresses = std::mem::replace(&mut node_config.listen, new_addresses.clone());
     stop_node(start_node(&node_config, READY_LINE).0);
 
     let new_disk_dir = temp_dir.path().join("disk-31");
     (node_config.targets, node_config.listen) = (
         vec![disk_section(31, &new_disk_dir, 128 << 20)],
-        original_listen,
+        original_addresses,
     );
     let (mut duplicate_node, _) = start_node(&node_config, "id = 2 is already in use");
     assert!(
         !duplicate_node
             .0
             .wait()
-            .expect("it should terminate")
+            .expect("the duplicate node should exit")
             .success()
             && !new_disk_dir.exists()
     );
-    node_config.listen = new_listen;
+    node_config.listen = new_addresses;
     let (node, _) = start_node(&node_config, READY_LINE);
     let log_text = wait_for_log_text(&log_path, "configuration does not list it");
     assert!(log_text.contains("target_id=t21"), "{log_text}");
@@ -319,21 +348,26 @@ fn node_is_up_while_slow_disk_is_still_opening() {
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     let [config_file, log_path, fast_disk_dir, slow_disk_dir] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| temp_dir.path().join(name));
-    let mut node_config: NodeFile =
-        config::read(&cluster.dir.join("node-01/config.toml")).expect("a node configuration file");
+    let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
+        .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (2, vec![format!("127.0.0.1:{}", first_free_port(1))]);
     node_config.targets = vec![
         disk_section(21, &fast_disk_dir, 128 << 20),
         disk_section(22, &slow_disk_dir, 128 << 20),
     ];
-    config::write_private(&config_file, &node_config).expect("its file");
+    config::write_private(&config_file, &node_config)
+        .expect("failed to write the node's configuration");
     let start_node = |mut command: Command| {
-        let log_file = std::fs::File::create(&log_path).expect("its log");
+        let log_file = std::fs::File::create(&log_path).expect("failed to create the node's log");
         command.arg("node").arg("--config").arg(&config_file);
         command
-            .stdout(log_file.try_clone().expect("a file"))
+            .stdout(
+                log_file
+                    .try_clone()
+                    .expect("failed to clone the log file handle"),
+            )
             .stderr(log_file);
-        let node = ChildGuard(command.spawn().expect("failed to start"));
+        let node = ChildGuard(command.spawn().expect("failed to start the node"));
         wait_for_log_text(&log_path, READY_LINE);
         node
     };
@@ -342,14 +376,14 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         .args(["admin", "node", "add", "2", "--data"])
         .arg(&cluster.dir)
         .output();
-    let add_output = add_result.expect("the command");
+    let add_output = add_result.expect("failed to run the command");
     assert!(
         add_output.status.success(),
         "{}",
         String::from_utf8_lossy(&add_output.stderr)
     );
     send_signal(&[node.0.id()], "-TERM");
-    assert!(node.0.wait().expect("it should terminate").success());
+    assert!(node.0.wait().expect("the node should exit").success());
 
     // Delay any open of the second disk's segment by half an hour.
     let mut strace_command = Command::new("strace");
@@ -364,7 +398,7 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         tenfour_binary(),
     ]);
     let strace = start_node(strace_command);
-    let status = wait_until(&cluster, "one disk is late", |status| {
+    let status = wait_until(&cluster, "the slow disk is reported as offline", |status| {
         status["nodes"][1]["state"] == "up"
             && status["disks_out"]
                 .as_array()
@@ -377,7 +411,8 @@ fn node_is_up_while_slow_disk_is_still_opening() {
         "{offline_disk}"
     );
     let children_path = format!("/proc/{0}/task/{0}/children", strace.0.id());
-    let children = std::fs::read_to_string(children_path).expect("the node");
+    let children =
+        std::fs::read_to_string(children_path).expect("failed to list the children of strace");
     let traced_pids: Vec<u32> = children
         .split_whitespace()
         .map(|pid| pid.parse().expect("a number"))
@@ -386,23 +421,23 @@ fn node_is_up_while_slow_disk_is_still_opening() {
 }
 
 /// Waits until the log contains the expected text, and returns the log.
-fn wait_for_log_text(log: &Path, expected_text: &str) -> String {
-    let started = Instant::now();
+fn wait_for_log_text(log_path: &Path, expected_text: &str) -> String {
+    let started_at = Instant::now();
     loop {
-        let log_text = std::fs::read_to_string(log).expect("a log");
+        let log_text = std::fs::read_to_string(log_path).expect("failed to read the log");
         if log_text.contains(expected_text) {
             return log_text;
         }
         assert!(
-            started.elapsed() < REPAIR_TIMEOUT,
-            "{expected_text}: {log_text}"
+            started_at.elapsed() < REPAIR_TIMEOUT,
+            "timed out waiting for '{expected_text}' in the log: {log_text}"
         );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn wiped_replica_rejoins_and_another_can_fail() {
+fn wiped_replica_rejoins_so_metadata_survives_another_replica_failure() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "metadata");
@@ -412,25 +447,32 @@ fn wiped_replica_rejoins_and_another_can_fail() {
         client.put("before", body).await.expect("put");
     });
     wipe(&cluster.dir.join("meta-2"));
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !cluster
         .log("meta-2")
-        .contains("this replica has rejoined all groups id=4")
+        .contains("this replica has rejoined all metadata groups id=4")
     {
         assert!(
-            started.elapsed() < REPAIR_TIMEOUT,
+            started_at.elapsed() < REPAIR_TIMEOUT,
             "{}",
             cluster.log("meta-2")
         );
         std::thread::sleep(Duration::from_millis(100));
     }
-    println!("three replicas vote again after {:?}", started.elapsed());
+    println!(
+        "all three replicas were voters again after {:?}",
+        started_at.elapsed()
+    );
     let has_all_voters = |status: &serde_json::Value| {
         let groups = status["metadata_groups"].as_array().expect("groups");
         groups.iter().all(|group| group["voters"] == "3 of 3")
     };
-    wait_until(&cluster, "three voters", has_all_voters);
-    // Stop an intact replica, so that a majority requires the new one.
+    wait_until(
+        &cluster,
+        "every metadata group has three voters",
+        has_all_voters,
+    );
+    // Stop an intact replica, so that a majority requires the rejoined replica.
     let stopped_pids = cluster.pids_by_name("meta-3");
     send_signal(&stopped_pids, "-STOP");
     block_on(async {
@@ -446,23 +488,24 @@ fn wiped_replica_rejoins_and_another_can_fail() {
 fn corrupt_segments(dir: &Path) -> usize {
     let mut flip_count = 0;
     for entry in std::fs::read_dir(dir)
-        .expect("the disk directory")
+        .expect("failed to list the disk directory")
         .flatten()
     {
         if !entry.file_name().to_string_lossy().starts_with("segment-") {
             continue;
         }
-        let segment = std::fs::read(entry.path()).expect("a segment");
+        let segment = std::fs::read(entry.path()).expect("failed to read the segment");
         let file = std::fs::File::options()
             .write(true)
             .open(entry.path())
-            .expect("a segment");
+            .expect("failed to open the segment for writing");
         let blocks = segment.chunks(4096).enumerate().skip(2).step_by(3);
-        for (number, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0)) {
-            let (offset, bit) = (number % 4096, number % 8);
+        for (block_index, block) in blocks.filter(|(_, block)| block.iter().any(|byte| *byte != 0))
+        {
+            let (offset, bit) = (block_index % 4096, block_index % 8);
             file.write_all_at(
                 &[block[offset] ^ (1 << bit)],
-                (number * 4096 + offset) as u64,
+                (block_index * 4096 + offset) as u64,
             )
             .expect("failed to flip a bit");
             flip_count += 1;
@@ -471,12 +514,13 @@ fn corrupt_segments(dir: &Path) -> usize {
     flip_count
 }
 
-/// Depending on the cluster feature level, either the node or the gateway verifies fetched data.
+/// Before feature level `VERIFY_AT_READER_LEVEL`, the node verifies the data that it serves. From that
+/// level on, the gateway does. This test covers both.
 #[test]
-fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
-    for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {
+fn bit_rot_is_repaired_on_read_whether_node_or_gateway_verifies() {
+    for feature_level in [VERIFY_AT_READER_LEVEL.0 - 1, Level::NEWEST.0] {
         let temp_dir = TestDirectory::new();
-        let cluster = TestCluster::start(&temp_dir, 1, &["--level", &level.to_string()]);
+        let cluster = TestCluster::start(&temp_dir, 1, &["--level", &feature_level.to_string()]);
         let (client, body) = (cluster.client(0, "rotten"), Pattern::new(1, 35 << 20));
         block_on(async {
             client.create_bucket().await.expect("bucket");
@@ -486,16 +530,20 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
             assert!(corrupt_segments(&cluster.dir.join(format!("node-{node:02}/target"))) > 20);
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
-        wait_until(&cluster, "repaired", |status| {
-            let is_detected = (2..=5).any(|node| {
-                cluster
-                    .log(&format!("node-{node:02}"))
-                    .contains("found a bad shard")
-            });
-            is_detected
-                && status["level"] == level
-                && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
-        });
+        wait_until(
+            &cluster,
+            "the corrupt shards are detected and rebuilt",
+            |status| {
+                let is_detected = (2..=5).any(|node| {
+                    cluster
+                        .log(&format!("node-{node:02}"))
+                        .contains("found a bad shard")
+                });
+                is_detected
+                    && status["level"] == feature_level
+                    && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
+            },
+        );
     }
 }
 
@@ -510,12 +558,16 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
             client.put(&key, pattern).await.expect(&key);
         }
     });
-    let shards_rebuilt = |status: &serde_json::Value| {
+    let rebuilt_shard_count = |status: &serde_json::Value| {
         status["repair"]["shards_rebuilt"]
             .as_u64()
             .expect("a number")
     };
-    let rebuilt_before = shards_rebuilt(&wait_until(&cluster, "at first", is_full_width));
+    let initial_rebuilt_count = rebuilt_shard_count(&wait_until(
+        &cluster,
+        "the cluster is initially healthy",
+        is_fully_redundant,
+    ));
     let flip_counts: Vec<usize> = (2..=5)
         .map(|node| corrupt_segments(&cluster.dir.join(format!("node-{node:02}/target"))))
         .collect();
@@ -539,28 +591,31 @@ fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
     };
     println!("{}", run_admin("scrub"));
     let status = status(&cluster);
-    let scrub = &status["scrub"];
+    let scrub_status = &status["scrub"];
     assert!(
-        is_full_width(&status) && scrub["shards_damaged"].as_u64() > Some(20),
+        is_fully_redundant(&status) && scrub_status["shards_damaged"].as_u64() > Some(20),
         "{status:#}"
     );
     assert_eq!(
-        (&scrub["shards_left"], &scrub["shards_missing"]),
+        (
+            &scrub_status["shards_left"],
+            &scrub_status["shards_missing"]
+        ),
         (&0.into(), &0.into()),
         "{status:#}"
     );
-    assert!(scrub["ended_seconds_ago"].is_u64(), "{status:#}");
+    assert!(scrub_status["ended_seconds_ago"].is_u64(), "{status:#}");
     let verify_output = run_admin("verify");
     let stripe_count: u64 = verify_output
         .split_whitespace()
         .next()
         .and_then(|word| word.parse().ok())
         .expect("a number");
-    // More shards may be repaired than the scrub found, because repair reads from other nodes and
-    // detects damage there too.
-    let repaired_count = shards_rebuilt(&status) - rebuilt_before;
+    // Repair may rebuild more shards than the scrub found, because it also detects damage in the
+    // shards that it reads from other nodes.
+    let repaired_count = rebuilt_shard_count(&status) - initial_rebuilt_count;
     assert!(
         (21..=4 * stripe_count).contains(&repaired_count),
-        "only damaged shards are rebuilt: {repaired_count}, {verify_output}"
+        "only damaged shards should be rebuilt, but {repaired_count} were: {verify_output}"
     );
 }

@@ -1,7 +1,7 @@
 //! Tests host names: processes that start before the names resolve, and hosts that change address.
 //!
-//! Each process gets the test's own file mounted over `/etc/hosts`, and uses no other resolver.
-//! This requires root.
+//! Each process runs with a test file mounted over `/etc/hosts`, and uses no other resolver.
+//! Mounting requires root.
 
 use crate::common::{
     ChildGuard, TestDirectory, block_on, eventually, first_free_port, send_signal, tenfour_binary,
@@ -16,7 +16,8 @@ use tenfour_client::{Pattern, S3};
 
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Shell script that bind-mounts the two files, and then executes the program.
+/// Shell script that bind-mounts its first two arguments over `/etc/hosts` and
+/// `/etc/nsswitch.conf`, and then executes the remaining arguments.
 const NAMESPACE_SCRIPT: &str = "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \
      \"$@\"";
 
@@ -33,7 +34,7 @@ impl HostFiles {
 
     fn write(&self, name: &str, text: &str) {
         // Overwrite in place, because the file is bind-mounted.
-        std::fs::write(self.path(name), text).expect("a file");
+        std::fs::write(self.path(name), text).expect("failed to write the file");
     }
 
     /// Replaces the entries of the hosts file.
@@ -61,13 +62,17 @@ impl HostFiles {
 
     /// Starts the process with this role.
     fn start(&self, role: &str) -> ChildGuard {
-        let log = File::create(self.path(&format!("{role}.log"))).expect("its log");
-        let config = self.path(role).display().to_string();
-        let mut command = self.command(&[role, "--config", &config]);
+        let log =
+            File::create(self.path(&format!("{role}.log"))).expect("failed to create the log file");
+        let config_path = self.path(role).display().to_string();
+        let mut command = self.command(&[role, "--config", &config_path]);
         command
-            .stdout(log.try_clone().expect("its log"))
+            .stdout(
+                log.try_clone()
+                    .expect("failed to clone the log file handle"),
+            )
             .stderr(log);
-        ChildGuard(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
     fn log(&self, role: &str) -> String {
@@ -79,17 +84,17 @@ impl HostFiles {
     }
 
     fn wait_for(&self, description: &str, condition: impl Fn() -> bool) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !condition() {
             let logs = ["meta.log", "node.log", "gateway.log"]
-                .map(|log| std::fs::read_to_string(self.path(log)));
-            assert!(started.elapsed() < TIMEOUT, "{description}: {logs:?}");
+                .map(|log_name| std::fs::read_to_string(self.path(log_name)));
+            assert!(started_at.elapsed() < TIMEOUT, "{description}: {logs:?}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
     /// Returns the gateway's response to `/-/ready`.
-    fn readiness(&self) -> String {
+    fn fetch_readiness(&self) -> String {
         let probe = || {
             let mut stream = TcpStream::connect(("127.0.0.1", self.first_port + 2))?;
             stream.write_all(b"GET /-/ready HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")?;
@@ -103,7 +108,7 @@ impl HostFiles {
 /// Stops a process gracefully.
 fn stop_process(mut process: ChildGuard) {
     send_signal(&[process.0.id()], "-TERM");
-    assert!(process.0.wait().expect("it should terminate").success());
+    assert!(process.0.wait().expect("the process should exit").success());
 }
 
 fn write_cluster_files() -> HostFiles {
@@ -111,7 +116,7 @@ fn write_cluster_files() -> HostFiles {
         dir: TestDirectory::new(),
         first_port: first_free_port(3),
     };
-    let (root, meta_port, node_port, gateway_port) = (
+    let (root_dir, meta_port, node_port, gateway_port) = (
         files.dir.path().display(),
         files.first_port,
         files.first_port + 1,
@@ -124,17 +129,17 @@ fn write_cluster_files() -> HostFiles {
         "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n",
     );
     let cluster_section = format!(
-        "[cluster]\nid = '000000000000000000000000000000f1'\nkey_file = '{root}/key'\nmetadata = \
+        "[cluster]\nid = '000000000000000000000000000000f1'\nkey_file = '{root_dir}/key'\nmetadata = \
          ['Meta-1.localhost:{meta_port}']\n"
     );
     let replica_config = format!(
-        "id = 1\nlisten = 'meta-1.localhost:{meta_port}'\nfolder = '{root}/replica'\nbootstrap = \
-         true\nindex_groups = 1\ncredentials_file = '{root}/credentials'\npeers = {{ 1 = \
+        "id = 1\nlisten = 'meta-1.localhost:{meta_port}'\nfolder = '{root_dir}/replica'\nbootstrap = \
+         true\nindex_groups = 1\ncredentials_file = '{root_dir}/credentials'\npeers = {{ 1 = \
          'meta-1.localhost:{meta_port}' }}\n{cluster_section}"
     );
     let node_config = format!(
         "id = 1\nlisten = ['node-1.localhost:{node_port}']\n[[target]]\nid = 1\nfolder = \
-         '{root}/target'\ncapacity = '512MiB'\n{cluster_section}"
+         '{root_dir}/target'\ncapacity = '512MiB'\n{cluster_section}"
     );
     files.write("meta", &replica_config);
     files.write("node", &node_config);
@@ -146,7 +151,7 @@ fn write_cluster_files() -> HostFiles {
 }
 
 #[test]
-fn host_names_are_awaited_and_resolved_again_after_move() {
+fn processes_wait_for_host_names_and_follow_address_changes() {
     if !rustix::process::geteuid().is_root() {
         assert!(
             std::env::var_os("TENFOUR_MUST_RUN").is_none(),
@@ -157,9 +162,9 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     }
     let files = write_cluster_files();
     files.write_hosts("");
-    let config = files.path("meta").display().to_string();
+    let config_path = files.path("meta").display().to_string();
     let early_start_output = files
-        .command(&["meta", "--config", &config])
+        .command(&["meta", "--config", &config_path])
         .output()
         .expect("failed to run the command");
     let stderr = String::from_utf8_lossy(&early_start_output.stderr);
@@ -169,30 +174,30 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     );
     let (node, gateway) = (files.start("node"), files.start("gateway"));
     for role in ["node", "gateway"] {
-        files.wait_for("why it waits", || {
+        files.wait_for("the process logs the unresolved host name", || {
             files
                 .log(role)
                 .contains("failed to resolve the host name \"meta-1.localhost\"")
         });
     }
     assert!(
-        files.readiness().starts_with("HTTP/1.1 503"),
+        files.fetch_readiness().starts_with("HTTP/1.1 503"),
         "{}",
-        files.readiness()
+        files.fetch_readiness()
     );
 
     files.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
-    let meta = files.start("meta");
+    let replica = files.start("meta");
     files.wait_until_ready("meta");
     files.wait_until_ready("node");
-    let config = files.path("node").display().to_string();
+    let config_path = files.path("node").display().to_string();
     let lay_groups_output = files
-        .command(&["admin", "lay-groups", "--config", &config])
+        .command(&["admin", "lay-groups", "--config", &config_path])
         .output()
         .expect("failed to run the command");
     assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
     files.wait_for("it is ready", || {
-        files.readiness().starts_with("HTTP/1.1 200")
+        files.fetch_readiness().starts_with("HTTP/1.1 200")
     });
     let client = S3::new(
         &format!("http://127.0.0.1:{}", files.first_port + 2),
@@ -215,15 +220,15 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
         client.get_compare("object", &content).await
     }));
 
-    stop_process(meta);
+    stop_process(replica);
     files.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
-    let meta = files.start("meta");
+    let replica = files.start("meta");
     files.wait_until_ready("meta");
     block_on(async {
         eventually(async || client.put("after", content).await).await;
         eventually(async || client.get_compare("after", &content).await).await;
     });
-    for process in [gateway, node, meta] {
+    for process in [gateway, node, replica] {
         stop_process(process);
     }
 }

@@ -1,6 +1,6 @@
 //! Destroys the metadata replicas one after another, in a cluster where each host has its own
-//! configuration files. A single command replaces each with a machine at a new address, without
-//! editing any file.
+//! configuration files. For each, a single `tenfour join` command brings in a replacement machine
+//! at a new address, and no file needs editing.
 
 use crate::common::{ChildGuard, TestDirectory, block_on, eventually, send_signal, tenfour_binary};
 use std::collections::BTreeSet;
@@ -16,7 +16,8 @@ use tenfour_types::MetaGroupId;
 /// Long enough for a slow machine.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// `ETC` stands for each host's configuration directory.
+/// The shared configuration. The placeholder `ETC` is replaced with each host's configuration
+/// directory.
 const CONFIG_TEMPLATE: &str = r#"
 [cluster]
 id = "000000000000000000000000000000a7"
@@ -52,15 +53,15 @@ impl Hosts {
         let hosts = Self(TestDirectory::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
             let config_dir = hosts.config_dir(host);
-            fs::create_dir(&config_dir).expect("its directory");
-            let write =
+            fs::create_dir(&config_dir).expect("failed to create the host's directory");
+            let write_file =
                 |name: &str, text: &str| fs::write(config_dir.join(name), text).expect("a file");
-            write(
+            write_file(
                 "cluster.toml",
                 &CONFIG_TEMPLATE.replace("ETC", &config_dir.display().to_string()),
             );
-            write("cluster.key", &"5e".repeat(32));
-            write(
+            write_file("cluster.key", &"5e".repeat(32));
+            write_file(
                 "credentials",
                 "access_key = 'join-root'\nsecret_key = 'join-secret-key'\n",
             );
@@ -80,22 +81,26 @@ impl Hosts {
     }
 
     fn start(&self, host: &str, role: &str) -> ChildGuard {
-        let log = File::create(self.config_dir(host).join(format!("{role}.log"))).expect("its log");
+        let log = File::create(self.config_dir(host).join(format!("{role}.log")))
+            .expect("failed to create the log file");
         let mut command = Command::new(tenfour_binary());
         command
             .args([role, "--host", host, "--config", &self.config_file(host)])
             .stdin(Stdio::null());
         command
-            .stdout(log.try_clone().expect("its log"))
+            .stdout(
+                log.try_clone()
+                    .expect("failed to clone the log file handle"),
+            )
             .stderr(log);
-        ChildGuard(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
     fn wait_until_ready(&self, host: &str, role: &str) {
-        let log = self.config_dir(host).join(format!("{role}.log"));
+        let log_path = self.config_dir(host).join(format!("{role}.log"));
         wait_until(
-            || fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")),
-            &log,
+            || fs::read_to_string(&log_path).is_ok_and(|text| text.contains("tenfour: ready")),
+            &log_path,
         );
     }
 
@@ -131,19 +136,20 @@ impl Hosts {
             .expect("failed to run the command")
     }
 
-    /// Waits until exactly these replicas are voters, as seen with the original configuration of
-    /// the host `store`.
-    fn wait_for_voters(&self, voters: &[u64]) {
-        let file = self.config_dir("store").join("cluster.toml");
-        let condition = || {
+    /// Waits until exactly these replicas are voters. Connects with the unedited configuration file
+    /// of the host `store`.
+    fn wait_for_voters(&self, expected_voters: &[u64]) {
+        let config_path = self.config_dir("store").join("cluster.toml");
+        let check_voters = || {
             block_on(async {
-                let mut section = read_cluster_section(&file).expect("its file");
-                section.add_known_replicas(&file);
-                let status = connect(&section).await.ok()?.status().await.ok()?;
+                let mut cluster_config =
+                    read_cluster_section(&config_path).expect("failed to read cluster.toml");
+                cluster_config.add_known_replicas(&config_path);
+                let status = connect(&cluster_config).await.ok()?.status().await.ok()?;
                 let has_expected_voters = |group| {
                     status
                         .group(MetaGroupId(group))
-                        .is_some_and(|group_status| group_status.voters == voters)
+                        .is_some_and(|group_status| group_status.voters == expected_voters)
                 };
                 Some(
                     has_expected_voters(0)
@@ -153,7 +159,7 @@ impl Hosts {
             })
         };
         wait_until(
-            || condition() == Some(true),
+            || check_voters() == Some(true),
             &self.config_dir("store").join("node.log"),
         );
     }
@@ -161,7 +167,7 @@ impl Hosts {
     /// Waits until the host `store` has saved exactly these replica addresses.
     fn wait_for_cached_replicas(&self, last_octets: &[u32]) {
         let cache_file = self.config_dir("store").join("metadata-replicas");
-        let expected: BTreeSet<String> = last_octets
+        let expected_addresses: BTreeSet<String> = last_octets
             .iter()
             .map(|last_octet| format!("127.78.0.{last_octet}:9101"))
             .collect();
@@ -173,7 +179,7 @@ impl Hosts {
                     .skip(1)
                     .map(str::to_owned)
                     .collect::<BTreeSet<_>>()
-                    == expected
+                    == expected_addresses
             },
             &cache_file,
         );
@@ -181,10 +187,10 @@ impl Hosts {
 }
 
 fn wait_until(condition: impl Fn() -> bool, diagnostic_file: &Path) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
         assert!(
-            started.elapsed() < TIMEOUT,
+            started_at.elapsed() < TIMEOUT,
             "{}",
             fs::read_to_string(diagnostic_file).unwrap_or_default()
         );
@@ -213,10 +219,10 @@ fn output_text(output: &Output) -> String {
 #[test]
 fn all_replicas_are_replaced_without_editing_files() {
     let hosts = Hosts::new();
-    let names = ["meta-1", "meta-2", "meta-3"];
+    let replica_hosts = ["meta-1", "meta-2", "meta-3"];
     let [first_replica, second_replica, third_replica] =
-        names.map(|host| hosts.start(host, "meta"));
-    names
+        replica_hosts.map(|host| hosts.start(host, "meta"));
+    replica_hosts
         .iter()
         .for_each(|host| hosts.wait_until_ready(host, "meta"));
     let mut node = hosts.start("store", "node");
@@ -231,13 +237,13 @@ fn all_replicas_are_replaced_without_editing_files() {
         "join-root",
         "join-secret-key",
     );
-    let (client, object) = (client.expect("a client"), Pattern::new(3, 300_000));
+    let (client, content) = (client.expect("a client"), Pattern::new(3, 300_000));
     block_on(async {
         eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", object).await).await;
+        eventually(async || client.put("object", content).await).await;
     });
 
-    // A host without a valid token receives nothing.
+    // A join without a valid token is rejected, and writes no configuration.
     let revoked_token = run_admin(&["token", "create"], &hosts.config_file("meta-1"));
     run_admin(
         &["token", "revoke", &revoked_token],
@@ -277,7 +283,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         output_text(&gateway_role_output).contains("not for gateway"),
         "{gateway_role_output:?}"
     );
-    let disk = hosts
+    let disk_dir = hosts
         .config_dir("new-node")
         .join("disk-7")
         .display()
@@ -287,7 +293,7 @@ fn all_replicas_are_replaced_without_editing_files() {
         5,
         "127.78.0.1",
         &token,
-        &["--disks", &disk, "--capacity", "256MiB"],
+        &["--disks", &disk_dir, "--capacity", "256MiB"],
     );
     assert!(
         join_output.status.success() && output_text(&join_output).contains("host 5"),
@@ -297,42 +303,45 @@ fn all_replicas_are_replaced_without_editing_files() {
     hosts.wait_until_ready("new-node", "node");
     run_admin(&["node", "add", "5"], &hosts.config_file("new-node"));
 
-    // Each new replica gets a new id, and needs no further command.
-    let mut replicas = Vec::new();
+    // Replace each replica in turn. Each new replica gets a new id, and becomes a voter without any
+    // further command.
+    let mut new_replica_processes = Vec::new();
     let replacements = [
         (first_replica, "meta-1", "127.78.0.2", [2, 3, 6]),
         (second_replica, "meta-2", "127.78.0.3", [3, 6, 7]),
         (third_replica, "3", "127.78.0.6", [6, 7, 8]),
     ];
-    for ((old_replica, lost_host, seed_address, voters), number) in
+    for ((old_replica, lost_host, seed_address, voters), last_octet) in
         replacements.into_iter().zip(6..)
     {
         drop(old_replica);
-        let host = format!("new-meta-{number}");
+        let host = format!("new-meta-{last_octet}");
         let join_output = hosts.join(
             &host,
-            number,
+            last_octet,
             seed_address,
             &token,
             &["--replace", lost_host],
         );
         assert!(join_output.status.success(), "{join_output:?}");
-        replicas.push(hosts.start(&host, "meta"));
+        new_replica_processes.push(hosts.start(&host, "meta"));
         hosts.wait_for_voters(&voters);
         hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));
     }
-    let table = read_table(Path::new(&hosts.config_file("store"))).expect("its file");
+    let store_config =
+        read_table(Path::new(&hosts.config_file("store"))).expect("failed to read cluster.toml");
     assert_eq!(
-        table["host"].as_array().map(Vec::len),
+        store_config["host"].as_array().map(Vec::len),
         Some(2),
-        "the file is unchanged"
+        "the configuration file should be unchanged"
     );
 
-    // No replica is left at the addresses in the original configuration file.
+    // Restart the gateway and the node. They must find the replicas, although none is left at the
+    // addresses in their configuration file.
     for (process, role) in [(&mut gateway, "gateway"), (&mut node, "node")] {
         send_signal(&[process.0.id()], "-TERM");
         assert!(
-            process.0.wait().expect("it should terminate").success(),
+            process.0.wait().expect("the process should exit").success(),
             "{role}"
         );
     }
@@ -341,8 +350,8 @@ fn all_replicas_are_replaced_without_editing_files() {
     let gateway = hosts.start("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     block_on(async {
-        eventually(async || client.get_compare("object", &object).await).await;
-        eventually(async || client.put("after", object).await).await;
+        eventually(async || client.get_compare("object", &content).await).await;
+        eventually(async || client.put("after", content).await).await;
     });
-    drop((gateway, node, new_node, replicas));
+    drop((gateway, node, new_node, new_replica_processes));
 }

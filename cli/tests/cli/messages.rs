@@ -25,19 +25,20 @@ fn run_expecting_failure(arguments: &[&str]) -> String {
 fn io_errors_name_the_path() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let temp_path = |name: &str| temp_dir.path().join(name).display().to_string();
-    let (key_file, file) = (temp_path("cluster.key"), temp_path("a-file"));
-    std::fs::write(&key_file, "5e".repeat(32)).expect("the key");
-    std::fs::write(&file, "").expect("a file");
-    // A path below a regular file fails even for root, who bypasses permissions.
-    let invalid_path = format!("{file}/below");
+    let (key_file, regular_file) = (temp_path("cluster.key"), temp_path("a-file"));
+    std::fs::write(&key_file, "5e".repeat(32)).expect("failed to write the cluster key");
+    std::fs::write(&regular_file, "").expect("a file");
+    // Use a path below a regular file, which even root cannot open. Missing permissions would not
+    // stop root.
+    let invalid_path = format!("{regular_file}/below");
     let write_config = |name: &str, options: &str, key_file: &str| {
-        let config = temp_path(name);
+        let config_path = temp_path(name);
         std::fs::write(
-            &config,
+            &config_path,
             format!("{options}\n{CLUSTER}key_file = '{key_file}'\n"),
         )
-        .expect("a configuration");
-        config
+        .expect("failed to write the configuration file");
+        config_path
     };
     let disk_section = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
     let node_config = write_config(
@@ -90,10 +91,10 @@ fn invalid_address_error_names_its_option() {
     );
 }
 
-/// Runs a failing command with standard error redirected to `log` and `JOURNAL_STREAM` set to
+/// Runs a failing command with standard error redirected to `log_path` and `JOURNAL_STREAM` set to
 /// `journal_stream`. Returns the log.
-fn stderr_with_journal(log: &Path, journal_stream: &str) -> String {
-    let stderr = File::create(log).expect("the log");
+fn stderr_with_journal(log_path: &Path, journal_stream: &str) -> String {
+    let stderr = File::create(log_path).expect("failed to create the log");
     let mut command = Command::new(tenfour_binary());
     command
         .args(["node", "--config", "/no/such/file"])
@@ -105,23 +106,23 @@ fn stderr_with_journal(log: &Path, journal_stream: &str) -> String {
             .expect("failed to run the command")
             .success()
     );
-    std::fs::read_to_string(log).expect("the log")
+    std::fs::read_to_string(log_path).expect("failed to read the log")
 }
 
 #[test]
 fn only_journal_output_has_priority_prefix() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let log = temp_dir.path().join("log");
-    let stat = File::create(&log)
+    let log_path = temp_dir.path().join("log");
+    let stat = File::create(&log_path)
         .and_then(|log| log.metadata())
-        .expect("the log");
-    let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino()));
+        .expect("failed to create the log");
+    let stderr = stderr_with_journal(&log_path, &format!("{}:{}", stat.dev(), stat.ino()));
     assert!(
         stderr.starts_with("<3>tenfour: failed to read /no/such/file"),
         "{stderr}"
     );
     // Simulate a child process that inherits the variable but has a different standard error.
-    let stderr = stderr_with_journal(&log, &format!("{}:{}", stat.dev(), stat.ino() + 1));
+    let stderr = stderr_with_journal(&log_path, &format!("{}:{}", stat.dev(), stat.ino() + 1));
     assert!(
         stderr.starts_with("tenfour: failed to read /no/such/file"),
         "{stderr}"
@@ -129,7 +130,7 @@ fn only_journal_output_has_priority_prefix() {
 }
 
 #[test]
-fn broken_pipe_gives_conventional_exit_status() {
+fn broken_pipe_exits_quietly_with_sigpipe_status() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     let arguments = [
         "bench",
@@ -141,7 +142,7 @@ fn broken_pipe_gives_conventional_exit_status() {
         "--milliseconds",
         "1",
     ];
-    let (mut stderr, stderr_writer) = std::io::pipe().expect("a pipe");
+    let (mut stderr_reader, stderr_writer) = std::io::pipe().expect("a pipe");
     let mut command = Command::new(tenfour_binary());
     command
         .args(arguments)
@@ -152,7 +153,9 @@ fn broken_pipe_gives_conventional_exit_status() {
     let status = command.status().expect("failed to run the command");
     drop(command);
     let mut text = String::new();
-    stderr.read_to_string(&mut text).expect("its errors");
+    stderr_reader
+        .read_to_string(&mut text)
+        .expect("failed to read standard error");
     // Standard error may still contain progress output.
     let is_quiet = !text.contains("panicked") && !text.contains("Broken pipe");
     assert!(
@@ -164,19 +167,25 @@ fn broken_pipe_gives_conventional_exit_status() {
 #[test]
 fn doctor_fails_on_fatal_findings() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    let (host_root, config) = (
+    let (host_root, config_path) = (
         temp_dir.path().join("host"),
         temp_dir.path().join("node.toml"),
     );
-    std::fs::create_dir_all(host_root.join("etc")).expect("the mock host's root directory");
-    let mounts = host_root.join("proc/self/mountinfo");
-    std::fs::create_dir_all(mounts.parent().expect("its directory")).expect("a directory");
-    std::fs::write(mounts, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");
+    std::fs::create_dir_all(host_root.join("etc"))
+        .expect("failed to create the mock host's root directory");
+    let mountinfo_path = host_root.join("proc/self/mountinfo");
+    std::fs::create_dir_all(
+        mountinfo_path
+            .parent()
+            .expect("the path should have a parent"),
+    )
+    .expect("failed to create the mock /proc directory");
+    std::fs::write(mountinfo_path, "28 1 254:0 / / rw - ext4 /dev/vda rw\n").expect("mounts");
     let disk_section = "[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'";
     let text = format!(
         "id = 1\nlisten = ['127.0.0.1:9201']\n{disk_section}\n{CLUSTER}key_file = 'none'\n"
     );
-    std::fs::write(&config, text).expect("a configuration");
+    std::fs::write(&config_path, text).expect("failed to write the configuration file");
     let run_doctor = |extra_args: &[&str]| {
         let mut command = Command::new(tenfour_binary());
         command
@@ -184,7 +193,7 @@ fn doctor_fails_on_fatal_findings() {
             .arg("--root")
             .arg(&host_root)
             .arg("--config")
-            .arg(&config)
+            .arg(&config_path)
             .args(extra_args);
         let output = command
             .stdin(Stdio::null())
@@ -200,13 +209,13 @@ fn doctor_fails_on_fatal_findings() {
     assert_eq!(
         run_doctor(&["--strict"]).0,
         Some(1),
-        "there are warnings: {stdout}"
+        "--strict should fail on warnings: {stdout}"
     );
     std::fs::write(
         host_root.join("etc/fstab"),
         "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n",
     )
-    .expect("a table");
+    .expect("failed to write fstab");
     let (exit_code, stdout) = run_doctor(&["--fix"]);
     assert_eq!(exit_code, Some(1), "{stdout}");
     assert!(

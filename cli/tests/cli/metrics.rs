@@ -21,9 +21,12 @@ use tenfour_daemon::log::LogFormat;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{description}");
+        assert!(
+            started_at.elapsed() < TIMEOUT,
+            "timed out waiting until {description}"
+        );
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -60,14 +63,14 @@ fn slow_disk_is_reported_within_a_minute() {
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
     let client = cluster.client(0, "slow");
     block_on(client.create_bucket()).expect("bucket");
-    let mut strace = Command::new("strace");
-    strace.args(["-f", "-q", "-o", "/dev/null", "-e", "trace=fdatasync"]);
-    strace.args(["-e", "inject=fdatasync:delay_exit=300000"]);
-    strace
+    let mut strace_command = Command::new("strace");
+    strace_command.args(["-f", "-q", "-o", "/dev/null", "-e", "trace=fdatasync"]);
+    strace_command.args(["-e", "inject=fdatasync:delay_exit=300000"]);
+    strace_command
         .args(["-p", &cluster.node_pids(&[7])[0].to_string()])
         .stderr(Stdio::null());
-    let strace = ChildGuard(strace.spawn().expect("strace"));
-    let started = Instant::now();
+    let strace = ChildGuard(strace_command.spawn().expect("strace"));
+    let started_at = Instant::now();
     let (stop_tx, stop_rx) = mpsc::channel::<()>();
     let load_thread = std::thread::spawn(move || {
         for number in 0.. {
@@ -94,7 +97,7 @@ fn slow_disk_is_reported_within_a_minute() {
             }));
             break;
         }
-        assert!(started.elapsed() < TIMEOUT, "{rates}");
+        assert!(started_at.elapsed() < TIMEOUT, "{rates}");
     }
     let top_output =
         String::from_utf8(run_tenfour(&cluster, &["top", "--once"]).stdout).expect("text");
@@ -104,30 +107,35 @@ fn slow_disk_is_reported_within_a_minute() {
         "{top_output}"
     );
     stop_tx.send(()).expect("failed to stop the load thread");
-    load_thread.join().expect("the load");
+    load_thread.join().expect("the load thread panicked");
     send_signal(&[strace.0.id()], "-INT");
 }
 
 /// Starts a mock trace collector. Returns its URL, and a channel with the body of each POST.
 fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", listener.local_addr().expect("its address"));
-    let (sender, bodies) = mpsc::channel();
+    let url = format!(
+        "http://{}",
+        listener
+            .local_addr()
+            .expect("failed to get the listener's address")
+    );
+    let (sender, body_receiver) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = BufReader::new(stream.expect("a connection"));
-            let mut length = 0;
+            let mut content_length = 0;
             loop {
                 let mut line = String::new();
                 stream.read_line(&mut line).expect("a header");
                 if let Some(value) = line.to_ascii_lowercase().strip_prefix("content-length: ") {
-                    length = value.trim().parse().expect("a number");
+                    content_length = value.trim().parse().expect("a number");
                 }
                 if line.trim().is_empty() {
                     break;
                 }
             }
-            let mut body = vec![0; length];
+            let mut body = vec![0; content_length];
             stream.read_exact(&mut body).expect("a body");
             let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
             stream
@@ -139,19 +147,20 @@ fn start_mock_collector() -> (String, mpsc::Receiver<String>) {
             }
         }
     });
-    (url, bodies)
+    (url, body_receiver)
 }
 
 /// Returns the metrics that the dashboards and alerts query.
 fn referenced_metrics() -> BTreeSet<String> {
     let deploy_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let dashboards = std::fs::read_dir(deploy_dir.join("grafana"))
-        .expect("dashboards")
+        .expect("failed to list the dashboards")
         .flatten()
         .map(|entry| entry.path());
     let mut metrics = BTreeSet::new();
     for path in dashboards.chain([deploy_dir.join("prometheus/tenfour.rules.yml")]) {
-        let text = std::fs::read_to_string(&path).expect("a file");
+        let text =
+            std::fs::read_to_string(&path).expect("failed to read a dashboard or rules file");
         let expressions: String = match path
             .extension()
             .is_some_and(|extension| extension == "json")
@@ -180,14 +189,14 @@ fn referenced_metrics() -> BTreeSet<String> {
 }
 
 #[test]
-fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
+fn gateway_exports_dashboard_metrics_traces_and_json_logs() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    let (endpoint, traces) = start_mock_collector();
+    let (endpoint, trace_receiver) = start_mock_collector();
     let mut gateway_config: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
-        .expect("a gateway configuration file");
+        .expect("failed to read the gateway's configuration file");
     let first_port = first_free_port(2);
-    let (listen, metrics_listen) = (
+    let (s3_address, metrics_listen_address) = (
         ([127, 0, 0, 1], first_port),
         ([127, 0, 0, 1], first_port + 1),
     );
@@ -195,19 +204,24 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         gateway_config.name,
         gateway_config.counters,
         gateway_config.listen,
-    ) = (Some("another".to_owned()), None, listen.into());
+    ) = (Some("another".to_owned()), None, s3_address.into());
     (
         gateway_config.metrics,
         gateway_config.metrics_buckets,
         gateway_config.log_format,
-    ) = (Some(metrics_listen.into()), 10, Some(LogFormat::Json));
+    ) = (
+        Some(metrics_listen_address.into()),
+        10,
+        Some(LogFormat::Json),
+    );
     gateway_config.tracing = Some(TracingSection {
         endpoint,
         sample: 1.0,
     });
     let [config_path, log_path] =
         ["another.toml", "another.log"].map(|name| temp_dir.path().join(name));
-    config::write_private(&config_path, &gateway_config).expect("its file");
+    config::write_private(&config_path, &gateway_config)
+        .expect("failed to write the gateway's configuration");
     let mut command = Command::new(tenfour_binary());
     command
         .arg("gateway")
@@ -215,8 +229,8 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         .arg(&config_path)
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    command.stderr(std::fs::File::create(&log_path).expect("its log"));
-    let extra_gateway = ChildGuard(command.spawn().expect("failed to start"));
+    command.stderr(std::fs::File::create(&log_path).expect("failed to create the gateway's log"));
+    let extra_gateway = ChildGuard(command.spawn().expect("failed to start the gateway"));
     let metrics_address = format!("127.0.0.1:{}", first_port + 1);
     wait_until("the gateway serves metrics", || {
         std::net::TcpStream::connect(&metrics_address).is_ok()
@@ -245,22 +259,23 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     });
 
     // One PUT stores 14 shards, and each span names its disk.
-    let mut disks = BTreeSet::new();
-    while disks.len() < 14 {
+    let mut disk_ids = BTreeSet::new();
+    while disk_ids.len() < 14 {
         let trace_batch: Value =
-            serde_json::from_str(&traces.recv_timeout(TIMEOUT).expect("traces")).expect("JSON");
+            serde_json::from_str(&trace_receiver.recv_timeout(TIMEOUT).expect("traces"))
+                .expect("JSON");
         let spans = trace_batch["resourceSpans"][0]["scopeSpans"][0]["spans"]
             .as_array()
             .expect("spans")
             .clone();
         for span in spans.iter().filter(|span| span["name"] == "store shard") {
             let attributes = span["attributes"].as_array().expect("attributes");
-            let disk = attributes
+            let disk_attribute = attributes
                 .iter()
                 .find(|attribute| attribute["key"] == "tenfour.disk")
-                .expect("its disk");
-            disks.insert(
-                disk["value"]["intValue"]
+                .expect("the span should name its disk");
+            disk_ids.insert(
+                disk_attribute["value"]["intValue"]
                     .as_str()
                     .expect("a number")
                     .to_owned(),
@@ -268,16 +283,21 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         }
     }
 
-    let mut exporter = Command::new(tenfour_binary());
-    exporter
+    let mut exporter_command = Command::new(tenfour_binary());
+    exporter_command
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&cluster.dir)
         .stdout(Stdio::piped());
-    let mut exporter = ChildGuard(exporter.spawn().expect("failed to start"));
+    let mut exporter = ChildGuard(
+        exporter_command
+            .spawn()
+            .expect("failed to start the exporter"),
+    );
     let mut stdout_lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let first_line = stdout_lines.next().expect("a line").expect("text");
     let exporter_address = first_line.split('/').nth(2).expect("an address").to_owned();
-    // This metric exists only if an event target is configured.
+    // Ignore `tenfour_event_target_failing`, which is exported only if an event target is
+    // configured.
     let mut missing_metrics = referenced_metrics();
     assert!(missing_metrics.remove("tenfour_event_target_failing"));
     wait_until("all metrics are exported", || {
@@ -291,7 +311,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
             .filter_map(|line| line.split(['{', ' ']).next())
             .collect();
         missing_metrics.retain(|metric| !exported_metrics.contains(metric.as_str()));
-        eprintln!("missing: {missing_metrics:?}");
+        eprintln!("metrics not yet exported: {missing_metrics:?}");
         missing_metrics.is_empty()
     });
     let page = http_get(&metrics_address, "/metrics");
@@ -316,7 +336,7 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
 
     // The log is JSON, and the log level is reloaded on SIGHUP.
     let read_log_lines = || {
-        let text = std::fs::read_to_string(&log_path).expect("its log");
+        let text = std::fs::read_to_string(&log_path).expect("failed to read the gateway's log");
         text.lines()
             .map(|line| serde_json::from_str::<Value>(line).expect("JSON"))
             .collect::<Vec<_>>()
@@ -324,7 +344,8 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     let has_debug_lines = || read_log_lines().iter().any(|line| line["level"] == "DEBUG");
     assert!(!read_log_lines().is_empty() && !has_debug_lines());
     gateway_config.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
-    config::write_private(&config_path, &gateway_config).expect("its file");
+    config::write_private(&config_path, &gateway_config)
+        .expect("failed to write the gateway's configuration");
     send_signal(&[extra_gateway.0.id()], "-HUP");
     wait_until("the gateway logs requests", || {
         block_on(client.get_bytes("large", Some((0, 1)))).expect("get");
@@ -332,12 +353,12 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
     });
 
     // The support bundle has the expected files, and no secret key.
-    let archive = temp_dir.path().join("support.tar.gz");
+    let archive_path = temp_dir.path().join("support.tar.gz");
     let output = run_tenfour(
         &cluster,
-        &["support", "--output", archive.to_str().expect("text")],
+        &["support", "--output", archive_path.to_str().expect("text")],
     );
-    let contents = String::from_utf8(output.stderr).expect("text");
+    let file_listing = String::from_utf8(output.stderr).expect("text");
     for member in [
         "status.json",
         "metrics.txt",
@@ -345,14 +366,14 @@ fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
         "configuration/gateway-1.toml",
         "logs/node-07.log",
     ] {
-        assert!(contents.contains(member), "{contents}");
+        assert!(file_listing.contains(member), "{file_listing}");
     }
-    let archive_contents = Command::new("tar")
+    let tar_output = Command::new("tar")
         .arg("-xzOf")
-        .arg(&archive)
+        .arg(&archive_path)
         .output()
         .expect("tar");
-    let archive_contents = String::from_utf8_lossy(&archive_contents.stdout);
+    let archive_contents = String::from_utf8_lossy(&tar_output.stdout);
     assert!(
         archive_contents.contains("nodes_that_may_be_lost")
             && !archive_contents.contains(&credentials.secret_key)

@@ -22,7 +22,8 @@ fn run_tenfour(arguments: &[&str]) -> Output {
 }
 
 fn start_process(dir: &Path, host: &str, role: &str) -> ChildGuard {
-    let log = File::create(dir.join(format!("{host}-{role}.log"))).expect("its log");
+    let log = File::create(dir.join(format!("{host}-{role}.log")))
+        .expect("failed to create the log file");
     let mut command = Command::new(tenfour_binary());
     command
         .arg(role)
@@ -33,21 +34,24 @@ fn start_process(dir: &Path, host: &str, role: &str) -> ChildGuard {
         .env("TENFOUR__GATEWAY__DRAIN", "0")
         .stdin(Stdio::null());
     command
-        .stdout(log.try_clone().expect("its log"))
+        .stdout(
+            log.try_clone()
+                .expect("failed to clone the log file handle"),
+        )
         .stderr(log);
-    ChildGuard(command.spawn().expect("failed to start"))
+    ChildGuard(command.spawn().expect("failed to start the process"))
 }
 
 fn wait_until_ready(dir: &Path, host: &str, role: &str) {
-    let (log, started) = (dir.join(format!("{host}-{role}.log")), Instant::now());
-    while !std::fs::read_to_string(&log)
+    let (log_path, started_at) = (dir.join(format!("{host}-{role}.log")), Instant::now());
+    while !std::fs::read_to_string(&log_path)
         .unwrap_or_default()
         .contains("tenfour: ready")
     {
         assert!(
-            started.elapsed() < TIMEOUT,
+            started_at.elapsed() < TIMEOUT,
             "{}",
-            std::fs::read_to_string(&log).unwrap_or_default()
+            std::fs::read_to_string(&log_path).unwrap_or_default()
         );
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -58,12 +62,12 @@ fn three_hosts_run_from_one_config_file() {
     let temp_dir = TestDirectory::new();
     let dir = temp_dir.path().join("etc");
     let dir_text = dir.display().to_string();
-    let disks = format!("{}/disk-{{1...2}}", temp_dir.path().display());
+    let disk_pattern = format!("{}/disk-{{1...2}}", temp_dir.path().display());
     let host_args = [
         "--hosts",
         "storage-{1...3}",
         "--disks",
-        &disks,
+        &disk_pattern,
         "--capacity",
         "256MiB",
         "--gateways",
@@ -73,8 +77,8 @@ fn three_hosts_run_from_one_config_file() {
     assert!(config_new_output.status.success(), "{config_new_output:?}");
 
     // The three hosts share this machine, so give each its own address and directories.
-    let file = dir.join("cluster.toml");
-    let mut text = std::fs::read_to_string(&file).expect("the file");
+    let config_path = dir.join("cluster.toml");
+    let mut text = std::fs::read_to_string(&config_path).expect("failed to read cluster.toml");
     text = text
         .replace("/etc/tenfour", &dir_text)
         .replace("/run/tenfour", &dir_text)
@@ -87,7 +91,7 @@ fn three_hosts_run_from_one_config_file() {
         text = text.replace(&name_line, &name_and_address_lines);
         let (text_before, text_after) = text
             .split_once(&name_and_address_lines)
-            .expect("its section");
+            .expect("cluster.toml should have a section for the host");
         let text_after = text_after.replacen(
             "meta = true",
             &format!("meta = {{ folder = \"{host_dir}/meta\" }}"),
@@ -102,9 +106,9 @@ fn three_hosts_run_from_one_config_file() {
             text_after.replacen("node = true", &node_line, 1)
         );
     }
-    std::fs::write(&file, text).expect("the file");
-    let config = file.display().to_string();
-    let check_output = run_tenfour(&["config", "check", &config]);
+    std::fs::write(&config_path, text).expect("failed to write cluster.toml");
+    let config_path_arg = config_path.display().to_string();
+    let check_output = run_tenfour(&["config", "check", &config_path_arg]);
     let stdout = String::from_utf8_lossy(&check_output.stdout);
     assert!(
         check_output.status.success()
@@ -113,21 +117,27 @@ fn three_hosts_run_from_one_config_file() {
         "{check_output:?}"
     );
 
-    let names = ["storage-1", "storage-2", "storage-3"];
+    let host_names = ["storage-1", "storage-2", "storage-3"];
     let mut processes: Vec<ChildGuard> = Vec::new();
     for role in ["meta", "node"] {
-        processes.extend(names.map(|host| start_process(&dir, host, role)));
-        names
+        processes.extend(host_names.map(|host| start_process(&dir, host, role)));
+        host_names
             .iter()
             .for_each(|host| wait_until_ready(&dir, host, role));
     }
-    let lay_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config]);
+    let lay_groups_output = run_tenfour(&["admin", "lay-groups", "--config", &config_path_arg]);
     assert!(lay_groups_output.status.success(), "{lay_groups_output:?}");
     for output in [&config_new_output, &check_output, &lay_groups_output] {
         let warning = String::from_utf8_lossy(&output.stderr);
         assert!(!warning.contains(HOST_LOSS_WARNING), "{output:?}");
     }
-    let wrong_host_output = run_tenfour(&["gateway", "--config", &config, "--host", "storage-1"]);
+    let wrong_host_output = run_tenfour(&[
+        "gateway",
+        "--config",
+        &config_path_arg,
+        "--host",
+        "storage-1",
+    ]);
     assert_eq!(
         wrong_host_output.status.code(),
         Some(77),
@@ -136,7 +146,8 @@ fn three_hosts_run_from_one_config_file() {
     processes.insert(0, start_process(&dir, "storage-3", "gateway"));
     wait_until_ready(&dir, "storage-3", "gateway");
 
-    let credentials: Credentials = config::read(&dir.join("credentials")).expect("root's keys");
+    let credentials: Credentials =
+        config::read(&dir.join("credentials")).expect("failed to read root's credentials file");
     let endpoint = "http://127.77.0.3:9000";
     let client = S3::new(
         endpoint,
@@ -146,11 +157,11 @@ fn three_hosts_run_from_one_config_file() {
         &credentials.secret_key,
     )
     .expect("a client");
-    let object = Pattern::new(7, 300_000);
+    let content = Pattern::new(7, 300_000);
     block_on(async {
         eventually(async || client.create_bucket().await).await;
-        eventually(async || client.put("object", object).await).await;
-        eventually(async || client.get_compare("object", &object).await).await;
+        eventually(async || client.put("object", content).await).await;
+        eventually(async || client.get_compare("object", &content).await).await;
     });
     for mut process in processes {
         send_signal(&[process.0.id()], "-TERM");
@@ -167,7 +178,7 @@ fn three_hosts_run_from_one_config_file() {
 #[test]
 fn config_new_warns_about_insufficient_fault_tolerance() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
-    for (host_count, replicas, expected_warnings) in [
+    for (host_count, replica_count, expected_warnings) in [
         (4, "3", [false, false]),
         (4, "1", [false, true]),
         (2, "2", [false, true]),
@@ -175,7 +186,7 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
     ] {
         let dir = temp_dir
             .path()
-            .join(format!("{host_count}-{replicas}"))
+            .join(format!("{host_count}-{replica_count}"))
             .display()
             .to_string();
         let hosts = format!("storage-{{1...{host_count}}}");
@@ -183,7 +194,7 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
             "--hosts",
             &hosts,
             "--replicas",
-            replicas,
+            replica_count,
             "--disks",
             "/mnt/disk-1",
             "--capacity",
@@ -191,14 +202,14 @@ fn config_new_warns_about_insufficient_fault_tolerance() {
         ];
         let output = run_tenfour(&[&["config", "new", &dir][..], &options].concat());
         assert!(output.status.success(), "{output:?}");
-        let text = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(
             [
-                text.contains(HOST_LOSS_WARNING),
-                text.contains("the metadata does not survive")
+                stderr.contains(HOST_LOSS_WARNING),
+                stderr.contains("the metadata does not survive")
             ],
             expected_warnings,
-            "{text}"
+            "{stderr}"
         );
     }
 }

@@ -39,20 +39,23 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> Output {
 
 fn output_text(output: &Output) -> String {
     [&output.stdout, &output.stderr]
-        .map(|text| String::from_utf8_lossy(text))
+        .map(|bytes| String::from_utf8_lossy(bytes))
         .concat()
 }
 
-/// Returns the leases that hold back garbage collection, with their gateways' names.
+/// Returns the cluster's gateway leases, each with its gateway's name. The tests check these
+/// because a stale lease would block garbage collection.
 fn leases(cluster: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         match metadata
             .cluster_query(ClusterQuery::Status)
             .await
-            .expect("a response")
+            .expect("the metadata service should respond")
         {
             ClusterResponse::Status(status) => status
                 .gateways()
@@ -73,58 +76,65 @@ fn http_get(port: u16, path: &str) -> std::io::Result<String> {
 }
 
 fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TIMEOUT, "{description}");
+        assert!(
+            started_at.elapsed() < TIMEOUT,
+            "timed out waiting until {description}"
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 /// Starts an extra gateway alongside the test cluster's gateways, with its own configuration file.
-struct ExtraGateway<'a> {
+struct ExtraGatewayLauncher<'a> {
     cluster: &'a TestCluster,
     test_dir: &'a TestDirectory,
 }
 
-impl ExtraGateway<'_> {
+impl ExtraGatewayLauncher<'_> {
     fn start(&self, configure: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
         let mut gateway_config: GatewayFile =
             config::read(&self.cluster.dir.join("gateway-1/config.toml"))
-                .expect("a gateway configuration file");
+                .expect("failed to read the gateway's configuration file");
         (gateway_config.name, gateway_config.counters) = (Some("another".to_owned()), None);
         configure(&mut gateway_config);
-        let [path, log] =
+        let [config_path, log_path] =
             ["another.toml", "another.log"].map(|name| self.test_dir.path().join(name));
-        config::write_private(&path, &gateway_config).expect("its file");
+        config::write_private(&config_path, &gateway_config)
+            .expect("failed to write the gateway's configuration");
         let mut command = Command::new(tenfour_binary());
         command
             .arg("gateway")
             .arg("--config")
-            .arg(path)
+            .arg(config_path)
             .stdin(Stdio::null())
             .stdout(Stdio::null());
-        let stderr = std::fs::File::create(&log).expect("its log");
+        let stderr = std::fs::File::create(&log_path).expect("failed to create the gateway's log");
         (
-            command.stderr(stderr).spawn().expect("failed to start"),
-            log,
+            command
+                .stderr(stderr)
+                .spawn()
+                .expect("failed to start the gateway"),
+            log_path,
         )
     }
 
     /// Starts a gateway that must fail, and returns its log.
     fn start_expecting_failure(&self, configure: impl FnOnce(&mut GatewayFile)) -> String {
-        let (mut child, log) = self.start(configure);
+        let (mut child, log_path) = self.start(configure);
         assert!(
             !child
                 .wait()
                 .expect("the gateway should terminate")
                 .success()
         );
-        std::fs::read_to_string(log).expect("its log")
+        std::fs::read_to_string(log_path).expect("failed to read the gateway's log")
     }
 }
 
 #[test]
-fn console_listens_as_configured_and_s3_is_independent() {
+fn console_uses_its_own_port_and_s3_works_if_that_port_is_taken() {
     let test_dir = TestDirectory::new();
     let base_port = first_free_port(2);
     let cluster = TestCluster::start(
@@ -143,8 +153,8 @@ fn console_listens_as_configured_and_s3_is_independent() {
     wait_until("the console is served", || {
         is_served(base_port, "/-/console/")
     });
-    let status = run_tenfour(&cluster, &["status", "--json"]).stdout;
-    let status: serde_json::Value = serde_json::from_slice(&status).expect("JSON");
+    let status_json = run_tenfour(&cluster, &["status", "--json"]).stdout;
+    let status: serde_json::Value = serde_json::from_slice(&status_json).expect("JSON");
     assert!(
         status["health"]["sentence"]
             .as_str()
@@ -153,17 +163,17 @@ fn console_listens_as_configured_and_s3_is_independent() {
     );
 
     // The extra gateway is configured with the same console port, which is in use.
-    let extra_gateway = ExtraGateway {
+    let launcher = ExtraGatewayLauncher {
         cluster: &cluster,
         test_dir: &test_dir,
     };
-    let (child, log) =
-        extra_gateway.start(|file| file.listen = ([127, 0, 0, 1], base_port + 1).into());
+    let (child, log_path) = launcher
+        .start(|gateway_config| gateway_config.listen = ([127, 0, 0, 1], base_port + 1).into());
     let child = ChildGuard(child);
-    wait_until("it serves without a console", || {
+    wait_until("the extra gateway is ready without a console", || {
         is_served(base_port + 1, "/-/ready")
     });
-    let read_log = || std::fs::read_to_string(&log).expect("its log");
+    let read_log = || std::fs::read_to_string(&log_path).expect("failed to read the gateway's log");
     wait_until("the gateway logs the console failure", || {
         read_log().contains("failed to serve the console")
     });
@@ -176,35 +186,39 @@ fn gateways_drain_gracefully_and_release_leases() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let gateway_names = || leases(&cluster).into_values().collect::<Vec<_>>();
-    let (initial_leases, extra_gateway) = (
+    let (initial_leases, launcher) = (
         leases(&cluster),
-        ExtraGateway {
+        ExtraGatewayLauncher {
             cluster: &cluster,
             test_dir: &test_dir,
         },
     );
 
     // A gateway with the same name and port fails to bind, without disturbing the running one.
-    let log =
-        extra_gateway.start_expecting_failure(|file| file.name = Some("gateway-1".to_owned()));
+    let log = launcher.start_expecting_failure(|gateway_config| {
+        gateway_config.name = Some("gateway-1".to_owned());
+    });
     assert!(log.contains("Another process is using the port"), "{log}");
     assert_eq!(leases(&cluster), initial_leases);
-    // This gateway fails only after it has taken its lease.
+    // The next gateway finds its RDMA port in use. It fails only after it has taken a lease, and
+    // must release that lease.
     let blocking_listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = first_free_port(1);
-    let log = extra_gateway.start_expecting_failure(|file| {
-        file.listen = ([127, 0, 0, 1], port).into();
-        file.rdma_listen = vec![format!(
+    let log = launcher.start_expecting_failure(|gateway_config| {
+        gateway_config.listen = ([127, 0, 0, 1], port).into();
+        gateway_config.rdma_listen = vec![format!(
             "tcp:{}",
-            blocking_listener.local_addr().expect("its address")
+            blocking_listener
+                .local_addr()
+                .expect("failed to get the listener's address")
         )];
     });
     assert!(log.contains("is in use"), "{log}");
     assert_eq!(gateway_names(), ["gateway-1"]);
 
-    let (child, _) = extra_gateway.start(|file| {
-        file.listen = ([127, 0, 0, 1], port).into();
-        file.drain = Period(Duration::from_secs(3600));
+    let (child, _) = launcher.start(|gateway_config| {
+        gateway_config.listen = ([127, 0, 0, 1], port).into();
+        gateway_config.drain = Period(Duration::from_secs(3600));
     });
     let mut child = ChildGuard(child);
     let has_status = |status: &str, path: &str| {
@@ -256,16 +270,23 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
         }
         let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
             .await
-            .expect("metadata");
+            .expect("failed to connect to the metadata service");
         let run_command = async |command| {
             metadata
                 .cluster_command(command)
                 .await
-                .expect("a response")
-                .expect("the command succeeds");
+                .expect("the metadata service should respond")
+                .expect("the command should succeed");
         };
-        let config = metadata.refresh_config().await.expect("buckets");
-        let bucket = config.buckets.values().next().expect("expected one entry");
+        let config = metadata
+            .refresh_config()
+            .await
+            .expect("failed to fetch the bucket list");
+        let bucket = config
+            .buckets
+            .values()
+            .next()
+            .expect("the cluster should have one bucket");
         let expiration = Some(Expiration {
             days: Some(1),
             ..Expiration::default()
@@ -276,7 +297,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             expiration,
             ..Rule::default()
         }];
-        let text = Some(
+        let lifecycle_document = Some(
             Lifecycle {
                 rules,
                 transition_minimum: None,
@@ -285,14 +306,14 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
         );
         let change = BucketChange::Document {
             name: DOCUMENT_NAME.to_owned(),
-            text,
+            text: lifecycle_document,
         };
         run_command(ClusterCommand::ChangeBucket {
             bucket: bucket.id,
             change,
         })
         .await;
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !client
             .list("", None, None)
             .await
@@ -300,7 +321,7 @@ fn short_lifecycle_day_expires_objects_in_seconds() {
             .objects
             .is_empty()
         {
-            assert!(started.elapsed() < TIMEOUT, "the objects did not expire");
+            assert!(started_at.elapsed() < TIMEOUT, "the objects did not expire");
             run_command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -332,36 +353,39 @@ fn command_errors_suggest_a_fix() {
         add_user(&["alice", "--access-key", "ALICE-2"])
             .status
             .success(),
-        "an explicit access key allows a duplicate name"
+        "a duplicate user name should be accepted with an explicit access key"
     );
 
-    let admin_bucket = |arguments: &[&str]| {
+    let run_admin_bucket = |arguments: &[&str]| {
         let output = run_tenfour(&cluster, &[&["admin", "bucket"], arguments].concat());
         (output.status.success(), output_text(&output))
     };
     assert!(
-        admin_bucket(&["create", "photos"]).0
-            && admin_bucket(&["create", "hers", "--owner", "ALICE-2"]).0
+        run_admin_bucket(&["create", "photos"]).0
+            && run_admin_bucket(&["create", "hers", "--owner", "ALICE-2"]).0
     );
-    let (created, text) = admin_bucket(&["create", "photos"]);
+    let (created, text) = run_admin_bucket(&["create", "photos"]);
     assert!(
         !created && text.contains("bucket photos already exists; it is owned by root"),
         "{text}"
     );
-    let (created, text) = admin_bucket(&["create", "other", "--owner", "nobody"]);
+    let (created, text) = run_admin_bucket(&["create", "other", "--owner", "nobody"]);
     assert!(!created && text.contains("admin user list"), "{text}");
     block_on(cluster.client(0, "photos").put("k", Pattern::new(1, 1)))
-        .expect("the client should connect");
-    let (succeeded, text) = admin_bucket(&["remove", "photos"]);
+        .expect("failed to store an object in the new bucket");
+    let (succeeded, text) = run_admin_bucket(&["remove", "photos"]);
     assert!(!succeeded && text.contains("BucketNotEmpty"), "{text}");
-    block_on(cluster.client(0, "photos").delete("k")).expect("deleted");
-    let (_, list_output) = admin_bucket(&["list"]);
+    block_on(cluster.client(0, "photos").delete("k")).expect("failed to delete the object");
+    let (_, list_output) = run_admin_bucket(&["list"]);
     let owners: Vec<_> = list_output
         .lines()
         .filter_map(|line| line.split_whitespace().nth(1))
         .collect();
     assert_eq!(owners, ["owner", "alice", "root"], "{list_output}");
-    assert!(admin_bucket(&["remove", "photos"]).0 && !admin_bucket(&["list"]).1.contains("photos"));
+    assert!(
+        run_admin_bucket(&["remove", "photos"]).0
+            && !run_admin_bucket(&["list"]).1.contains("photos")
+    );
 
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
@@ -415,11 +439,12 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let master_key_path = cluster.dir.join("master.key");
-    let master_key = std::fs::read_to_string(&master_key_path).expect("the master key");
+    let master_key =
+        std::fs::read_to_string(&master_key_path).expect("failed to read the master key");
     assert_eq!(
         master_key_path
             .metadata()
-            .expect("a file")
+            .expect("the master key file should exist")
             .permissions()
             .mode()
             & 0o777,
@@ -427,28 +452,31 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
     let gateway_pid = cluster.pids("gateway")[0];
     let coredump_filter = std::fs::read_to_string(format!("/proc/{gateway_pid}/coredump_filter"))
-        .expect("its filter");
+        .expect("failed to read the gateway's coredump_filter");
     assert_eq!(coredump_filter.trim(), "00000010", "no memory is dumped");
 
     let run_kms = |arguments: &[&str]| {
         let output = run_tenfour(&cluster, &[&["admin", "kms"], arguments].concat());
         (output.status.success(), output_text(&output))
     };
-    let run_ok = |arguments: &[&str]| {
+    let run_kms_expecting_success = |arguments: &[&str]| {
         let (succeeded, text) = run_kms(arguments);
         assert!(succeeded, "{arguments:?}: {text}");
         text
     };
-    let assert_rejected = |arguments: &[&str], reason: &str| {
+    let assert_rejected = |arguments: &[&str], expected_error: &str| {
         let (succeeded, text) = run_kms(arguments);
-        assert!(!succeeded && text.contains(reason), "{arguments:?}: {text}");
+        assert!(
+            !succeeded && text.contains(expected_error),
+            "{arguments:?}: {text}"
+        );
     };
-    assert!(run_ok(&["list"]).contains("no keys yet"));
-    run_ok(&["create", "orders", "--description", "of the shop"]);
+    assert!(run_kms_expecting_success(&["list"]).contains("no keys yet"));
+    run_kms_expecting_success(&["create", "orders", "--description", "of the shop"]);
     assert_rejected(&["create", "orders"], "the key orders already exists");
     assert_rejected(&["create", "a/b"], "invalid key id");
     assert_rejected(&["rotate", "none"], "the key none does not exist");
-    let shop = cluster.client(0, "shop");
+    let shop_client = cluster.client(0, "shop");
     let kms_headers = [
         (SSE_HEADER, "aws:kms"),
         (
@@ -457,24 +485,35 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         ),
     ];
     block_on(async {
-        shop.create_bucket().await.expect("a bucket");
-        shop.put("plain", Pattern::new(1, 9)).await.expect("stored");
-        shop.ask("PUT", Some("june"), &[], &kms_headers, "secret".to_owned())
+        shop_client.create_bucket().await.expect("a bucket");
+        shop_client
+            .put("plain", Pattern::new(1, 9))
             .await
-            .expect("stored");
-        let rule = format!(
+            .expect("failed to store the unencrypted object");
+        shop_client
+            .ask("PUT", Some("june"), &[], &kms_headers, "secret".to_owned())
+            .await
+            .expect("failed to store the encrypted object");
+        let default_encryption_xml = format!(
             "<SSEAlgorithm>aws:kms</SSEAlgorithm><KMSMasterKeyID>{}</KMSMasterKeyID>",
             kms_headers[1].1
         );
-        let rule = format!(
-            "<Rule><ApplyServerSideEncryptionByDefault>{rule}</ApplyServerSideEncryptionByDefault></Rule>"
+        let rule_xml = format!(
+            "<Rule><ApplyServerSideEncryptionByDefault>{default_encryption_xml}</ApplyServerSideEncryptionByDefault></Rule>"
         );
-        let text = format!(
-            "<ServerSideEncryptionConfiguration>{rule}</ServerSideEncryptionConfiguration>"
+        let encryption_config_xml = format!(
+            "<ServerSideEncryptionConfiguration>{rule_xml}</ServerSideEncryptionConfiguration>"
         );
-        shop.ask("PUT", None, &[("encryption", "")], &[], text)
+        shop_client
+            .ask(
+                "PUT",
+                None,
+                &[("encryption", "")],
+                &[],
+                encryption_config_xml,
+            )
             .await
-            .expect("a default");
+            .expect("failed to set the bucket's default encryption");
     });
     // Reads the encrypted object through a gateway, returning its content or the error.
     let read_encrypted_object = |client: &S3| match block_on(client.get_bytes("june", None)) {
@@ -501,15 +540,22 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         ])
     );
     block_on(async {
-        shop.enable_versioning().await.expect("versions");
-        // Store more than one listing page. A delete marker does not count as an object.
-        let put_version = |_| shop.put("july", "x".to_owned());
+        shop_client
+            .enable_versioning()
+            .await
+            .expect("failed to enable versioning");
+        // Store more versions than fit in one listing page. The delete marker added afterwards must
+        // not count as an object.
+        let put_version = |_| shop_client.put("july", "x".to_owned());
         for _ in 0..20 {
             futures::future::try_join_all((0..51).map(put_version))
                 .await
-                .expect("stored");
+                .expect("failed to store the versions");
         }
-        shop.delete("july").await.expect("a marker");
+        shop_client
+            .delete("july")
+            .await
+            .expect("failed to create the delete marker");
     });
     let orders_key_usage = serde_json::json!([usage_row("SSE-KMS", Some("orders"), 1020, 1026)]);
     assert_eq!(
@@ -522,39 +568,44 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
             .eq(["shop", "SSE-KMS", "orders", "1", "1020"])
     };
     assert!(
-        run_ok(&["usage"]).lines().any(is_orders_row),
+        run_kms_expecting_success(&["usage"])
+            .lines()
+            .any(is_orders_row),
         "{}",
-        run_ok(&["usage"])
+        run_kms_expecting_success(&["usage"])
     );
-    assert!(run_ok(&["usage", "other"]).contains("no object is encrypted with the key other"));
+    assert!(
+        run_kms_expecting_success(&["usage", "other"])
+            .contains("no object is encrypted with the key other")
+    );
     assert_rejected(&["usage", "--bucket", "none"], "no such bucket: none");
-    run_ok(&["rotate", "orders"]);
+    run_kms_expecting_success(&["rotate", "orders"]);
     assert_eq!(
-        read_encrypted_object(&shop),
+        read_encrypted_object(&shop_client),
         "secret",
-        "data wrapped by older key material is still readable"
+        "data wrapped by older key material should still be readable"
     );
-    run_ok(&["disable", "orders"]);
+    run_kms_expecting_success(&["disable", "orders"]);
     assert_rejected(&["rotate", "orders"], "disabled");
     assert!(
-        read_encrypted_object(&shop).contains("KMS.DisabledException"),
+        read_encrypted_object(&shop_client).contains("KMS.DisabledException"),
         "{}",
-        read_encrypted_object(&shop)
+        read_encrypted_object(&shop_client)
     );
-    run_ok(&["enable", "orders"]);
-    run_ok(&["restrict", "orders"]);
+    run_kms_expecting_success(&["enable", "orders"]);
+    run_kms_expecting_success(&["restrict", "orders"]);
     assert!(
-        run_ok(&["list"]).contains("enabled, restricted"),
+        run_kms_expecting_success(&["list"]).contains("enabled, restricted"),
         "{}",
-        run_ok(&["list"])
+        run_kms_expecting_success(&["list"])
     );
     assert_eq!(
-        read_encrypted_object(&shop),
+        read_encrypted_object(&shop_client),
         "secret",
-        "root may do everything"
+        "root should be able to use a restricted key"
     );
-    run_ok(&["unrestrict", "orders"]);
-    let list_output = run_ok(&["list"]);
+    run_kms_expecting_success(&["unrestrict", "orders"]);
+    let list_output = run_kms_expecting_success(&["list"]);
     assert!(
         list_output
             .lines()
@@ -566,22 +617,22 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         "nothing was changed",
     );
     assert_rejected(&["delete", "orders"], "permanently unreadable");
-    run_ok(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
+    run_kms_expecting_success(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
     assert_rejected(&["enable", "orders"], "cancel-deletion");
     assert!(
-        run_ok(&["list"]).contains("deleted in "),
+        run_kms_expecting_success(&["list"]).contains("deleted in "),
         "{}",
-        run_ok(&["list"])
+        run_kms_expecting_success(&["list"])
     );
-    run_ok(&["cancel-deletion", "orders"]);
+    run_kms_expecting_success(&["cancel-deletion", "orders"]);
     assert_rejected(&["cancel-deletion", "orders"], "not pending deletion");
     assert!(
-        read_encrypted_object(&shop).contains("KMS.DisabledException"),
+        read_encrypted_object(&shop_client).contains("KMS.DisabledException"),
         "{}",
-        read_encrypted_object(&shop)
+        read_encrypted_object(&shop_client)
     );
-    run_ok(&["enable", "orders"]);
-    assert!(run_ok(&["status"]).contains("key orders: can be unsealed"));
+    run_kms_expecting_success(&["enable", "orders"]);
+    assert!(run_kms_expecting_success(&["status"]).contains("key orders: can be unsealed"));
 
     let status_text = || output_text(&run_tenfour(&cluster, &["status"]));
     assert!(
@@ -595,28 +646,29 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         status_text()
     );
     let other_key_path = test_dir.path().join("other.key");
-    std::fs::write(&other_key_path, "5e".repeat(32)).expect("written");
-    let first_gateway_file: GatewayFile = config::read(&cluster.dir.join("gateway-1/config.toml"))
-        .expect("a gateway configuration file");
-    let counters_socket = first_gateway_file
+    std::fs::write(&other_key_path, "5e".repeat(32)).expect("failed to write the key file");
+    let first_gateway_config: GatewayFile =
+        config::read(&cluster.dir.join("gateway-1/config.toml"))
+            .expect("failed to read the gateway's configuration file");
+    let counters_socket = first_gateway_config
         .counters
-        .expect("its socket")
+        .expect("the gateway should have a counters socket")
         .with_file_name("another.counters");
     let port = first_free_port(1);
-    let (child, log) = ExtraGateway {
+    let (child, log_path) = ExtraGatewayLauncher {
         cluster: &cluster,
         test_dir: &test_dir,
     }
-    .start(|file| {
-        file.listen = ([127, 0, 0, 1], port).into();
-        (file.master_key_file, file.counters) =
+    .start(|gateway_config| {
+        gateway_config.listen = ([127, 0, 0, 1], port).into();
+        (gateway_config.master_key_file, gateway_config.counters) =
             (Some(other_key_path.clone()), Some(counters_socket));
     });
     let _child = ChildGuard(child);
     wait_until("the status reports the wrong master key", || {
         status_text().contains("gateways with the wrong master key: 1")
     });
-    let log = std::fs::read_to_string(log).expect("its log");
+    let log = std::fs::read_to_string(log_path).expect("failed to read the gateway's log");
     assert!(log.contains("WRONG MASTER KEY"), "{log}");
     let Credentials {
         access_key,
@@ -632,26 +684,27 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     );
     assert_eq!(
         block_on(other_client.get_bytes("plain", None))
-            .expect("an unencrypted object needs no key")
+            .expect("an unencrypted object should be readable without the master key")
             .len(),
         9
     );
 
-    // Change the master key: first both keys are available, then only the new one.
+    // Change the master key. Resealing uses a file with both keys. Afterwards, only the gateway
+    // that has the new key can decrypt.
     let both_keys = format!("{master_key}\n{}\n", "5e".repeat(32));
-    std::fs::write(&other_key_path, both_keys).expect("written");
+    std::fs::write(&other_key_path, both_keys).expect("failed to write the key file");
     let other_key_path = other_key_path.to_str().expect("a path");
     assert_rejected(
         &["status", "--master-key-file", "/nowhere/key"],
         "/nowhere/key",
     );
-    run_ok(&["reseal", "--master-key-file", other_key_path]);
+    run_kms_expecting_success(&["reseal", "--master-key-file", other_key_path]);
     assert_rejected(&["status"], "does not have the master key");
     assert_eq!(read_encrypted_object(&other_client), "secret");
     assert!(
-        read_encrypted_object(&shop).contains("does not have the master key"),
+        read_encrypted_object(&shop_client).contains("does not have the master key"),
         "{}",
-        read_encrypted_object(&shop)
+        read_encrypted_object(&shop_client)
     );
     assert!(
         !status_text().contains(master_key.trim())
@@ -667,17 +720,17 @@ fn object_retention_and_lifecycle_rules_expire_on_time() {
     };
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
-    let mut script = Command::new(python);
-    script.arg(concat!(
+    let mut script_command = Command::new(python);
+    script_command.arg(concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/tests/cluster_time.py"
     ));
-    script.args([
+    script_command.args([
         &cluster.endpoints[0],
         &cluster.credentials.access_key,
         &cluster.credentials.secret_key,
     ]);
-    let output = script.output().expect("failed to run python");
+    let output = script_command.output().expect("failed to run python");
     assert!(
         output.status.success(),
         "{}",

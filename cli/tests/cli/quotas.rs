@@ -32,18 +32,18 @@ fn run_admin(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
     )
 }
 
-fn admin_ok(cluster: &TestCluster, arguments: &[&str]) -> String {
+fn run_admin_expecting_success(cluster: &TestCluster, arguments: &[&str]) -> String {
     let (succeeded, text) = run_admin(cluster, arguments);
     assert!(succeeded, "{arguments:?}: {text}");
     text
 }
 
 fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
-    let text = admin_ok(cluster, &["usage", "--exact", "--bucket", bucket]);
+    let text = run_admin_expecting_success(cluster, &["usage", "--exact", "--bucket", bucket]);
     let line = text
         .lines()
         .find(|line| line.trim_start().starts_with(bucket))
-        .expect("its line");
+        .expect("the output should have a line for the bucket");
     let numbers: Vec<u64> = line
         .split_whitespace()
         .filter_map(|word| word.parse().ok())
@@ -54,11 +54,14 @@ fn bucket_usage(cluster: &TestCluster, bucket: &str) -> Usage {
     }
 }
 
-/// Returns whether the object was stored. Retries all errors except an exceeded quota.
-async fn try_put(client: &S3, key: &str, bytes: u64) -> bool {
-    let started = Instant::now();
+/// Puts an object, and returns `false` if a quota rejects it. Retries on any other error.
+async fn try_put(client: &S3, key: &str, object_bytes: u64) -> bool {
+    let started_at = Instant::now();
     loop {
-        match client.put(key, Pattern::new(bytes, bytes)).await {
+        match client
+            .put(key, Pattern::new(object_bytes, object_bytes))
+            .await
+        {
             Ok(_) => return true,
             Err(ClientError::Status { status, text }) if text.contains("QuotaExceeded") => {
                 assert_eq!(status.as_u16(), 403);
@@ -68,7 +71,7 @@ async fn try_put(client: &S3, key: &str, bytes: u64) -> bool {
                 );
                 return false;
             }
-            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
+            Err(error) => assert!(started_at.elapsed() < TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -79,14 +82,14 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 2, &["--nodes", "1"]);
     let clients = [0, 1].map(|gateway| cluster.client(gateway, "full"));
-    let add_user_output = admin_ok(
+    let add_user_output = run_admin_expecting_success(
         &cluster,
         &["user", "add", "ann", "--access-key", "ann-key-1234"],
     );
-    let secret = add_user_output
+    let secret_key = add_user_output
         .lines()
         .find_map(|line| line.trim().strip_prefix("secret key"))
-        .expect("a key")
+        .expect("user add should print the secret key")
         .trim();
     let user_client = |bucket: &str| {
         S3::new(
@@ -94,36 +97,36 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "us-east-1",
             bucket,
             "ann-key-1234",
-            secret,
+            secret_key,
         )
         .expect("a client")
     };
     block_on(async {
         clients[0].create_bucket().await.expect("bucket");
-        let (succeeded, reason) = run_admin(
+        let (succeeded, error_text) = run_admin(
             &cluster,
             &["quota", "set", "--bucket", "none", "--bytes", "1MiB"],
         );
         assert!(
-            !succeeded && reason.contains("no such bucket: none"),
-            "{reason}"
+            !succeeded && error_text.contains("no such bucket: none"),
+            "{error_text}"
         );
-        let set_output = admin_ok(
+        let set_output = run_admin_expecting_success(
             &cluster,
             &["quota", "set", "--bucket", "full", "--bytes", "4MiB"],
         );
         assert!(set_output.contains("0B of 4MiB"), "{set_output}");
 
-        // Twice as many objects as fit.
+        // Write twice as many objects as the quota allows.
         let object_bytes = 100_000;
         let max_objects = 4 * MIB / object_bytes;
-        let names: Vec<String> = (0..2 * max_objects)
+        let keys: Vec<String> = (0..2 * max_objects)
             .map(|number| format!("object-{number:03}"))
             .collect();
-        let puts = names
+        let puts = keys
             .iter()
             .zip(clients.iter().cycle())
-            .map(|(name, client)| try_put(client, name, object_bytes));
+            .map(|(key, client)| try_put(client, key, object_bytes));
         let put_results: Vec<bool> = join_all(puts).await;
         let stored_count = put_results.iter().filter(|is_stored| **is_stored).count() as u64;
         assert_eq!(
@@ -141,27 +144,27 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         assert!(!try_put(&clients[1], "more", remaining_bytes + 1).await);
         assert!(
             try_put(&clients[1], "rest", remaining_bytes).await,
-            "the quota can be used up to the last byte"
+            "the quota should be usable up to the last byte"
         );
         assert!(!try_put(&clients[0], "more", 1).await);
         assert!(
             try_put(&clients[0], "rest", remaining_bytes).await,
-            "an overwrite frees the old version's quota"
+            "an overwrite should free the quota used by the old version"
         );
 
-        // Deletes free quota immediately, even for an object that needs all of it in one metadata
-        // group.
-        for name in names
+        // Deletes free quota immediately. The freed quota must be usable even by one large object,
+        // which needs all of it in a single metadata group.
+        for key in keys
             .iter()
             .zip(&put_results)
             .filter(|(_, is_stored)| **is_stored)
-            .map(|(name, _)| name)
+            .map(|(key, _)| key)
         {
-            eventually(async || clients[0].delete(name).await).await;
+            eventually(async || clients[0].delete(key).await).await;
         }
         assert!(try_put(&clients[1], "large", 4 * MIB - remaining_bytes).await);
         assert!(!try_put(&clients[0], "more", 1).await);
-        let set_output = admin_ok(
+        let set_output = run_admin_expecting_success(
             &cluster,
             &[
                 "quota",
@@ -180,10 +183,10 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
         );
         assert!(try_put(&clients[0], "more", 1).await);
         assert!(!try_put(&clients[0], "too many", 0).await);
-        admin_ok(&cluster, &["quota", "remove", "--bucket", "full"]);
+        run_admin_expecting_success(&cluster, &["quota", "remove", "--bucket", "full"]);
         assert!(try_put(&clients[0], "too many", 0).await);
 
-        // A user's quota covers all of its buckets.
+        // A user's quota covers all buckets that the user owns.
         let quota_args = [
             "quota",
             "set",
@@ -194,27 +197,30 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
             "--bytes",
             "1MiB",
         ];
-        admin_ok(&cluster, &quota_args);
-        let [first_bucket, second_bucket, third_bucket] =
-            ["ann-1", "ann-2", "ann-3"].map(user_client);
-        first_bucket.create_bucket().await.expect("a bucket");
-        second_bucket
+        run_admin_expecting_success(&cluster, &quota_args);
+        let [
+            first_bucket_client,
+            second_bucket_client,
+            third_bucket_client,
+        ] = ["ann-1", "ann-2", "ann-3"].map(user_client);
+        first_bucket_client.create_bucket().await.expect("a bucket");
+        second_bucket_client
             .create_bucket()
             .await
             .expect("a second bucket");
-        let error = third_bucket
+        let error = third_bucket_client
             .create_bucket()
             .await
-            .expect_err("too many")
+            .expect_err("a third bucket should exceed the quota")
             .to_string();
         assert!(error.contains("TooManyBuckets"), "{error}");
-        assert!(try_put(&first_bucket, "half", MIB / 2).await);
-        assert!(!try_put(&second_bucket, "more", MIB / 2 + 1).await);
-        assert!(try_put(&second_bucket, "half", MIB / 2).await);
-        assert!(!try_put(&first_bucket, "more", 1).await);
-        eventually(async || second_bucket.delete("half").await).await;
-        assert!(try_put(&first_bucket, "more", 1).await);
-        let show_output = admin_ok(&cluster, &["quota", "show"]);
+        assert!(try_put(&first_bucket_client, "half", MIB / 2).await);
+        assert!(!try_put(&second_bucket_client, "more", MIB / 2 + 1).await);
+        assert!(try_put(&second_bucket_client, "half", MIB / 2).await);
+        assert!(!try_put(&first_bucket_client, "more", 1).await);
+        eventually(async || second_bucket_client.delete("half").await).await;
+        assert!(try_put(&first_bucket_client, "more", 1).await);
+        let show_output = run_admin_expecting_success(&cluster, &["quota", "show"]);
         assert!(
             show_output.contains("user ann-key-1234") && show_output.contains("2 of 2"),
             "{show_output}"
@@ -222,8 +228,8 @@ fn concurrent_writes_fill_quota_without_exceeding_it() {
     });
 }
 
-/// Returns the usage of the objects that `released/store.py` expects in the store of release
-/// d270f17.
+/// Returns the total usage of the objects in the data directory saved from release d270f17, as
+/// listed in `released/store.py`.
 fn released_store_usage() -> Usage {
     let sizes = [
         0,
@@ -263,16 +269,17 @@ fn usage_counts_data_from_first_release() {
         .arg(temp_dir.path().join("data"));
     assert!(unpack_command.status().expect("python").success());
     let cluster = TestCluster::start(&temp_dir, 1, &[]);
-    // After a slow start, the cluster feature level may already have been raised.
-    let (succeeded, reason) = run_admin(&cluster, &["usage"]);
+    // `admin usage` needs feature level 3, so it normally fails here. After a slow start, however,
+    // the level may already have been raised.
+    let (succeeded, error_text) = run_admin(&cluster, &["usage"]);
     assert!(
-        succeeded || reason.contains("this requires level 3"),
-        "{reason}"
+        succeeded || error_text.contains("this requires level 3"),
+        "{error_text}"
     );
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !run_admin(&cluster, &["level", "--raise"]).0 {
         assert!(
-            started.elapsed() < TIMEOUT,
+            started_at.elapsed() < TIMEOUT,
             "{}",
             run_admin(&cluster, &["level"]).1
         );
@@ -280,40 +287,42 @@ fn usage_counts_data_from_first_release() {
     }
     assert_eq!(bucket_usage(&cluster, "released"), released_store_usage());
     block_on(async {
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
-        let bucket = metadata
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
+        let bucket_id = metadata
             .config()
             .buckets
             .values()
             .next()
-            .expect("its bucket")
+            .expect("the released store should have a bucket")
             .id;
         cluster
             .client(0, "released")
             .delete("11M")
             .await
-            .expect("deleted");
+            .expect("failed to delete the object");
         let usages = metadata
-            .usage(&[bucket])
+            .usage(&[bucket_id])
             .await
-            .expect("a response")
-            .expect("counted");
+            .expect("the metadata service should respond")
+            .expect("the usage count should be complete");
         assert_eq!(usages[0].bytes, released_store_usage().bytes - 11 * MIB);
     });
 }
 
 #[test]
-fn user_commands_accept_any_key_and_reject_unprintable_names() {
+fn user_commands_accept_any_of_a_users_keys_and_reject_unprintable_names() {
     let Some(aws) = python_tool("aws") else {
         return;
     };
     let temp_dir = TestDirectory::new();
     let cluster = TestCluster::start(&temp_dir, 1, &["--nodes", "1"]);
     for name in ["ann\x1b[31m", "ann\nbob", " "] {
-        let (succeeded, reason) = run_admin(&cluster, &["user", "add", name]);
-        assert!(!succeeded && !reason.contains('\x1b'), "{reason}");
+        let (succeeded, error_text) = run_admin(&cluster, &["user", "add", name]);
+        assert!(!succeeded && !error_text.contains('\x1b'), "{error_text}");
     }
     let run_iam = |arguments: &[&str]| {
         let mut command = Command::new(&aws);
@@ -341,34 +350,34 @@ fn user_commands_accept_any_key_and_reject_unprintable_names() {
         );
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
-    admin_ok(
+    run_admin_expecting_success(
         &cluster,
         &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"],
     );
     let second_key = run_iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
     run_iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
     assert!(
-        admin_ok(
+        run_admin_expecting_success(
             &cluster,
             &["quota", "set", "--user", &second_key, "--buckets", "1"]
         )
         .contains("user FIRSTKEYOFUSERANN")
     );
-    admin_ok(
+    run_admin_expecting_success(
         &cluster,
         &["bucket", "create", "one", "--owner", &second_key],
     );
     assert!(
         !run_admin(&cluster, &["bucket", "create", "two", "--owner", "ann"]).0,
-        "the quota applies"
+        "the user's bucket quota should apply"
     );
     for command in ["enable", "rotate-secret"] {
         assert!(
             !run_admin(&cluster, &["user", command, "FIRSTKEYOFUSERANN"]).0,
-            "a deleted key stays deleted"
+            "the command must not revive a deleted access key"
         );
     }
-    admin_ok(&cluster, &["user", "remove", "FIRSTKEYOFUSERANN"]);
-    assert!(!admin_ok(&cluster, &["user", "list"]).contains("ann"));
+    run_admin_expecting_success(&cluster, &["user", "remove", "FIRSTKEYOFUSERANN"]);
+    assert!(!run_admin_expecting_success(&cluster, &["user", "list"]).contains("ann"));
     cluster.stop();
 }

@@ -1,17 +1,17 @@
-//! Checks that scripts and configuration files written for a release keep working, and that data
-//! stored by that release can be opened.
+//! Checks that scripts and configuration files written for an earlier release keep working, and
+//! that data stored by that release can be opened.
 //!
-//! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. These
-//! files are frozen: never adapt them to a change. Programs that use the SDKs are in
-//! `client/tests/released`.
+//! `released/` has the files of release d270f17, and `released/be64bb09/` has those of release
+//! be64bb09. These files are frozen: never adapt them to a change. Programs that use the SDKs are
+//! in `client/tests/released`.
 
 use crate::common::{TestCluster, TestDirectory, python_tool, tenfour_binary};
 use std::path::Path;
 use std::process::Command;
 
 fn run_released_script(mut command: Command) {
-    // Allow only one cluster at a time.
-    let _temp_dir = TestDirectory::new();
+    // The script starts a cluster, so hold the cluster lock.
+    let _cluster_lock = TestDirectory::new();
     assert_succeeds(command.env("TENFOUR", tenfour_binary()));
 }
 
@@ -55,16 +55,16 @@ fn released_scripts_keep_working() {
     run_released_script(command);
 }
 
-/// The data directory was created elsewhere, so this also checks that a `tenfour up` directory can
-/// be moved.
+/// The data directory was created at another path, so this test also checks that a `tenfour up`
+/// directory can be moved.
 #[test]
-fn store_of_be64bb09_opens_intact() {
+fn data_from_release_be64bb09_opens_intact() {
     let Some(python) = python_tool("python") else {
         return;
     };
     let temp_dir = TestDirectory::new();
     let data_dir = temp_dir.path().join("data");
-    std::fs::create_dir(&data_dir).expect("the data directory");
+    std::fs::create_dir(&data_dir).expect("failed to create the data directory");
     assert_succeeds(
         Command::new("tar")
             .arg("-xf")
@@ -85,18 +85,22 @@ fn store_of_be64bb09_opens_intact() {
     );
 }
 
-/// Asserts that every option in `released_value` has the same value in `current`, which may have
-/// more.
+/// Asserts that every option in `released_value` has the same value in `current_value`. Additional
+/// options in `current_value` are allowed.
 fn assert_options_unchanged(
-    path: &str,
+    option_path: &str,
     released_value: &toml::Value,
-    current: Option<&toml::Value>,
+    current_value: Option<&toml::Value>,
 ) {
-    let current = current.unwrap_or_else(|| panic!("{path} is missing"));
-    match (released_value, current) {
+    let current_value = current_value.unwrap_or_else(|| panic!("{option_path} is missing"));
+    match (released_value, current_value) {
         (toml::Value::Table(options), _) => {
             for (name, value) in options {
-                assert_options_unchanged(&format!("{path}.{name}"), value, current.get(name));
+                assert_options_unchanged(
+                    &format!("{option_path}.{name}"),
+                    value,
+                    current_value.get(name),
+                );
             }
         }
         (toml::Value::Array(items), toml::Value::Array(current_items))
@@ -104,22 +108,22 @@ fn assert_options_unchanged(
         {
             for (index, item) in items.iter().enumerate() {
                 assert_options_unchanged(
-                    &format!("{path}[{index}]"),
+                    &format!("{option_path}[{index}]"),
                     item,
                     current_items.get(index),
                 );
             }
         }
-        _ => assert_eq!(released_value, current, "{path}"),
+        _ => assert_eq!(released_value, current_value, "{option_path}"),
     }
 }
 
-/// `resolved.toml` holds the output of be64bb09's `tenfour config show` for the processes of each
-/// file. Ids, addresses and disks must not change.
+/// `resolved.toml` holds what `tenfour config show` of release be64bb09 printed for each process in
+/// each cluster file. The ids, addresses and disks in it must not change.
 #[test]
-fn cluster_files_of_be64bb09_configure_the_same_processes() {
+fn cluster_files_from_release_be64bb09_configure_the_same_processes() {
     let resolved_text = std::fs::read_to_string(released_path("be64bb09/resolved.toml"))
-        .expect("the expected options");
+        .expect("failed to read the expected options");
     let resolved_options: toml::Table = resolved_text.parse().expect("TOML");
     let processes = resolved_options["process"]
         .as_array()

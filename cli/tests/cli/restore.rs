@@ -39,7 +39,8 @@ fn output_text(output: &Output) -> String {
         .concat()
 }
 
-/// Creates a versioned bucket with two versions of `k` and a delete marker, and returns their ids.
+/// Creates a versioned bucket with two versions of `k` and a delete marker, and returns the three
+/// version ids.
 async fn create_versions_and_delete_marker(client: &S3) -> Vec<String> {
     let versioning_config =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>".to_owned();
@@ -48,7 +49,7 @@ async fn create_versions_and_delete_marker(client: &S3) -> Vec<String> {
         .ask("PUT", None, &[("versioning", "")], &[], versioning_config)
         .await
         .expect("enable versioning");
-    let mut ids = Vec::new();
+    let mut version_ids = Vec::new();
     for (method, body) in [
         ("PUT", object_body(0)),
         ("PUT", object_body(1)),
@@ -57,15 +58,15 @@ async fn create_versions_and_delete_marker(client: &S3) -> Vec<String> {
         let response = client
             .ask(method, Some("k"), &[], &[], body)
             .await
-            .expect("done");
-        ids.push(
+            .expect("the request should succeed");
+        version_ids.push(
             response
                 .header("x-amz-version-id")
-                .expect("an id")
+                .expect("the response should have a version id")
                 .to_owned(),
         );
     }
-    ids
+    version_ids
 }
 
 #[test]
@@ -80,7 +81,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             client
                 .put(&format!("old/{number}"), object_body(number))
                 .await
-                .expect("stored");
+                .expect("failed to store the object");
         }
     });
     let version_ids = block_on(create_versions_and_delete_marker(
@@ -102,7 +103,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .ask("PUT", Some("secret"), &[], &kms_headers, object_body(2))
             .await
     };
-    block_on(put_future).expect("stored");
+    block_on(put_future).expect("failed to store the encrypted object");
     let backup_output = run_admin(&dir, &["backup-metadata"]);
     assert!(
         backup_output.status.success(),
@@ -114,25 +115,25 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             .client(0, "kept")
             .put("new", object_body(3))
             .await
-            .expect("stored")
+            .expect("failed to store the object")
     });
-    // Add a node that is missing from the backup but has contacted the current metadata service,
-    // and wait for the bootstrap markers.
+    // Add a node that is not in the backup. Then wait for the marker files, which show that the
+    // node has contacted the metadata service and that the service has been bootstrapped.
     let add_node_output = run_admin(&dir, &["node", "add", "--count", "1", "--hold"]);
     assert!(
         add_node_output.status.success(),
         "{}",
         output_text(&add_node_output)
     );
-    let started = Instant::now();
-    let markers = [
+    let started_at = Instant::now();
+    let marker_files = [
         "node-15/target/metadata",
         "meta-1/config.toml.founded",
         "meta-1/data.founded",
     ];
-    while !markers.iter().all(|file| dir.join(file).exists()) {
+    while !marker_files.iter().all(|file| dir.join(file).exists()) {
         assert!(
-            started.elapsed() < Duration::from_secs(60),
+            started_at.elapsed() < Duration::from_secs(60),
             "{}",
             cluster.log("node-15")
         );
@@ -145,14 +146,17 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&failed_output)
     );
-    // Destroy all replicas at once while the supervisor is running; it restarts them.
+    // Destroy all replicas at once. The supervisor is still running, and restarts them with empty
+    // directories.
     let replica_pids = cluster.pids("meta");
     send_signal(&replica_pids, "-STOP");
     for replica in 1..=3 {
-        fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
+        fs::remove_dir_all(dir.join(format!("meta-{replica}/data")))
+            .expect("failed to remove the replica's data");
     }
     send_signal(&replica_pids, "-KILL");
-    // A newly bootstrapped, empty cluster would soon respond with NoSuchBucket.
+    // The restarted replicas must not bootstrap an empty cluster. If they did, this read would soon
+    // fail with NoSuchBucket.
     let read_future = async { cluster.client(0, "kept").get_bytes("old/1", None).await };
     let response =
         block_on(async { tokio::time::timeout(Duration::from_secs(15), read_future).await });
@@ -161,8 +165,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{response:?}"
     );
     cluster.stop();
-    // A restart must not bootstrap either: the new service would reuse the lost one's backup
-    // numbers.
+    // Restarting the whole cluster must not bootstrap a new metadata service either, since that
+    // service would reuse the lost service's backup numbers.
     let Err(start_error) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster was bootstrapped over nodes with data")
     };
@@ -174,8 +178,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         start_error.contains("restore-metadata --replace"),
         "{start_error}"
     );
-    let first_replica_config =
-        fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
+    let first_replica_config = fs::read_to_string(dir.join("meta-1/config.toml"))
+        .expect("failed to read the replica's configuration");
     assert!(
         first_replica_config.contains("bootstrap = false"),
         "{first_replica_config}"
@@ -188,7 +192,8 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     );
 
     for replica in 2..=3 {
-        fs::remove_dir_all(dir.join(format!("meta-{replica}"))).expect("removed");
+        fs::remove_dir_all(dir.join(format!("meta-{replica}")))
+            .expect("failed to remove the replica's directory");
     }
     // Files restored by root would be inaccessible to the user who owns the cluster.
     if geteuid().is_root() {
@@ -203,14 +208,16 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         );
         chown(&cluster_file, Some(0), None).expect("failed to restore the owner");
     }
-    // Any ten of the fourteen disks are enough.
+    // Hide two disks. Any ten of the fourteen are enough for the restore.
     for node in ["node-03", "node-14"] {
-        fs::rename(dir.join(node).join("target"), dir.join(node).join("away")).expect("moved");
+        fs::rename(dir.join(node).join("target"), dir.join(node).join("away"))
+            .expect("failed to move the disk directory away");
     }
     // The master key is lost too, but a copy exists.
-    let (master_key_path, master_key_copy) =
+    let (master_key_path, master_key_copy_path) =
         (dir.join("master.key"), dir.join("copy-of-master.key"));
-    fs::rename(&master_key_path, &master_key_copy).expect("moved");
+    fs::rename(&master_key_path, &master_key_copy_path)
+        .expect("failed to move the master key away");
     let restore_output = run_admin(&dir, &["restore-metadata", "--replace"]);
     assert!(
         restore_output.status.success(),
@@ -223,25 +230,27 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             && restore_text.contains("MISSING"),
         "{restore_text}"
     );
-    fs::rename(&master_key_copy, &master_key_path).expect("failed to move it back");
+    fs::rename(&master_key_copy_path, &master_key_path)
+        .expect("failed to move the master key back");
     assert!(
         output_text(&restore_output).contains("1 stripes (")
             && output_text(&restore_output).contains("written after the backup"),
         "{}",
         output_text(&restore_output)
     );
-    let differences =
-        fs::read_to_string(dir.join("restored-metadata.txt")).expect("the list of stripes");
+    let restore_report = fs::read_to_string(dir.join("restored-metadata.txt"))
+        .expect("failed to read the list of mismatched stripes");
     assert_eq!(
-        differences
+        restore_report
             .lines()
             .filter(|line| line.starts_with("newer "))
             .count(),
         1,
-        "{differences}"
+        "{restore_report}"
     );
     for node in ["node-03", "node-14"] {
-        fs::rename(dir.join(node).join("away"), dir.join(node).join("target")).expect("moved");
+        fs::rename(dir.join(node).join("away"), dir.join(node).join("target"))
+            .expect("failed to move the disk directory back");
     }
     let replica_dirs = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
     for replica_dir in &replica_dirs {
@@ -281,9 +290,15 @@ fn metadata_is_restored_from_disks_after_total_loss() {
             versioned_client.get_bytes("k", None).await.is_err(),
             "a delete marker should hide the object"
         );
-        for (number, id) in version_ids.iter().enumerate().take(2) {
+        for (number, version_id) in version_ids.iter().enumerate().take(2) {
             let response = versioned_client
-                .ask("GET", Some("k"), &[("versionId", id)], &[], Bytes::new())
+                .ask(
+                    "GET",
+                    Some("k"),
+                    &[("versionId", version_id)],
+                    &[],
+                    Bytes::new(),
+                )
                 .await;
             assert_eq!(
                 response.expect("the object should exist").body,
@@ -295,7 +310,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         let delete_result = versioned_client
             .ask("DELETE", Some("k"), &marker_query, &[], Bytes::new())
             .await;
-        delete_result.expect("the marker is removed");
+        delete_result.expect("failed to remove the delete marker");
         assert_eq!(
             versioned_client
                 .get_bytes("k", None)
@@ -303,7 +318,10 @@ fn metadata_is_restored_from_disks_after_total_loss() {
                 .expect("the object should exist again"),
             object_body(1)
         );
-        client.put("after", object_body(5)).await.expect("stored");
+        client
+            .put("after", object_body(5))
+            .await
+            .expect("failed to store an object after the restore");
         assert_eq!(
             client
                 .get_bytes("after", None)
@@ -319,33 +337,33 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         "{}",
         output_text(&kms_status_output)
     );
-    let status = Command::new(tenfour_binary())
+    let status_output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
         .arg(&dir)
         .output()
         .expect("failed to run the command");
-    let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
+    let status: serde_json::Value = serde_json::from_slice(&status_output.stdout).expect("JSON");
     assert_eq!(
         status["nodes"].as_array().map(Vec::len),
         Some(15),
         "{status:#}"
     );
-    let second_backup = run_admin(&dir, &["backup-metadata"]);
+    let second_backup_output = run_admin(&dir, &["backup-metadata"]);
     assert!(
-        second_backup.status.success(),
+        second_backup_output.status.success(),
         "{}",
-        output_text(&second_backup)
+        output_text(&second_backup_output)
     );
     cluster.stop();
-    // Simulate an earlier restore that left its staged replicas behind while the cluster kept
-    // running.
+    // Simulate stale `data.restoring` directories: an earlier restore left them behind, and the
+    // cluster has run since.
     for replica_dir in &replica_dirs {
-        fs::remove_dir_all(replica_dir.join("data")).expect("removed");
+        fs::remove_dir_all(replica_dir.join("data")).expect("failed to remove the replica's data");
         fs::rename(
             replica_dir.join("built"),
             replica_dir.join("data.restoring"),
         )
-        .expect("moved");
+        .expect("failed to rename the saved copy");
     }
     let restore_output = run_admin(&dir, &["restore-metadata"]);
     assert!(
@@ -366,26 +384,28 @@ fn bootstrap_requires_empty_nodes() {
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     let dir = cluster.dir.clone();
     let wait_until = |description: &str, condition: &dyn Fn() -> bool| {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !condition() {
             assert!(
-                started.elapsed() < Duration::from_secs(60),
+                started_at.elapsed() < Duration::from_secs(60),
                 "{description}: {}",
                 cluster.log("node-01")
             );
             sleep(Duration::from_millis(100));
         }
     };
-    let markers = ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
-    let has_markers = || markers.iter().all(|marker| marker.exists());
-    let node_knows_metadata = || dir.join("node-01/target/metadata").exists();
+    let marker_paths =
+        ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
+    let has_markers = || marker_paths.iter().all(|marker| marker.exists());
+    let node_has_metadata_marker = || dir.join("node-01/target/metadata").exists();
     wait_until(
-        "the cluster is bootstrapped, and a node has recorded it",
-        &|| has_markers() && node_knows_metadata(),
+        "the replica and a node have written their bootstrap markers",
+        &|| has_markers() && node_has_metadata_marker(),
     );
     let remove_metadata = || {
         for replica in 1..=3 {
-            fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
+            fs::remove_dir_all(dir.join(format!("meta-{replica}/data")))
+                .expect("failed to remove the replica's data");
         }
     };
 
@@ -393,29 +413,31 @@ fn bootstrap_requires_empty_nodes() {
     let replica_pids = cluster.pids("meta");
     send_signal(&replica_pids, "-STOP");
     remove_metadata();
-    markers
+    marker_paths
         .iter()
-        .for_each(|marker| fs::remove_file(marker).expect("removed"));
-    let config = dir.join("meta-1/config.toml");
-    let text = fs::read_to_string(&config).expect("its configuration");
+        .for_each(|marker| fs::remove_file(marker).expect("failed to remove the marker file"));
+    let config_path = dir.join("meta-1/config.toml");
+    let text =
+        fs::read_to_string(&config_path).expect("failed to read the replica's configuration");
     fs::write(
-        &config,
+        &config_path,
         text.replace("bootstrap = false", "bootstrap = true"),
     )
-    .expect("written");
+    .expect("failed to write the replica's configuration");
     send_signal(&replica_pids, "-KILL");
     wait_until("the node detects the new metadata", &|| {
         cluster
             .log("node-01")
             .contains("the metadata was reinitialised")
     });
-    wait_until("it is noted again", &has_markers);
+    wait_until("the bootstrap markers are written again", &has_markers);
     cluster.stop();
 
     // Empty all directories, to start from scratch.
     remove_metadata();
     for node in 1..=14 {
-        fs::remove_dir_all(dir.join(format!("node-{node:02}"))).expect("removed");
+        fs::remove_dir_all(dir.join(format!("node-{node:02}")))
+            .expect("failed to remove the node's directory");
     }
     let cluster = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
@@ -428,8 +450,8 @@ fn bootstrap_requires_empty_nodes() {
     cluster.stop();
 }
 
-/// Three hosts with their own addresses, each with a replica and a node, and a gateway on the
-/// third.
+/// Three hosts with distinct addresses. Each runs a metadata replica and a node; the third also
+/// runs a gateway.
 struct Hosts {
     test_dir: TestDirectory,
 }
@@ -457,10 +479,13 @@ impl Hosts {
             host_section(2),
             host_section(3)
         );
-        fs::write(test_dir.path().join("cluster.toml"), text).expect("written");
-        fs::write(test_dir.path().join("cluster.key"), "5e".repeat(32)).expect("written");
+        fs::write(test_dir.path().join("cluster.toml"), text)
+            .expect("failed to write cluster.toml");
+        fs::write(test_dir.path().join("cluster.key"), "5e".repeat(32))
+            .expect("failed to write the cluster key");
         let credentials = "access_key = \"root\"\nsecret_key = \"a-secret-of-root\"\n";
-        fs::write(test_dir.path().join("credentials"), credentials).expect("written");
+        fs::write(test_dir.path().join("credentials"), credentials)
+            .expect("failed to write the credentials");
         Self { test_dir }
     }
 
@@ -492,21 +517,24 @@ impl Hosts {
         timeout_scale: &str,
     ) -> ChildGuard {
         let log = fs::File::create(self.test_dir.path().join(format!("{role}-{host}.log")))
-            .expect("its log");
+            .expect("failed to create the log file");
         command
             .env("TENFOUR_HOST", format!("host-{host}"))
             .env("TENFOUR__CLUSTER__TIMEOUT_SCALE", timeout_scale);
         command
-            .stdout(log.try_clone().expect("its log"))
+            .stdout(
+                log.try_clone()
+                    .expect("failed to clone the log file handle"),
+            )
             .stderr(log);
-        ChildGuard(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start the process"))
     }
 
     fn wait_for(&self, role: &str, host: u32, expected_text: &str) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !self.log(role, host).contains(expected_text) {
             assert!(
-                started.elapsed() < Duration::from_secs(120),
+                started_at.elapsed() < Duration::from_secs(120),
                 "{}",
                 self.log(role, host)
             );
@@ -547,13 +575,13 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
         "a-secret-of-root",
     );
     let client = client.expect("a client");
-    let put_object = async |key: &str, number| {
-        eventually(async || client.put(key, object_body(number)).await).await;
+    let put_object = async |key: &str, body_seed| {
+        eventually(async || client.put(key, object_body(body_seed)).await).await;
     };
-    let assert_readable = async |key: &str, number| {
+    let assert_readable = async |key: &str, body_seed| {
         assert_eq!(
             eventually(async || client.get_bytes(key, None).await).await,
-            object_body(number),
+            object_body(body_seed),
             "{key}"
         );
     };
@@ -563,8 +591,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     });
     let (backed_up, text) = hosts.admin(&["backup-metadata"]);
     assert!(backed_up, "{text}");
-    // Lose two of three replicas. The survivor has the object stored after the first replica was
-    // lost.
+    // Lose two of the three replicas, and store an object between the two losses. The surviving
+    // replica must have that object.
     drop(replicas.remove(0));
     block_on(put_object("newer", 4));
     let survivor_dir = hosts.test_dir.path().join("meta-3").display().to_string();
@@ -601,7 +629,8 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     // Lose all replicas. Restart two of the three nodes, since the other one cannot supply a backup alone.
     replicas.clear();
     for host in 1..=3 {
-        fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}"))).expect("removed");
+        fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}")))
+            .expect("failed to remove the replica's directory");
     }
     nodes.truncate(1);
     nodes.extend([2, 3].map(|host| hosts.start("node", host, "0.3")));

@@ -13,7 +13,7 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, MetaFile};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// How long the load retries a request, as a client would.
+/// How long the client load keeps retrying a failed request.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
@@ -22,7 +22,7 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
         .arg("--data")
         .arg(&cluster.dir)
         .output();
-    let output = output.expect("the command");
+    let output = output.expect("failed to run the command");
     let text = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
@@ -31,18 +31,19 @@ fn run_tenfour(cluster: &TestCluster, arguments: &[&str]) -> (bool, String) {
 }
 
 fn status(cluster: &TestCluster) -> serde_json::Value {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         // The status may be unavailable briefly while there is no leader.
         match run_tenfour(cluster, &["status", "--json"]) {
             (true, text) => return serde_json::from_str(&text).expect("JSON"),
-            (false, reason) => assert!(started.elapsed() < TIMEOUT, "{reason}"),
+            (false, error_text) => assert!(started_at.elapsed() < TIMEOUT, "{error_text}"),
         }
     }
 }
 
 fn pattern(number: u64) -> Pattern {
-    // Small objects share stripes, including across the two halves of a split.
+    // Small objects share stripes, so a split leaves some stripes with objects in both metadata
+    // groups.
     Pattern::new(number, [300, 20_000, 700_000][number as usize % 3] + number)
 }
 
@@ -55,11 +56,11 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Writes and reads objects until `stop` is set. Returns the number written.
-async fn run_load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
+/// Writes and reads objects until `stop_flag` is set. Returns the number of objects written.
+async fn run_load(clients: Vec<S3>, stop_flag: Arc<AtomicBool>) -> u64 {
     let mut number = 0;
-    while !stop.load(Ordering::Relaxed) {
-        let (key, started) = (format!("object-{number:05}"), Instant::now());
+    while !stop_flag.load(Ordering::Relaxed) {
+        let (key, started_at) = (format!("object-{number:05}"), Instant::now());
         for attempt in 0.. {
             let client = &clients[attempt % clients.len()];
             let put_and_verify = async {
@@ -70,7 +71,7 @@ async fn run_load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
                 break;
             };
             assert!(
-                started.elapsed() < RETRY_TIMEOUT,
+                started_at.elapsed() < RETRY_TIMEOUT,
                 "{key}, after {attempt} retries: {error}"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -80,18 +81,19 @@ async fn run_load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
     number
 }
 
-/// Kills the group's leader, if it has one. The supervisor restarts it.
-fn kill_leader(cluster: &TestCluster, group: u64) -> bool {
+/// Kills the metadata group's leader, and returns whether a leader was running. The supervisor
+/// restarts the killed process.
+fn kill_leader(cluster: &TestCluster, group_id: u64) -> bool {
     let status = status(cluster);
     let groups = status["metadata_groups"].as_array().expect("groups");
-    let leader = groups
+    let leader_json = groups
         .iter()
-        .find(|entry| entry["group_id"] == group)
+        .find(|entry| entry["group_id"] == group_id)
         .map(|entry| &entry["leader_id"]);
-    let Some(leader) = leader.and_then(serde_json::Value::as_u64) else {
+    let Some(leader_id) = leader_json.and_then(serde_json::Value::as_u64) else {
         return false;
     };
-    let pids = cluster.pids_by_name(&format!("meta-{leader}"));
+    let pids = cluster.pids_by_name(&format!("meta-{leader_id}"));
     if !pids.is_empty() {
         send_signal(&pids, "-KILL");
     }
@@ -106,57 +108,69 @@ fn assert_objects_intact(client: &S3, object_count: u64) {
             let page = client
                 .list("", None, continuation_token.as_deref())
                 .await
-                .expect("a page");
+                .expect("failed to list the objects");
             listed_keys.extend(page.objects.into_iter().map(|(key, _)| key));
             match page.next {
-                Some(next) => continuation_token = Some(next),
+                Some(next_token) => continuation_token = Some(next_token),
                 None => break,
             }
         }
-        let expected: Vec<String> = (0..object_count)
+        let expected_keys: Vec<String> = (0..object_count)
             .map(|number| format!("object-{number:05}"))
             .collect();
-        assert_eq!(listed_keys, expected);
+        assert_eq!(listed_keys, expected_keys);
         for number in 0..object_count {
             client
-                .get_compare(&expected[number as usize], &pattern(number))
+                .get_compare(&expected_keys[number as usize], &pattern(number))
                 .await
-                .expect("its object");
+                .expect("the object should be intact");
         }
     });
 }
 
 /// Starts a non-voting replica that hosts only the groups moved to it.
 fn start_learner_replica(test_dir: &TestDirectory, cluster: &TestCluster) -> ChildGuard {
-    let listen = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
+    let listen_address = SocketAddr::from(([127, 0, 0, 1], first_free_port(1)));
     let mut replica_config: MetaFile = config::read(&cluster.dir.join("meta-2/config.toml"))
-        .expect("a replica configuration file");
+        .expect("failed to read the replica's configuration file");
     (
         replica_config.id,
         replica_config.listen,
         replica_config.folder,
-    ) = (9, listen.into(), test_dir.path().join("meta-9"));
-    replica_config.peers.insert("9".to_owned(), listen.into());
-    // The empty directory belongs to a new replica, not to a lost one.
+    ) = (9, listen_address.into(), test_dir.path().join("meta-9"));
+    replica_config
+        .peers
+        .insert("9".to_owned(), listen_address.into());
+    // The directory is empty because the replica is new, not because its data was lost.
     replica_config.replace_lost = false;
     let config_file = test_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &replica_config)
-        .expect("the new replica's configuration file");
-    let log = File::create(test_dir.path().join("meta-9.log")).expect("its log");
+        .expect("failed to write the new replica's configuration file");
+    let log = File::create(test_dir.path().join("meta-9.log"))
+        .expect("failed to create the replica's log");
     let mut command = Command::new(tenfour_binary());
     command
         .arg("meta")
         .arg("--config")
         .arg(&config_file)
-        .stdout(log.try_clone().expect("its log"))
+        .stdout(
+            log.try_clone()
+                .expect("failed to clone the log file handle"),
+        )
         .stderr(log);
-    let replica = ChildGuard(command.spawn().expect("failed to start"));
-    let started = Instant::now();
-    while let (false, reason) = run_tenfour(
+    let replica = ChildGuard(command.spawn().expect("failed to start the replica"));
+    let started_at = Instant::now();
+    while let (false, error_text) = run_tenfour(
         cluster,
-        &["admin", "replica", "add", "--learner", &listen.to_string()],
+        &[
+            "admin",
+            "replica",
+            "add",
+            "--learner",
+            &listen_address.to_string(),
+        ],
     ) {
-        assert!(started.elapsed() < TIMEOUT, "{reason}");
+        assert!(started_at.elapsed() < TIMEOUT, "{error_text}");
     }
     replica
 }
@@ -166,50 +180,60 @@ fn group_move_survives_leader_kills() {
     let test_dir = TestDirectory::new();
     let cluster = TestCluster::start(&test_dir, 2, &[]);
     let _learner = start_learner_replica(&test_dir, &cluster);
-    let move_group =
+    let run_move_group =
         |arguments: &[&str]| run_tenfour(&cluster, &[&["admin", "move-group"], arguments].concat());
-    let (_, output) = move_group(&["--spread", "off"]);
+    let (_, output) = run_move_group(&["--spread", "off"]);
     assert!(
         output.contains("1, 2, 3") && output.contains("groups do not move automatically"),
         "{output}"
     );
-    let (is_started, error) = move_group(&["1", "--from", "1", "--to", "7"]);
+    let (is_started, error) = run_move_group(&["1", "--from", "1", "--to", "7"]);
     assert!(
         !is_started && error.contains("there is no replica 7"),
         "{error}"
     );
 
-    let stop = Arc::new(AtomicBool::new(false));
+    let stop_flag = Arc::new(AtomicBool::new(false));
     let clients = vec![cluster.client(0, "moved"), cluster.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let object_count = std::thread::scope(|scope| {
-        let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
-        let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop)));
+        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopOnDrop(stop_flag));
+        let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         // Move the group away, and back again.
-        for (from, to) in [("1", "9"), ("9", "1")] {
-            let (is_started, text) = move_group(&["1", "--from", from, "--to", to]);
+        for (source_replica, destination_replica) in [("1", "9"), ("9", "1")] {
+            let (is_started, text) =
+                run_move_group(&["1", "--from", source_replica, "--to", destination_replica]);
             assert!(is_started, "{text}");
-            let (started, mut kill_count) = (Instant::now(), 0);
+            let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
                 let current_move = status(&cluster)["metadata_move"].clone();
                 if current_move.is_null() {
                     break;
                 }
-                assert!(started.elapsed() < TIMEOUT, "{current_move:#}");
+                assert!(started_at.elapsed() < TIMEOUT, "{current_move:#}");
                 kill_count += u64::from(kill_count < 3 && kill_leader(&cluster, 1));
                 std::thread::sleep(Duration::from_millis(300));
             }
-            let (_, output) = move_group(&[]);
-            let expected = if to == "9" { "2, 3, 9" } else { "1, 2, 3" };
+            let (_, output) = run_move_group(&[]);
+            let expected_replicas = if destination_replica == "9" {
+                "2, 3, 9"
+            } else {
+                "1, 2, 3"
+            };
             let row = output
                 .lines()
                 .find(|line| line.trim_start().starts_with("1 "));
-            assert!(row.is_some_and(|row| row.contains(expected)), "{output}");
+            assert!(
+                row.is_some_and(|row| row.contains(expected_replicas)),
+                "{output}"
+            );
         }
         std::thread::sleep(Duration::from_secs(1));
         drop(stop_guard);
-        load_thread.join().expect("no failure after retries")
+        load_thread
+            .join()
+            .expect("a request of the client load failed despite retries")
     });
     assert!(object_count > 20, "{object_count}");
     assert_objects_intact(&cluster.client(1, "moved"), object_count);
@@ -233,18 +257,18 @@ fn group_split_survives_leader_kills() {
         dry_run_output.contains("To start, add --yes"),
         "{dry_run_output}"
     );
-    let (is_done, error) = run_tenfour(&cluster, &["admin", "split-group", "9", "--yes"]);
+    let (succeeded, error) = run_tenfour(&cluster, &["admin", "split-group", "9", "--yes"]);
     assert!(
-        !is_done && error.contains("there is no metadata group 9"),
+        !succeeded && error.contains("there is no metadata group 9"),
         "{error}"
     );
 
-    let stop = Arc::new(AtomicBool::new(false));
+    let stop_flag = Arc::new(AtomicBool::new(false));
     let clients = vec![cluster.client(0, "split"), cluster.client(1, "split")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let object_count = std::thread::scope(|scope| {
-        let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
-        let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop)));
+        let (load_stop_flag, stop_guard) = (Arc::clone(&stop_flag), StopOnDrop(stop_flag));
+        let load_thread = scope.spawn(move || block_on(run_load(clients, load_stop_flag)));
         std::thread::sleep(Duration::from_secs(2));
         for (group, max_kills) in [(1, 3), (2, 0)] {
             let (is_started, text) = run_tenfour(
@@ -252,20 +276,22 @@ fn group_split_survives_leader_kills() {
                 &["admin", "split-group", &group.to_string(), "--yes"],
             );
             assert!(is_started, "{text}");
-            let (started, mut kill_count) = (Instant::now(), 0);
+            let (started_at, mut kill_count) = (Instant::now(), 0);
             loop {
                 let current_split = status(&cluster)["metadata_split"]["current"].clone();
                 if current_split.is_null() {
                     break;
                 }
-                assert!(started.elapsed() < TIMEOUT, "{current_split:#}");
+                assert!(started_at.elapsed() < TIMEOUT, "{current_split:#}");
                 kill_count += u64::from(kill_count < max_kills && kill_leader(&cluster, group));
                 std::thread::sleep(Duration::from_millis(300));
             }
         }
         std::thread::sleep(Duration::from_secs(1));
         drop(stop_guard);
-        load_thread.join().expect("no failure after retries")
+        load_thread
+            .join()
+            .expect("a request of the client load failed despite retries")
     });
     assert_eq!(
         status(&cluster)["metadata_groups"]

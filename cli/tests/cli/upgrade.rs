@@ -1,8 +1,9 @@
-//! Rolling upgrades and partial rollbacks while clients write and read.
+//! Tests rolling upgrades and partial rollbacks while clients write and read.
 //!
-//! The upgrade from be64bb09 runs that release's own binary, built by `tools/build-release`. Older
-//! releases are simulated by pinning this build to their cluster feature level: it advertises that
-//! level, and neither sends nor stores anything newer.
+//! The upgrade from release be64bb09 runs that release's own binary, built by
+//! `tools/build-release`. Older releases are simulated by pinning this build to their cluster
+//! feature level. A pinned process advertises that level, and neither sends nor stores anything
+//! that needs a newer level.
 
 use crate::common::{
     TestCluster, TestDirectory, block_on, eventually, installed_tool, send_signal, tenfour_binary,
@@ -22,8 +23,8 @@ use tenfour_placement::NodeState;
 use tenfour_types::{Level, NodeId, PlacementGroupId};
 
 /// The cluster feature level of release d270f17.
-const RELEASE_LEVEL: Level = Level(2);
-/// Maximum time for a terminated process to serve again.
+const FIRST_RELEASE_LEVEL: Level = Level(2);
+/// Maximum time for a terminated process to restart and serve again.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a failed request is retried, as a real client would.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +33,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 struct BackgroundLoad {
     stop: Arc<AtomicBool>,
     task: tokio::task::JoinHandle<u64>,
-    retries: Arc<AtomicU64>,
+    retry_count: Arc<AtomicU64>,
 }
 
 impl BackgroundLoad {
@@ -41,16 +42,16 @@ impl BackgroundLoad {
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicU64::new(0)),
         );
-        let (stop_flag, retry_count) = (Arc::clone(&stop), Arc::clone(&retries));
+        let (task_stop_flag, task_retry_count) = (Arc::clone(&stop), Arc::clone(&retries));
         let task = tokio::spawn(async move {
             let mut number = 0;
-            while !stop_flag.load(Ordering::Relaxed) {
+            while !task_stop_flag.load(Ordering::Relaxed) {
                 number += 1;
                 let (key, body) = (
                     format!("object-{number}"),
                     Pattern::new(number, 1 + number * 7_001 % 400_000),
                 );
-                let started = Instant::now();
+                let started_at = Instant::now();
                 for attempt in 0.. {
                     let client = &clients[(number as usize + attempt) % clients.len()];
                     let put_and_verify = async {
@@ -68,10 +69,10 @@ impl BackgroundLoad {
                         break;
                     };
                     assert!(
-                        started.elapsed() < RETRY_TIMEOUT,
+                        started_at.elapsed() < RETRY_TIMEOUT,
                         "{key}, after {attempt} retries: {error}"
                     );
-                    retry_count.fetch_add(1, Ordering::Relaxed);
+                    task_retry_count.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -80,7 +81,7 @@ impl BackgroundLoad {
         Self {
             stop,
             task,
-            retries,
+            retry_count: retries,
         }
     }
 
@@ -88,56 +89,61 @@ impl BackgroundLoad {
     async fn finish(self) -> (u64, u64) {
         self.stop.store(true, Ordering::Relaxed);
         (
-            self.task.await.expect("no failure after retries"),
-            self.retries.load(Ordering::Relaxed),
+            self.task
+                .await
+                .expect("a request of the background load failed despite retries"),
+            self.retry_count.load(Ordering::Relaxed),
         )
     }
 }
 
-/// Restarts processes pinned to `level`, or unpinned if it is `None`.
+/// Restarts processes pinned to the feature level `pinned_level`, or unpinned if it is `None`.
 async fn restart_with_level(
     cluster: &TestCluster,
     metadata: &Metadata,
-    names: &[String],
-    level: Option<Level>,
+    process_names: &[String],
+    pinned_level: Option<Level>,
 ) {
-    for name in names {
-        let file = cluster.dir.join(name).join("config.toml");
-        let text = std::fs::read_to_string(&file).expect("its configuration");
+    for name in process_names {
+        let config_path = cluster.dir.join(name).join("config.toml");
+        let text = std::fs::read_to_string(&config_path)
+            .expect("failed to read the process's configuration");
         let other_lines: Vec<&str> = text
             .lines()
             .filter(|line| !line.starts_with("level = "))
             .collect();
-        let pinned_section =
-            level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
-        let text = if pinned_section.is_empty() {
+        let pinned_section_header =
+            pinned_level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
+        let text = if pinned_section_header.is_empty() {
             other_lines.join("\n")
         } else {
-            other_lines.join("\n").replace("[cluster]", &pinned_section)
+            other_lines
+                .join("\n")
+                .replace("[cluster]", &pinned_section_header)
         };
-        std::fs::write(&file, text).expect("its configuration");
+        std::fs::write(&config_path, text).expect("failed to write the process's configuration");
     }
-    restart_unchanged(cluster, metadata, names).await;
+    restart_unchanged(cluster, metadata, process_names).await;
 }
 
 /// Terminates processes, and waits until the supervisor has restarted them and they serve again.
-async fn restart_unchanged(cluster: &TestCluster, metadata: &Metadata, names: &[String]) {
-    let old_pids: Vec<u32> = names
+async fn restart_unchanged(cluster: &TestCluster, metadata: &Metadata, process_names: &[String]) {
+    let old_pids: Vec<u32> = process_names
         .iter()
         .flat_map(|name| cluster.pids_by_name(name))
         .collect();
-    assert_eq!(old_pids.len(), names.len(), "{names:?}");
+    assert_eq!(old_pids.len(), process_names.len(), "{process_names:?}");
     send_signal(&old_pids, "-TERM");
-    let started = Instant::now();
-    for name in names {
+    let started_at = Instant::now();
+    for name in process_names {
         while cluster
             .pids_by_name(name)
             .first()
             .is_none_or(|pid| old_pids.contains(pid))
-            || !is_serving(metadata, name, started).await
+            || !is_serving(metadata, name, started_at).await
         {
             assert!(
-                started.elapsed() < RESTART_TIMEOUT,
+                started_at.elapsed() < RESTART_TIMEOUT,
                 "{name} did not restart: {}",
                 cluster.log(name)
             );
@@ -146,14 +152,14 @@ async fn restart_unchanged(cluster: &TestCluster, metadata: &Metadata, names: &[
     }
 }
 
-/// Returns whether a restarted process serves again. Gateways are not awaited, since clients fail
-/// over to another one.
+/// Returns whether a restarted process is serving again. Always true for a gateway, since clients
+/// fail over to the other gateway and there is no need to wait.
 async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
             Ok(ClusterResponse::Status(status)) => {
-                let node = NodeId(number.parse().expect("a number"));
-                status.silent_ms.get(&node).is_some_and(|silent_ms| {
+                let node_id = NodeId(number.parse().expect("a number"));
+                status.silent_ms.get(&node_id).is_some_and(|silent_ms| {
                     u128::from(*silent_ms) + 600 < restarted_at.elapsed().as_millis()
                 })
             }
@@ -167,13 +173,13 @@ async fn is_serving(metadata: &Metadata, name: &str, restarted_at: Instant) -> b
     }
 }
 
-fn admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
+fn run_admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
     let output = Command::new(tenfour_binary())
         .args(["admin", "level", "--data"])
         .arg(&cluster.dir)
         .args(extra_args)
         .output();
-    let output = output.expect("the command");
+    let output = output.expect("failed to run the command");
     let text = [output.stdout, output.stderr].concat();
     (
         output.status.success(),
@@ -185,32 +191,36 @@ fn admin_level(cluster: &TestCluster, extra_args: &[&str]) -> (bool, String) {
 async fn raise_level(cluster: &TestCluster, metadata: &Metadata) {
     let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
-        match admin_level(cluster, &["--raise"]) {
+        match run_admin_level(cluster, &["--raise"]) {
             (true, _) => break,
-            (false, reason) => assert!(Instant::now() < deadline, "{reason}"),
+            (false, error_text) => assert!(Instant::now() < deadline, "{error_text}"),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert_eq!(
-        metadata.refresh_level().await.expect("the level").level,
+        metadata
+            .refresh_level()
+            .await
+            .expect("failed to read the feature level")
+            .level,
         Level::NEWEST
     );
 }
 
 /// Waits until stripes written at level 1 can be listed by placement group after the upgrade.
-async fn assert_stripe_index_is_built(metadata: &Metadata) {
+async fn wait_for_stripe_index(metadata: &Metadata) {
     let placement_groups: Vec<PlacementGroupId> = (0..)
         .map(PlacementGroupId)
         .zip(&metadata.map().groups)
         .map(|(group, _)| group)
         .collect();
-    let (started, limit) = (Instant::now(), 4096);
+    let (started_at, page_limit) = (Instant::now(), 4096);
     for meta_group in metadata.index_groups() {
         let run_query = async |query| {
             metadata
                 .query(meta_group, query)
                 .await
-                .expect("a response")
+                .expect("the metadata service should respond")
                 .response
         };
         loop {
@@ -218,15 +228,20 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
                 groups: placement_groups.clone(),
                 after: None,
                 up_to: None,
-                limit,
+                limit: page_limit,
             };
-            let (ids_response, rows) = (
+            let (ids_response, rows_response) = (
                 run_query(ids_query).await,
-                run_query(IndexQuery::Stripes { after: None, limit }).await,
+                run_query(IndexQuery::Stripes {
+                    after: None,
+                    limit: page_limit,
+                })
+                .await,
             );
-            // A stripe that is released between the two queries may appear in only one of them.
+            // The two lists can differ if a stripe is released between the queries; retry in that
+            // case.
             if let (IndexResponse::StripeIds(Some(id_page)), IndexResponse::Stripes(rows)) =
-                (ids_response, rows)
+                (ids_response, rows_response)
                 && !id_page.items.is_empty()
                 && (id_page.up_to.is_some() || id_page.items.len() == rows.len())
                 && rows
@@ -237,15 +252,16 @@ async fn assert_stripe_index_is_built(metadata: &Metadata) {
                 break;
             }
             assert!(
-                started.elapsed() < RESTART_TIMEOUT,
-                "the stripes of {meta_group} are not listed"
+                started_at.elapsed() < RESTART_TIMEOUT,
+                "timed out waiting for the stripe index of {meta_group} to list all stripes"
             );
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 }
 
-/// Nodes at level 1 report neither the rate of shard moves nor the configured pace.
+/// Nodes at feature level 1 report neither the actual nor the configured rate of shard moves, so
+/// `status` cannot estimate the time left.
 #[test]
 fn status_works_at_first_level_while_shards_move() {
     let test_dir = TestDirectory::new();
@@ -253,9 +269,11 @@ fn status_works_at_first_level_while_shards_move() {
     // Stop the nodes, so that the moves do not complete.
     send_signal(&cluster.pids("node"), "-STOP");
     block_on(async {
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         let mark_out_command = ClusterCommand::SetNodeState {
             node: NodeId(5),
             state: NodeState::Out,
@@ -263,14 +281,14 @@ fn status_works_at_first_level_while_shards_move() {
         metadata
             .cluster_command(mark_out_command)
             .await
-            .expect("a response")
-            .expect("the node is marked out");
+            .expect("the metadata service should respond")
+            .expect("the node should be marked out");
     });
     let output = Command::new(tenfour_binary())
         .args(["status", "--data"])
         .arg(&cluster.dir)
         .output()
-        .expect("status");
+        .expect("failed to run tenfour status");
     send_signal(&cluster.pids("node"), "-CONT");
     let output = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.contains("time left unknown"), "{output}");
@@ -289,23 +307,25 @@ fn cluster_is_raised_from_first_to_newest_level() {
             client
                 .put(&format!("object-{number}"), Pattern::new(number, 100_000))
                 .await
-                .expect("a PUT");
+                .expect("failed to store the object");
         }
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         for name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
             restart_with_level(&cluster, &metadata, &[name.to_owned()], None).await;
         }
         raise_level(&cluster, &metadata).await;
-        assert_stripe_index_is_built(&metadata).await;
+        wait_for_stripe_index(&metadata).await;
     });
 }
 
 #[test]
 fn rolling_upgrade_and_rollback_fail_no_requests() {
     let test_dir = TestDirectory::new();
-    let cluster = TestCluster::start(&test_dir, 2, &["--level", &RELEASE_LEVEL.to_string()]);
+    let cluster = TestCluster::start(&test_dir, 2, &["--level", &FIRST_RELEASE_LEVEL.to_string()]);
     let node_names = |numbers: std::ops::RangeInclusive<u32>| {
         numbers.map(|number| format!("node-{number:02}")).collect()
     };
@@ -315,30 +335,32 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         client
             .put("before", Pattern::new(1, 100_000))
             .await
-            .expect("a PUT");
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
-        assert_eq!(metadata.level(), RELEASE_LEVEL);
+            .expect("failed to store the object");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
+        assert_eq!(metadata.level(), FIRST_RELEASE_LEVEL);
         let load = BackgroundLoad::start(vec![
             cluster.client(0, "upgraded"),
             cluster.client(1, "upgraded"),
         ]);
-        let started = Instant::now();
+        let started_at = Instant::now();
         let restart_at_level = |names: Vec<String>, level| {
             let (cluster, metadata) = (&cluster, &metadata);
             async move { restart_with_level(cluster, metadata, &names, level).await }
         };
         restart_at_level(vec!["meta-1".to_owned()], None).await;
         restart_at_level(node_names(1..=3), None).await;
-        let (is_raised, reason) = admin_level(&cluster, &["--raise"]);
+        let (is_raised, error_text) = run_admin_level(&cluster, &["--raise"]);
         assert!(
-            !is_raised && reason.contains("the cluster stays at level 2"),
-            "{reason}"
+            !is_raised && error_text.contains("feature level above 2"),
+            "{error_text}"
         );
         // Roll back, as if the new version were faulty.
-        restart_at_level(vec!["meta-1".to_owned()], Some(RELEASE_LEVEL)).await;
-        restart_at_level(node_names(1..=1), Some(RELEASE_LEVEL)).await;
+        restart_at_level(vec!["meta-1".to_owned()], Some(FIRST_RELEASE_LEVEL)).await;
+        restart_at_level(node_names(1..=1), Some(FIRST_RELEASE_LEVEL)).await;
         for replica in 1..=3 {
             restart_at_level(vec![format!("meta-{replica}")], None).await;
         }
@@ -358,40 +380,40 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         let error = client
             .enable_versioning()
             .await
-            .expect_err("versioning requires level 3");
+            .expect_err("enabling versioning should fail below feature level 3");
         assert!(
             error.to_string().contains("this requires level 3"),
             "{error}"
         );
         raise_level(&cluster, &metadata).await;
-        let (object_count, retries) = load.finish().await;
+        let (object_count, retry_count) = load.finish().await;
         println!(
-            "{object_count} objects written and read meanwhile, {retries} retries, {:?}",
-            started.elapsed()
+            "{object_count} objects written and read meanwhile, {retry_count} retries, {:?}",
+            started_at.elapsed()
         );
         assert!(object_count > 10);
 
-        // An object from before versioning becomes its key's null version, and is kept alongside
-        // new versions.
+        // An object written before versioning was enabled becomes its key's null version, and is
+        // kept alongside new versions.
         client.enable_versioning().await.expect("versioning");
         client
             .put("before", Pattern::new(7, 100))
             .await
-            .expect("a PUT");
+            .expect("failed to store the new version");
         assert_eq!(client.list_versions("before").await.expect("versions"), 2);
         client
             .get_compare("before", &Pattern::new(7, 100))
             .await
-            .expect("the new version");
+            .expect("the new version should be readable");
 
-        // Groups created by the older release can now be split.
+        // Metadata groups created by the older release can now be split.
         for group in ["1", "2"] {
             let split_args = ["admin", "split-group", group, "--yes", "--wait", "--data"];
             let split_output = Command::new(tenfour_binary())
                 .args(split_args)
                 .arg(&cluster.dir)
                 .output()
-                .expect("the command");
+                .expect("failed to run the command");
             assert!(
                 split_output.status.success(),
                 "{}",
@@ -401,32 +423,33 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
         client
             .get_compare("before", &Pattern::new(7, 100))
             .await
-            .expect("the new version");
+            .expect("the new version should be readable after the split");
         for number in 1..object_count {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);
             client
                 .get_compare(&format!("object-{number}"), &body)
                 .await
-                .expect("an object written during the upgrade");
+                .expect("an object written during the upgrade should be intact");
         }
     });
     // A process that restarts with an old version is rejected, with an explanation.
     let config_path = cluster.dir.join("node-05/config.toml");
-    let text = std::fs::read_to_string(&config_path).expect("its configuration");
+    let text =
+        std::fs::read_to_string(&config_path).expect("failed to read the node's configuration");
     std::fs::write(
         &config_path,
         text.replace("[cluster]", "[cluster]\nlevel = 2"),
     )
-    .expect("its configuration");
+    .expect("failed to write the node's configuration");
     send_signal(&cluster.pids_by_name("node-05"), "-TERM");
-    let started = Instant::now();
-    let rejection = format!(
+    let started_at = Instant::now();
+    let expected_error = format!(
         "the cluster is at level {}: run a newer version of tenfour",
         Level::NEWEST
     );
-    while !cluster.log("node-05").contains(&rejection) {
+    while !cluster.log("node-05").contains(&expected_error) {
         assert!(
-            started.elapsed() < RESTART_TIMEOUT,
+            started_at.elapsed() < RESTART_TIMEOUT,
             "{}",
             cluster.log("node-05")
         );
@@ -435,9 +458,9 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
 }
 
 /// Upgrades all processes but one to this build, rolls them back to the release, and then upgrades
-/// all. Objects and settings written in each phase stay usable.
+/// every process. Objects and settings written in each phase must stay usable.
 #[test]
-fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
+fn cluster_keeps_serving_during_upgrade_from_be64bb09_and_rollback() {
     let Some(release_binary) = installed_tool("released/be64bb09/tenfour") else {
         return;
     };
@@ -448,22 +471,22 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         test_dir.path().join("launcher"),
         test_dir.path().join("upgraded"),
     );
-    std::fs::create_dir(&marker_dir).expect("a directory");
+    std::fs::create_dir(&marker_dir).expect("failed to create the marker directory");
     let script = format!(
         "#!/bin/sh\nprogram='{}'\n[ -e '{}'/\"$1\" ] && program=$2\nshift 2\nexec \"$program\" \
          \"$@\"\n",
         release_binary.display(),
         marker_dir.display()
     );
-    std::fs::write(&launcher, script).expect("the launcher");
+    std::fs::write(&launcher, script).expect("failed to write the launcher script");
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755))
-        .expect("the launcher");
+        .expect("failed to make the launcher script executable");
     let env_vars = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
     let cluster = TestCluster::try_start(&test_dir, 2, &["--nodes", "5"], &env_vars)
         .expect("a cluster running the released version");
-    let process_names = |role: &str, count: u32, width: usize| -> Vec<String> {
+    let process_names = |role: &str, count: u32, digit_count: usize| -> Vec<String> {
         (1..=count)
-            .map(|number| format!("{role}-{number:0width$}"))
+            .map(|number| format!("{role}-{number:0digit_count$}"))
             .collect()
     };
     let processes = [
@@ -474,13 +497,15 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     .concat();
     // One process stays on the release, which prevents the feature level from being raised and
     // keeps rollback possible.
-    let all_but_last = &processes[..processes.len() - 1];
+    let all_processes_but_last = &processes[..processes.len() - 1];
     block_on(async {
         let client = cluster.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         assert_eq!(metadata.level(), Level(3));
         let load = BackgroundLoad::start(vec![
             cluster.client(0, "upgraded"),
@@ -493,18 +518,19 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             } else {
                 std::fs::remove_file(marker)
             }
-            .expect("the marker");
+            .expect("failed to create or remove the marker file");
             restart_unchanged(&cluster, &metadata, std::slice::from_ref(name)).await;
             let running_binary =
                 std::fs::read_link(format!("/proc/{}/exe", cluster.pids_by_name(name)[0]))
-                    .expect("its binary");
+                    .expect("failed to read the path of the running binary");
             assert_eq!(
                 running_binary.ends_with("be64bb09/tenfour"),
                 !use_new_binary,
                 "{name}"
             );
         };
-        // Settings are written through the first gateway, and read through both.
+        // Use bucket tags as an example of settings. They are written through the first gateway,
+        // and read through both.
         let tag_bucket = async |phase: &str| {
             let client = cluster.client(0, phase);
             let tags = format!(
@@ -538,18 +564,18 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         };
 
         tag_bucket("before").await;
-        for name in all_but_last {
+        for name in all_processes_but_last {
             switch_binary(name, true).await;
         }
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
-        let (is_raised, reason) = admin_level(&cluster, &["--raise"]);
+        let (is_raised, error_text) = run_admin_level(&cluster, &["--raise"]);
         assert!(
-            !is_raised && reason.contains("the cluster stays at level 3"),
-            "{reason}"
+            !is_raised && error_text.contains("feature level above 3"),
+            "{error_text}"
         );
 
-        for name in all_but_last.iter().rev() {
+        for name in all_processes_but_last.iter().rev() {
             switch_binary(name, false).await;
         }
         tag_bucket("back").await;
@@ -568,7 +594,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             client
                 .get_compare(&format!("object-{number}"), &body)
                 .await
-                .expect("an acknowledged object");
+                .expect("an acknowledged object should be intact");
         }
     });
 }

@@ -1,15 +1,16 @@
-//! Runs calls: synchronously on the caller's thread, or asynchronously with a completion callback
-//! or queue. Also implements cancellation.
+//! Runs API calls, either synchronously on the caller's thread, or asynchronously with a completion
+//! callback or queue. Also implements cancellation.
 //!
-//! Invariant: a call is complete only when its future is dropped and the caller owns its memory
-//! again, whether it succeeded, failed, panicked or was cancelled.
+//! Invariant: a call completes only after its future has been dropped and nothing accesses the
+//! caller's memory any more. This holds whether the call succeeded, failed, panicked or was
+//! cancelled.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::client::{Client, run_callback};
 use crate::error::CallError;
 use crate::memory::BorrowedMemory;
 use crate::raw::{Handle, OutPtr, UserData, ViewPtr};
-use crate::views::{ErrorView, catch_errors, catch_or, error_view};
+use crate::views::{ErrorView, catch_errors, catch_panic_or, error_view};
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,7 +25,7 @@ type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 
 /// A handle for cancelling a call and reporting its completion (`tenfour_call` in C).
 pub struct Call {
-    is_cancelled: watch::Sender<bool>,
+    cancel_tx: watch::Sender<bool>,
     /// How completion is reported; `None` for a synchronous call.
     completion: Option<Completion>,
 }
@@ -35,25 +36,25 @@ enum Completion {
     Queue(Arc<Queue>, UserData),
 }
 
-/// `tenfour_queue`: completed calls that have not been polled yet.
+/// A queue of completed calls that the caller has not collected yet (`tenfour_queue` in C).
 #[derive(Default)]
 pub struct Queue {
-    completed: Mutex<VecDeque<(UserData, Outcome)>>,
+    completed_calls: Mutex<VecDeque<(UserData, Outcome)>>,
     not_empty: Condvar,
 }
 
-/// A call's future, and the caller's memory that it uses.
-pub struct Work<C> {
-    /// The future. It writes its output parameters as its last step.
+/// A call's future, and the caller's memory that the future uses.
+pub struct PreparedCall<C> {
+    /// Performs the call, and writes the call's output parameters as its last step.
     pub future: C,
     /// The caller's memory, if the call uses any.
     pub borrowed_memory: Option<BorrowedMemory>,
-    /// Whether the call modifies data, so that cancelling it leaves the outcome unknown.
+    /// Whether the call modifies stored data. If it does, cancelling it leaves its outcome unknown.
     pub is_mutating: bool,
 }
 
-impl<C> Work<C> {
-    /// Creates work that uses none of the caller's memory.
+impl<C> PreparedCall<C> {
+    /// Creates a call that uses none of the caller's memory.
     pub fn without_memory(future: C, is_mutating: bool) -> Self {
         Self {
             future,
@@ -63,32 +64,33 @@ impl<C> Work<C> {
     }
 }
 
-/// Runs a call. Argument errors from `prepare` are returned directly, and never reach the callback
-/// or queue.
+/// Runs the call that `prepare` builds: asynchronously if `call_handle` has a callback or queue,
+/// otherwise on this thread. Errors from `prepare` (invalid arguments) are always returned
+/// directly, never through the callback or queue.
 pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
     client: Result<Arc<Client>, CallError>,
     call_handle: &Handle<Call>,
-    prepare: impl FnOnce(&Arc<Client>) -> Result<Work<C>, CallError>,
+    prepare: impl FnOnce(&Arc<Client>) -> Result<PreparedCall<C>, CallError>,
 ) -> ViewPtr<ErrorView> {
     catch_errors(|| {
         let client = client?;
         let call_guard = client.register_call()?;
-        let work = prepare(&client)?;
+        let prepared_call = prepare(&client)?;
         let call_handle = call_handle.clone_arc();
         let runtime_handle = client.runtime_handle.clone();
-        let Some(completion) = call_handle
+        let Some(notifier) = call_handle
             .as_ref()
             .and_then(|call_handle| call_handle.completion.clone())
         else {
             return runtime_handle.block_on(run_to_completion(
                 &client,
                 call_handle.as_deref(),
-                work,
+                prepared_call,
             ));
         };
         runtime_handle.spawn(async move {
-            let outcome = run_to_completion(&client, call_handle.as_deref(), work).await;
-            completion.notify(client, outcome).await;
+            let outcome = run_to_completion(&client, call_handle.as_deref(), prepared_call).await;
+            notifier.notify(client, outcome).await;
             drop(call_guard);
         });
         Ok(())
@@ -98,25 +100,25 @@ pub fn run_call<C: Future<Output = Outcome> + Send + 'static>(
 async fn run_to_completion<C: Future<Output = Outcome>>(
     client: &Client,
     call_handle: Option<&Call>,
-    work: Work<C>,
+    prepared_call: PreparedCall<C>,
 ) -> Outcome {
-    let Work {
-        future: call,
-        borrowed_memory: borrowed,
+    let PreparedCall {
+        future: call_future,
+        borrowed_memory,
         is_mutating,
-    } = work;
+    } = prepared_call;
     let wait_for_cancel = async {
-        match call_handle.map(|call_handle| call_handle.is_cancelled.subscribe()) {
+        match call_handle.map(|call_handle| call_handle.cancel_tx.subscribe()) {
             // Cannot fail: the borrowed `Call` holds the sender.
             Some(mut receiver) => drop(receiver.wait_for(|is_cancelled| *is_cancelled).await),
             None => pending().await,
         }
     };
-    let outcome = if call_handle.is_some_and(|call_handle| *call_handle.is_cancelled.borrow()) {
-        drop(call);
+    let outcome = if call_handle.is_some_and(|call_handle| *call_handle.cancel_tx.borrow()) {
+        drop(call_future);
         Err(CallError::cancelled(false))
     } else {
-        let mut pinned_future = Box::pin(call);
+        let mut pinned_future = Box::pin(call_future);
         let panic_safe_future = poll_fn(move |context| {
             let poll_result =
                 catch_unwind(AssertUnwindSafe(|| pinned_future.as_mut().poll(context)));
@@ -129,11 +131,11 @@ async fn run_to_completion<C: Future<Output = Outcome>>(
             () = client.wait_closed() => Err(CallError::cancelled(is_mutating)),
         }
     };
-    if let Some(borrowed) = borrowed {
+    if let Some(borrowed_memory) = borrowed_memory {
         if outcome.is_ok() {
-            borrowed.release_flag().set();
+            borrowed_memory.release_flag().set();
         }
-        client.memory.wait_for_release(borrowed).await;
+        client.memory.wait_for_release(borrowed_memory).await;
     }
     outcome
 }
@@ -148,12 +150,12 @@ impl Completion {
                         outcome.map_or_else(|err| error_view(&err), |()| ViewPtr::NULL),
                     );
                 };
-                // The callback may block, and may make further calls.
+                // Use a blocking thread, because the C callback may block or make further calls.
                 drop(tokio::task::spawn_blocking(move || run_callback(&client, callback)).await);
             }
             Self::Queue(queue, context) => {
                 queue
-                    .completed
+                    .completed_calls
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .push_back((context, outcome));
@@ -166,31 +168,31 @@ impl Completion {
 impl Queue {
     /// Returns the next completed call, or `None` on timeout.
     fn next(&self, timeout: Option<Duration>) -> Option<(UserData, Outcome)> {
-        let completed = self
-            .completed
+        let completed_calls = self
+            .completed_calls
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let is_empty = |completed: &mut VecDeque<_>| completed.is_empty();
-        let mut completed = match timeout {
+        let is_empty = |calls: &mut VecDeque<_>| calls.is_empty();
+        let mut completed_calls = match timeout {
             Some(timeout) => {
-                let wait_result = self
-                    .not_empty
-                    .wait_timeout_while(completed, timeout, is_empty);
+                let wait_result =
+                    self.not_empty
+                        .wait_timeout_while(completed_calls, timeout, is_empty);
                 wait_result.unwrap_or_else(PoisonError::into_inner).0
             }
             None => self
                 .not_empty
-                .wait_while(completed, is_empty)
+                .wait_while(completed_calls, is_empty)
                 .unwrap_or_else(PoisonError::into_inner),
         };
-        completed.pop_front()
+        completed_calls.pop_front()
     }
 }
 
-fn new_call_handle(completion: Option<Completion>) -> Handle<Call> {
+fn new_call_handle(notifier: Option<Completion>) -> Handle<Call> {
     Handle::new(Call {
-        is_cancelled: watch::Sender::new(false),
-        completion,
+        cancel_tx: watch::Sender::new(false),
+        completion: notifier,
     })
 }
 
@@ -210,16 +212,16 @@ extern "C" fn tenfour_call_queued(queue: Handle<Queue>, context: UserData) -> Ha
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_cancel(call: Handle<Call>) {
-    catch_or((), || {
+    catch_panic_or((), || {
         if let Some(call) = call.clone_arc() {
-            call.is_cancelled.send_replace(true);
+            call.cancel_tx.send_replace(true);
         }
     });
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_free(call: Handle<Call>) {
-    catch_or((), || drop(call.take()));
+    catch_panic_or((), || drop(call.take()));
 }
 
 #[unsafe(no_mangle)]
@@ -234,7 +236,7 @@ extern "C" fn tenfour_queue_next(
     context: OutPtr<UserData>,
     err: OutPtr<ViewPtr<ErrorView>>,
 ) -> bool {
-    catch_or(false, || {
+    catch_panic_or(false, || {
         let completed_call = queue.clone_arc().and_then(|queue| {
             queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis))
         });
@@ -249,5 +251,5 @@ extern "C" fn tenfour_queue_next(
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_queue_free(queue: Handle<Queue>) {
-    catch_or((), || drop(queue.take()));
+    catch_panic_or((), || drop(queue.take()));
 }

@@ -1,15 +1,15 @@
-//! A client's lifecycle, and its buffers.
+//! C functions that create and free a client and its buffers.
 //!
 //! Invariant: a client shuts down only after its last call has completed and that call's callback
-//! has returned. When `tenfour_client_free` returns, all calls have completed. If it is called from
-//! a completion callback, that callback's own call is the only exception.
+//! has returned. When `tenfour_client_free` returns, all calls have completed. The one exception is
+//! a call whose own completion callback frees the client.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
 use crate::error::CallError;
-use crate::memory::{Memory, RegisteredBuffer};
+use crate::memory::{MemoryTracker, RegisteredBuffer};
 use crate::options::CClientOptions;
 use crate::raw::{DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
-use crate::views::{ErrorView, catch_errors, catch_or};
+use crate::views::{ErrorView, catch_errors, catch_panic_or};
 use std::cell::Cell;
 use std::ffi::c_char;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +19,7 @@ use tokio::runtime::{Builder, Handle as RuntimeHandle, Runtime};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Timeout for disconnecting, and again for stopping the threads.
+/// Timeout for each of the two shutdown steps: disconnecting, and stopping the runtime's threads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "\0");
 
@@ -32,14 +32,14 @@ thread_local! {
 pub struct Client {
     /// The Rust SDK's client.
     pub sdk: tenfour_client::native::Client,
-    /// Tracks the memory that calls use.
-    pub memory: Arc<Memory>,
+    /// Tracks which of the caller's memory is in use by calls.
+    pub memory: Arc<MemoryTracker>,
     /// Handle to the client's runtime.
     pub runtime_handle: RuntimeHandle,
     runtime: Mutex<Option<Runtime>>,
     /// Number of calls in flight.
     calls_in_flight: watch::Sender<usize>,
-    is_closed: watch::Sender<bool>,
+    closed_tx: watch::Sender<bool>,
 }
 
 /// Counts as a call in flight until dropped.
@@ -54,9 +54,9 @@ impl Drop for CallGuard {
 impl Client {
     fn connect(options: CClientOptions) -> Result<Self, CallError> {
         let config = options.to_config()?;
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let core_count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let runtime = Builder::new_multi_thread()
-            .worker_threads(cores.clamp(1, 4))
+            .worker_threads(core_count.clamp(1, 4))
             .thread_name("tenfour")
             .enable_all()
             .build()
@@ -67,16 +67,17 @@ impl Client {
             })?;
         let sdk = runtime.block_on(tenfour_client::native::Client::connect(config))?;
         Ok(Self {
-            memory: Arc::new(Memory::new(sdk.clone())),
+            memory: Arc::new(MemoryTracker::new(sdk.clone())),
             sdk,
             runtime_handle: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
             calls_in_flight: watch::Sender::new(0),
-            is_closed: watch::Sender::new(false),
+            closed_tx: watch::Sender::new(false),
         })
     }
 
-    /// Registers a call. Fails if the client is shutting down, or was inherited across a fork.
+    /// Counts a call as in flight until the returned guard is dropped. Fails if the client is
+    /// shutting down, or was inherited across a fork.
     pub fn register_call(self: &Arc<Self>) -> Result<CallGuard, CallError> {
         if self.memory.is_inherited() {
             let message =
@@ -85,32 +86,33 @@ impl Client {
         }
         self.calls_in_flight.send_modify(|count| *count += 1);
         let guard = CallGuard(self.clone());
-        if *self.is_closed.borrow() {
+        if *self.closed_tx.borrow() {
             Err(CallError::cancelled(false))
         } else {
             Ok(guard)
         }
     }
 
-    /// Resolves when the client is freed.
+    /// Resolves when the client starts to shut down.
     pub async fn wait_closed(&self) {
         // Cannot fail: `self` holds the sender.
         drop(
-            self.is_closed
+            self.closed_tx
                 .subscribe()
                 .wait_for(|is_closed| *is_closed)
                 .await,
         );
     }
 
-    /// Cancels the calls in flight, and waits until at most `remaining` are left.
-    fn cancel_all_but(&self, remaining: usize) {
-        self.is_closed.send_replace(true);
+    /// Cancels all calls in flight, and waits until at most `max_remaining` of them are still
+    /// running.
+    fn cancel_calls_and_wait(&self, max_remaining: usize) {
+        self.closed_tx.send_replace(true);
         drop(
             self.runtime_handle.block_on(
                 self.calls_in_flight
                     .subscribe()
-                    .wait_for(|count| *count <= remaining),
+                    .wait_for(|count| *count <= max_remaining),
             ),
         );
     }
@@ -122,7 +124,7 @@ impl Client {
             .unwrap_or_else(PoisonError::into_inner)
             .take();
         let Some(runtime) = runtime else { return };
-        self.cancel_all_but(0);
+        self.cancel_calls_and_wait(0);
         runtime.block_on(async {
             drop(timeout(SHUTDOWN_TIMEOUT.scaled(), self.sdk.disconnect()).await);
         });
@@ -133,7 +135,7 @@ impl Client {
 /// Runs a C completion callback, which may make calls and even free the client.
 pub fn run_callback(client: &Client, callback: impl FnOnce()) {
     CALLBACK_CLIENT.set(client);
-    catch_or((), callback);
+    catch_panic_or((), callback);
     CALLBACK_CLIENT.set(std::ptr::null());
 }
 
@@ -152,17 +154,17 @@ extern "C" fn tenfour_client_new(
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_client_free(client: Handle<Client>) {
-    catch_or((), || {
+    catch_panic_or((), || {
         let Some(client) = client.take() else { return };
         if client.memory.is_inherited() {
-            client.memory.close_inherited();
-            // The threads and device registrations belong to the parent, so the child cannot shut
-            // them down.
+            client.memory.close_inherited_fds();
+            // This is a forked child. The client's threads and RDMA memory registrations belong to
+            // the parent, so leak the client instead of shutting it down.
             std::mem::forget(client);
         } else if std::ptr::eq(CALLBACK_CLIENT.get(), &*client) {
-            client.cancel_all_but(1);
-            // The last call completes only when this callback returns, so shut down on another
-            // thread.
+            client.cancel_calls_and_wait(1);
+            // The client is being freed from one of its own callbacks. That call cannot complete
+            // until the callback returns, so shut down on another thread.
             drop(
                 std::thread::Builder::new()
                     .name("tenfour-end".to_owned())
@@ -206,7 +208,9 @@ extern "C" fn tenfour_buffer_of(
         let client = client.required("client")?;
         let _guard = client.register_call()?;
         let buffer = buffer.require_non_null("buffer")?;
-        let registered_buffer = client.memory.adopt(data.raw_slice(size)?)?;
+        let registered_buffer = client
+            .memory
+            .register_host_memory(data.to_raw_slice(size)?)?;
         buffer.set(|| Handle::new(registered_buffer));
         Ok(())
     })
@@ -223,7 +227,9 @@ extern "C" fn tenfour_buffer_of_device(
         let client = client.required("client")?;
         let _guard = client.register_call()?;
         let buffer = buffer.require_non_null("buffer")?;
-        let registered_buffer = client.memory.adopt_device(data.raw_slice(size)?)?;
+        let registered_buffer = client
+            .memory
+            .register_device_memory(data.to_raw_slice(size)?)?;
         buffer.set(|| Handle::new(registered_buffer));
         Ok(())
     })
@@ -245,10 +251,11 @@ extern "C" fn tenfour_buffer_size(buffer: Handle<RegisteredBuffer>) -> usize {
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_buffer_free(buffer: Handle<RegisteredBuffer>) {
-    catch_or((), || {
+    catch_panic_or((), || {
         let Some(buffer) = buffer.take() else { return };
         if buffer.is_inherited() {
-            // The device registration belongs to the parent.
+            // This is a forked child. The RDMA memory registration belongs to the parent, so leak
+            // the buffer.
             return std::mem::forget(buffer);
         }
         buffer.unregister();

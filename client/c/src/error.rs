@@ -47,17 +47,17 @@ impl CallError {
         }
     }
 
-    /// An invalid argument.
+    /// Creates an error for an invalid argument.
     pub fn invalid_argument(message: String) -> Self {
         Self::new(ErrorKind::InvalidArgument, message)
     }
 
-    /// A required argument is NULL.
+    /// Creates an error for a required argument that is NULL.
     pub fn null_argument(argument_name: &str) -> Self {
         Self::invalid_argument(format!("{argument_name} must not be NULL"))
     }
 
-    /// The buffer is too small for the requested range.
+    /// Creates an error for a buffer that is too small for the requested range.
     pub fn buffer_too_small(needed_bytes: u64, capacity: usize) -> Self {
         let message = format!(
             "the read needs {needed_bytes} bytes, but the buffer has {capacity}: pass a larger buffer, \
@@ -69,8 +69,8 @@ impl CallError {
         }
     }
 
-    /// The call was cancelled. `outcome_unknown` means that it was in flight and may have taken
-    /// effect.
+    /// Creates an error for a cancelled call. `outcome_unknown` means that the call was in flight
+    /// and may have taken effect.
     pub fn cancelled(outcome_unknown: bool) -> Self {
         let message = match outcome_unknown {
             true => {
@@ -85,7 +85,7 @@ impl CallError {
         }
     }
 
-    /// The call panicked.
+    /// Creates an error for a call that panicked.
     pub fn bug() -> Self {
         let message =
             "internal error in the client library: this is a bug; see standard error for details";
@@ -150,17 +150,18 @@ fn error_kind_for_code(code: &str) -> ErrorKind {
 mod tests {
     use super::*;
 
-    /// Matches the header's constants to the variants by name.
+    /// Checks that each `TENFOUR_*` constant in the header has the value of the `ErrorKind` variant
+    /// with the same name.
     #[test]
     fn kind_values_match_the_c_header() {
         let header = include_str!("../include/tenfour.h");
-        let mut count = 0;
+        let mut constant_count = 0;
         for line in header
             .lines()
             .filter(|line| line.starts_with("    TENFOUR_"))
         {
             let (name, rest) = line.trim().split_once(" = ").unwrap();
-            let number: i32 = rest.split([',', ' ']).next().unwrap().parse().unwrap();
+            let header_value: i32 = rest.split([',', ' ']).next().unwrap().parse().unwrap();
             let words = name.strip_prefix("TENFOUR_").unwrap().split('_');
             let variant_name: String = words
                 .map(|word| format!("{}{}", &word[..1], word[1..].to_lowercase()))
@@ -169,10 +170,10 @@ mod tests {
                 .iter()
                 .find(|kind| format!("{kind:?}") == variant_name)
                 .expect(&variant_name);
-            assert_eq!(*kind as i32, number, "{name}");
-            count += 1;
+            assert_eq!(*kind as i32, header_value, "{name}");
+            constant_count += 1;
         }
-        assert_eq!(count, ALL_KINDS.len());
+        assert_eq!(constant_count, ALL_KINDS.len());
     }
 
     const ALL_KINDS: [ErrorKind; 15] = [

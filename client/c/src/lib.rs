@@ -1,10 +1,11 @@
 //! libtenfour: the SDK for C, and for languages that call C. `include/tenfour.h` documents the API
 //! and its requirements on pointers.
 //!
-//! Start at `client`, for a client's lifecycle, and `objects`, for PUT and GET.
+//! Start reading at `client` (a client's lifecycle) and `objects` (PUT and GET).
 //!
-//! Each function validates its arguments and copies its strings (`raw`), then runs the Rust SDK's
-//! call (`call`). Results are C structures that own everything they point to (`views`).
+//! Each function validates its arguments and copies its strings (module `raw`), then runs the Rust
+//! SDK's operation (`call`). It returns results as C structures that own everything they point to
+//! (`views`).
 //!
 //! Invariants: a call returns or reports completion only when nothing can access the caller's
 //! memory any more (`memory`). Panics never unwind into C; they become errors.

@@ -1,7 +1,7 @@
 //! C functions for listing objects and versions, and for managing buckets.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-use crate::call::{Call, Work, run_call};
+use crate::call::{Call, PreparedCall, run_call};
 use crate::client::Client;
 use crate::options::CListOptions;
 use crate::raw::{CStrPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
@@ -32,7 +32,7 @@ extern "C" fn tenfour_list_objects(
             }
             Ok(())
         };
-        Ok(Work::without_memory(future, false))
+        Ok(PreparedCall::without_memory(future, false))
     })
 }
 
@@ -50,7 +50,7 @@ extern "C" fn tenfour_list_buckets(
             listing.set(|| listing_view(&buckets, None));
             Ok(())
         };
-        Ok(Work::without_memory(future, false))
+        Ok(PreparedCall::without_memory(future, false))
     })
 }
 
@@ -62,7 +62,7 @@ extern "C" fn tenfour_create_bucket(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let (bucket, sdk) = (bucket.to_required_string("bucket")?, client.sdk.clone());
-        Ok(Work::without_memory(
+        Ok(PreparedCall::without_memory(
             async move { Ok(sdk.create_bucket(&bucket).await?) },
             true,
         ))
@@ -77,7 +77,7 @@ extern "C" fn tenfour_delete_bucket(
 ) -> ViewPtr<ErrorView> {
     run_call(client.required("client"), &call, |client| {
         let (bucket, sdk) = (bucket.to_required_string("bucket")?, client.sdk.clone());
-        Ok(Work::without_memory(
+        Ok(PreparedCall::without_memory(
             async move { Ok(sdk.delete_bucket(&bucket).await?) },
             true,
         ))

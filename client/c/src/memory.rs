@@ -1,13 +1,15 @@
-//! Lends the caller's memory to calls, and detects when the caller owns it again.
+//! Lends the C caller's memory to the SDK for a call, and detects when nothing accesses the memory
+//! any more.
 //!
-//! Everything that the transport derives from the memory (remote access grants, operations,
-//! registrations) holds a reference to its [`CallerMemory`], and waiters are woken when the last
-//! holder is dropped. Reusable memory (`tenfour_buffer`) has one `CallerMemory` for all calls, so
-//! that a device registers it once; each call then waits only for the holders of its own range,
-//! regardless of other calls on the same buffer.
+//! Every remote access grant, RDMA operation and registration on the memory holds a reference to
+//! its [`CallerMemory`]. Dropping the last reference wakes the waiters.
 //!
-//! Invariant: the address range of a `CallerMemory` is live memory: either the C caller's, until
-//! the call completes or the buffer is freed, or pages that the `CallerMemory` owns.
+//! All calls on a reusable buffer (`tenfour_buffer`) share one `CallerMemory`, so that the buffer
+//! is registered with a device only once. Each of these calls waits only for the users of its own
+//! range, not for other calls on the buffer.
+//!
+//! Invariant: a `CallerMemory` always refers to valid memory. Either it owns the pages, or the C
+//! caller keeps them valid until the call completes or the buffer is freed.
 #![allow(unsafe_code)] // Memory is passed as a pointer and a length.
 
 use crate::error::CallError;
@@ -29,13 +31,14 @@ use tokio::time::timeout;
 
 /// Alignment of allocated buffers.
 const PAGE_BYTES: usize = 4096;
-/// Interval at which freeing a buffer polls for the completion of the last call that uses it.
+/// How often `tenfour_buffer_free` checks whether calls still use the buffer.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Time that a gateway has to release the memory before the connection is closed.
+/// How long a finished call waits for the gateway to stop accessing the caller's memory. When this
+/// expires, the client disconnects to end that access.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A channel that is closed when nothing accesses the memory any more.
-type FreedSignal = watch::Receiver<()>;
+/// Receiver of a channel that closes when nothing accesses the memory any more.
+type ReleaseReceiver = watch::Receiver<()>;
 /// A buffer's start address and exclusive end address.
 type AddressRange = (usize, usize);
 
@@ -51,11 +54,11 @@ unsafe impl Send for Pages {}
 unsafe impl Sync for Pages {}
 
 impl Pages {
-    fn new(bytes: usize) -> Result<Self, CallError> {
+    fn new(size: usize) -> Result<Self, CallError> {
         let allocation_error =
-            || CallError::invalid_argument(format!("failed to allocate {bytes} bytes"));
+            || CallError::invalid_argument(format!("failed to allocate a buffer of {size} bytes"));
         let layout =
-            Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
+            Layout::from_size_align(size.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
         // SAFETY: the layout's size is not zero.
         let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or_else(allocation_error)?;
         Ok(Self { start, layout })
@@ -69,16 +72,16 @@ impl Drop for Pages {
     }
 }
 
-/// A memory range in the form that the SDK accepts.
+/// A range of the caller's memory, wrapped so that the SDK can use it for transfers.
 struct CallerMemory {
     slice: RawSlice,
     is_writable: bool,
     _pages: Option<Pages>,
-    _freed_sender: watch::Sender<()>,
+    _release_tx: watch::Sender<()>,
 }
 
 // SAFETY: `tenfour.h` requires the memory to stay valid until the call completes or the buffer is
-// freed, and both wait until this value is dropped.
+// freed. Neither happens before this value is dropped.
 unsafe impl HostMemory for CallerMemory {
     fn start(&self) -> NonNull<u8> {
         self.slice.start
@@ -117,11 +120,11 @@ enum Region {
 /// An entry in the table of reusable buffers.
 struct RegisteredRegion {
     region: Region,
-    freed_signal: FreedSignal,
+    release_rx: ReleaseReceiver,
 }
 
 /// The destination of a read.
-pub enum ReadTarget {
+pub enum ReadDestination {
     /// Host memory.
     Host(Buffer),
     /// GPU memory.
@@ -137,22 +140,23 @@ pub enum WriteSource {
 }
 
 /// Tracks the memory that one client's calls use.
-pub struct Memory {
+pub struct MemoryTracker {
     sdk: Client,
     registered_regions: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
     pid: u32,
 }
 
-/// Memory on loan to a call.
+/// Tracks the caller's memory while one call uses it.
 pub struct BorrowedMemory {
-    freed_signal: FreedSignal,
+    release_rx: ReleaseReceiver,
     /// Whether the memory is part of a reusable buffer.
     is_registered: bool,
     release_flag: ReleaseFlag,
 }
 
-/// Set by a call once nothing can access its range of a buffer any more. The device may confirm
-/// that slightly later.
+/// A flag that a call sets once nothing can access its range of a buffer any more. The call can
+/// then complete without waiting for the RDMA device to confirm the release, which may take
+/// slightly longer.
 #[derive(Clone, Default)]
 pub struct ReleaseFlag(Arc<AtomicBool>);
 
@@ -181,7 +185,7 @@ fn address_range(slice: RawSlice) -> AddressRange {
     (start, start + slice.bytes)
 }
 
-impl Memory {
+impl MemoryTracker {
     /// Creates the tracker for a client.
     pub fn new(sdk: Client) -> Self {
         Self {
@@ -191,15 +195,15 @@ impl Memory {
         }
     }
 
-    /// Returns whether this process is a forked child of the one that connected. A child has the
-    /// memory, but neither the threads nor the devices.
+    /// Returns whether this process is a forked child of the process that created the client. A
+    /// child inherits the memory, but not the client's threads or RDMA devices.
     pub fn is_inherited(&self) -> bool {
         self.pid != std::process::id()
     }
 
-    /// Closes the inherited descriptors that would keep gateways from noticing the parent's exit.
-    /// Call once, in a forked child.
-    pub fn close_inherited(&self) {
+    /// Closes the connections' inherited file descriptors. While the child holds them open,
+    /// gateways cannot notice that the parent has exited. Call once, in a forked child.
+    pub fn close_inherited_fds(&self) {
         for descriptor in self.sdk.lifelines() {
             // SAFETY: nothing else in this process uses or closes the descriptor, since the child
             // never drops the client.
@@ -218,18 +222,22 @@ impl Memory {
         slice: RawSlice,
         is_writable: bool,
         pages: Option<Pages>,
-    ) -> (Region, FreedSignal) {
-        let (freed_sender, freed) = watch::channel(());
+    ) -> (Region, ReleaseReceiver) {
+        let (release_tx, release_rx) = watch::channel(());
         let caller_memory = CallerMemory {
             slice,
             is_writable,
             _pages: pages,
-            _freed_sender: freed_sender,
+            _release_tx: release_tx,
         };
-        (Region::Host(self.sdk.adopt(caller_memory)), freed)
+        (Region::Host(self.sdk.adopt(caller_memory)), release_rx)
     }
 
-    fn lend(&self, slice: RawSlice, is_writable: bool) -> (Region, Range<usize>, BorrowedMemory) {
+    fn lend_to_sdk(
+        &self,
+        slice: RawSlice,
+        is_writable: bool,
+    ) -> (Region, Range<usize>, BorrowedMemory) {
         let (start, end) = address_range(slice);
         let regions = self.lock_regions();
         let containing_buffer = regions
@@ -237,114 +245,123 @@ impl Memory {
             .next_back()
             .filter(|(bounds, _)| end <= bounds.1);
         if let Some((bounds, RegisteredRegion { region, .. })) = containing_buffer {
-            let (offset, (freed_sender, freed)) = (start - bounds.0, watch::channel(()));
-            let borrowed = BorrowedMemory {
-                freed_signal: freed,
+            let (offset, (release_tx, release_rx)) = (start - bounds.0, watch::channel(()));
+            let borrowed_memory = BorrowedMemory {
+                release_rx,
                 is_registered: true,
                 release_flag: ReleaseFlag::default(),
             };
             let region = match region {
-                Region::Host(region) => Region::Host(region.holding(freed_sender)),
-                Region::Device(region) => Region::Device(region.holding(freed_sender)),
+                Region::Host(region) => Region::Host(region.holding(release_tx)),
+                Region::Device(region) => Region::Device(region.holding(release_tx)),
             };
-            return (region, offset..offset + slice.bytes, borrowed);
+            return (region, offset..offset + slice.bytes, borrowed_memory);
         }
         drop(regions);
-        let (region, freed) = self.adopt_host(slice, is_writable, None);
+        let (region, release_rx) = self.adopt_host(slice, is_writable, None);
         (
             region,
             0..slice.bytes,
             BorrowedMemory {
-                freed_signal: freed,
+                release_rx,
                 is_registered: false,
                 release_flag: ReleaseFlag::default(),
             },
         )
     }
 
-    /// Lends memory as the destination of a read.
+    /// Lends memory to the SDK as the destination of an object read (GET).
     pub fn borrow_for_read(
         &self,
         slice: RawSlice,
-    ) -> Result<(ReadTarget, BorrowedMemory), CallError> {
-        let (region, range, borrowed) = self.lend(slice, true);
+    ) -> Result<(ReadDestination, BorrowedMemory), CallError> {
+        let (region, range, borrowed_memory) = self.lend_to_sdk(slice, true);
         let memory = match region {
             // SAFETY: the header forbids accessing the memory during the call. A caller that does
             // gets arbitrary bytes, but memory safety does not depend on them.
-            Region::Host(region) => unsafe { region.buffer(range) }.map(ReadTarget::Host),
-            Region::Device(region) => region.slice(range).map(ReadTarget::Device),
+            Region::Host(region) => unsafe { region.buffer(range) }.map(ReadDestination::Host),
+            Region::Device(region) => region.slice(range).map(ReadDestination::Device),
         };
-        Ok((memory.ok_or_else(CallError::bug)?, borrowed))
+        Ok((memory.ok_or_else(CallError::bug)?, borrowed_memory))
     }
 
-    /// Lends memory as the source of a write.
+    /// Lends memory to the SDK as the source of an object write (PUT).
     pub fn borrow_for_write(
         &self,
         slice: RawSlice,
     ) -> Result<(WriteSource, BorrowedMemory), CallError> {
-        let (region, range, borrowed) = self.lend(slice, false);
+        let (region, range, borrowed_memory) = self.lend_to_sdk(slice, false);
         let memory = match region {
             // SAFETY: as above.
             Region::Host(region) => unsafe { region.frozen(range) }.map(WriteSource::Host),
             Region::Device(region) => region.slice(range).map(WriteSource::Device),
         };
-        Ok((memory.ok_or_else(CallError::bug)?, borrowed))
+        Ok((memory.ok_or_else(CallError::bug)?, borrowed_memory))
     }
 
-    /// Waits until nothing accesses the memory any more. Disconnects if the gateway does not
-    /// release it in time.
-    pub async fn wait_for_release(&self, borrowed: BorrowedMemory) {
+    /// Waits until nothing accesses the memory any more. If that takes longer than
+    /// `RELEASE_TIMEOUT`, disconnects from the gateway to end its access.
+    pub async fn wait_for_release(&self, borrowed_memory: BorrowedMemory) {
         let BorrowedMemory {
-            freed_signal: mut freed,
+            mut release_rx,
             is_registered,
-            release_flag: released,
-        } = borrowed;
-        if is_registered && released.0.load(Ordering::Relaxed) {
+            release_flag,
+        } = borrowed_memory;
+        if is_registered && release_flag.0.load(Ordering::Relaxed) {
             return;
         }
-        if timeout(RELEASE_TIMEOUT.scaled(), wait_until_freed(&mut freed))
-            .await
-            .is_err()
+        if timeout(
+            RELEASE_TIMEOUT.scaled(),
+            wait_until_released(&mut release_rx),
+        )
+        .await
+        .is_err()
         {
             self.sdk.disconnect().await;
-            wait_until_freed(&mut freed).await;
+            wait_until_released(&mut release_rx).await;
         }
     }
 
     /// Allocates a zeroed, reusable buffer.
-    pub fn allocate(self: &Arc<Self>, bytes: usize) -> Result<RegisteredBuffer, CallError> {
-        let pages = Pages::new(bytes)?;
+    pub fn allocate(self: &Arc<Self>, size: usize) -> Result<RegisteredBuffer, CallError> {
+        let pages = Pages::new(size)?;
         let slice = RawSlice {
             start: pages.start,
-            bytes,
+            bytes: size,
         };
         self.register(slice, true, self.adopt_host(slice, true, Some(pages)))
     }
 
     /// Makes the caller's host memory a reusable buffer.
-    pub fn adopt(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
+    pub fn register_host_memory(
+        self: &Arc<Self>,
+        slice: RawSlice,
+    ) -> Result<RegisteredBuffer, CallError> {
         self.register(slice, false, self.adopt_host(slice, true, None))
     }
 
     /// Makes the caller's GPU memory a reusable buffer.
-    pub fn adopt_device(self: &Arc<Self>, slice: RawSlice) -> Result<RegisteredBuffer, CallError> {
-        let (freed_sender, freed) = watch::channel(());
+    pub fn register_device_memory(
+        self: &Arc<Self>,
+        slice: RawSlice,
+    ) -> Result<RegisteredBuffer, CallError> {
+        let (release_tx, release_rx) = watch::channel(());
         let caller_memory = CallerMemory {
             slice,
             is_writable: true,
             _pages: None,
-            _freed_sender: freed_sender,
+            _release_tx: release_tx,
         };
         let region = self.sdk.adopt_device(caller_memory);
         let region = region.map_err(|error| CallError::invalid_argument(error.to_string()))?;
-        self.register(slice, false, (Region::Device(region), freed))
+        self.register(slice, false, (Region::Device(region), release_rx))
     }
 
     fn register(
         self: &Arc<Self>,
         slice: RawSlice,
-        is_owned: bool,
-        (region, freed): (Region, FreedSignal),
+        is_library_owned: bool,
+        (region, release_rx): (Region, ReleaseReceiver),
     ) -> Result<RegisteredBuffer, CallError> {
         let mut regions = self.lock_regions();
         if regions.contains_key(&address_range(slice)) {
@@ -354,29 +371,26 @@ impl Memory {
         }
         regions.insert(
             address_range(slice),
-            RegisteredRegion {
-                region,
-                freed_signal: freed,
-            },
+            RegisteredRegion { region, release_rx },
         );
         Ok(RegisteredBuffer {
             memory: self.clone(),
             slice,
-            is_owned,
+            is_library_owned,
         })
     }
 }
 
-/// Waits until the last holder of the memory is dropped.
-async fn wait_until_freed(freed: &mut FreedSignal) {
-    while freed.changed().await.is_ok() {}
+/// Waits until the last reference to the memory is dropped.
+async fn wait_until_released(release_rx: &mut ReleaseReceiver) {
+    while release_rx.changed().await.is_ok() {}
 }
 
-/// A reusable buffer held by C (`tenfour_buffer`).
+/// A reusable buffer (`tenfour_buffer` in C).
 pub struct RegisteredBuffer {
-    memory: Arc<Memory>,
+    memory: Arc<MemoryTracker>,
     slice: RawSlice,
-    is_owned: bool,
+    is_library_owned: bool,
 }
 
 impl RegisteredBuffer {
@@ -390,12 +404,10 @@ impl RegisteredBuffer {
         self.memory.is_inherited()
     }
 
-    /// Unregisters the buffer. If the memory is the caller's, blocks until nothing uses it.
+    /// Unregisters the buffer. If the caller allocated the memory, blocks until no call uses that
+    /// memory any more.
     pub fn unregister(&self) {
-        let Some(RegisteredRegion {
-            region,
-            freed_signal: freed,
-        }) = self
+        let Some(RegisteredRegion { region, release_rx }) = self
             .memory
             .lock_regions()
             .remove(&address_range(self.slice))
@@ -403,7 +415,7 @@ impl RegisteredBuffer {
             return;
         };
         drop(region);
-        while !self.is_owned && freed.has_changed().is_ok() {
+        while !self.is_library_owned && release_rx.has_changed().is_ok() {
             std::thread::sleep(POLL_INTERVAL);
         }
     }

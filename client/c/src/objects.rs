@@ -2,10 +2,10 @@
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 #![allow(clippy::too_many_arguments)] // The signatures mirror the C API.
 
-use crate::call::{Call, Work, run_call};
+use crate::call::{Call, PreparedCall, run_call};
 use crate::client::Client;
 use crate::error::CallError;
-use crate::memory::{ReadTarget, ReleaseFlag, WriteSource};
+use crate::memory::{ReadDestination, ReleaseFlag, WriteSource};
 use crate::options::{CDeleteOptions, CGetOptions, CPutOptions, ObjectName};
 use crate::raw::{CStrPtr, DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
 use crate::views::{ErrorView, ObjectView, object_view, stored_object_view};
@@ -13,7 +13,8 @@ use std::ffi::c_char;
 use std::sync::Arc;
 use tenfour_client::native::{Buffer, Error, GetOptions, Got};
 
-/// Smaller reads are copied even over an RDMA device, to avoid registering the memory.
+/// Minimum size of an unregistered buffer that is read into directly over verbs. For a smaller one,
+/// copying from a pool buffer is cheaper than registering the caller's memory.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 
 /// Reads an object into the start of `destination`. Sets `release_flag` once the memory is no
@@ -21,14 +22,14 @@ const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 async fn read_object(
     client: &Client,
     object_name: &ObjectName,
-    destination: ReadTarget,
+    destination: ReadDestination,
     options: &GetOptions,
     is_registered: bool,
     release_flag: &ReleaseFlag,
 ) -> Result<Got, CallError> {
     let ObjectName { bucket, key } = object_name;
     let (capacity, result) = match destination {
-        ReadTarget::Host(destination) => (
+        ReadDestination::Host(destination) => (
             destination.len(),
             read_to_host(
                 client,
@@ -39,7 +40,7 @@ async fn read_object(
             )
             .await,
         ),
-        ReadTarget::Device(destination) => (
+        ReadDestination::Device(destination) => (
             destination.len(),
             client
                 .sdk
@@ -48,7 +49,8 @@ async fn read_object(
         ),
     };
     match result {
-        // One cause of `InvalidRequest` is a range that does not fit in the buffer.
+        // `InvalidRequest` may mean that the range does not fit in the buffer. To find out, get the
+        // range's size with a HEAD.
         Err(error) if error.code() == Some("InvalidRequest") => {
             let (start, end) = client.sdk.head_object(bucket, key, options).await?.range;
             let needed_bytes = end.saturating_sub(start);
@@ -70,11 +72,14 @@ async fn read_to_host(
     (is_registered, release_flag): (bool, &ReleaseFlag),
 ) -> Result<Got, Error> {
     let (capacity, ObjectName { bucket, key }) = (host_buffer.len(), object_name);
-    let is_small = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
-    if is_small && client.sdk.transport().await? == "verbs" {
-        let buffer = client.sdk.buffer(capacity).await?;
-        let (buffer, result) = client.sdk.get_object(bucket, key, buffer, options).await;
-        if let (Ok(response), Some(buffer)) = (&result, buffer)
+    let is_small_unregistered = (1..ZERO_COPY_BYTES_MIN).contains(&capacity) && !is_registered;
+    if is_small_unregistered && client.sdk.transport().await? == "verbs" {
+        let pool_buffer = client.sdk.buffer(capacity).await?;
+        let (pool_buffer, result) = client
+            .sdk
+            .get_object(bucket, key, pool_buffer, options)
+            .await;
+        if let (Ok(response), Some(buffer)) = (&result, pool_buffer)
             && let (Some(destination), Some(bytes)) = (
                 host_buffer.get_mut(..response.bytes),
                 buffer.get(..response.bytes),
@@ -113,7 +118,7 @@ extern "C" fn tenfour_client_transport(
             name.set(|| c_name.unwrap_or(c"http").as_ptr());
             Ok(())
         };
-        Ok(Work::without_memory(future, false))
+        Ok(PreparedCall::without_memory(future, false))
     })
 }
 
@@ -131,11 +136,12 @@ extern "C" fn tenfour_get_object(
     run_call(client.required("client"), &call, |client| {
         let options = options.read()?;
         let (object_name, options) = (options.object_name(bucket, key)?, options.to_sdk_options()?);
-        let (destination, borrowed) = client.memory.borrow_for_read(data.raw_slice(size)?)?;
+        let (destination, borrowed_memory) =
+            client.memory.borrow_for_read(data.to_raw_slice(size)?)?;
         let (client, is_registered, release_flag) = (
             Arc::clone(client),
-            borrowed.is_registered(),
-            borrowed.release_flag(),
+            borrowed_memory.is_registered(),
+            borrowed_memory.release_flag(),
         );
         let future = async move {
             let response = read_object(
@@ -150,9 +156,9 @@ extern "C" fn tenfour_get_object(
             object.set(|| object_view(&response.object, response.range, &response.served.carrier));
             Ok(())
         };
-        Ok(Work {
+        Ok(PreparedCall {
             future,
-            borrowed_memory: Some(borrowed),
+            borrowed_memory: Some(borrowed_memory),
             is_mutating: false,
         })
     })
@@ -175,24 +181,29 @@ extern "C" fn tenfour_put_object(
             key.to_required_string("key")?,
         );
         let options = options.read()?.to_sdk_options()?;
-        let (body, borrowed) = client.memory.borrow_for_write(data.raw_slice(size)?)?;
+        let (body, borrowed_memory) = client.memory.borrow_for_write(data.to_raw_slice(size)?)?;
         let sdk = client.sdk.clone();
         let future = async move {
-            let (info, version) = match &body {
+            let (put_result, version_id) = match &body {
                 WriteSource::Host(bytes) => sdk.put_version(&bucket, &key, bytes, &options).await?,
                 WriteSource::Device(region) => {
                     sdk.put_from_device(&bucket, &key, region, &options).await?
                 }
             };
-            let etag = info.etag.to_string();
+            let etag = put_result.etag.to_string();
             object.set(|| {
-                stored_object_view(size as u64, &etag, version.as_deref(), &info.served.carrier)
+                stored_object_view(
+                    size as u64,
+                    &etag,
+                    version_id.as_deref(),
+                    &put_result.served.carrier,
+                )
             });
             Ok(())
         };
-        Ok(Work {
+        Ok(PreparedCall {
             future,
-            borrowed_memory: Some(borrowed),
+            borrowed_memory: Some(borrowed_memory),
             is_mutating: true,
         })
     })
@@ -213,11 +224,17 @@ extern "C" fn tenfour_head_object(
             (options.object_name(bucket, key)?, options.to_sdk_options()?);
         let sdk = client.sdk.clone();
         let future = async move {
-            let head = sdk.head_object(&bucket, &key, &options).await?;
-            object.set(|| object_view(&head.object, head.range, &head.served.carrier));
+            let head_response = sdk.head_object(&bucket, &key, &options).await?;
+            object.set(|| {
+                object_view(
+                    &head_response.object,
+                    head_response.range,
+                    &head_response.served.carrier,
+                )
+            });
             Ok(())
         };
-        Ok(Work::without_memory(future, false))
+        Ok(PreparedCall::without_memory(future, false))
     })
 }
 
@@ -234,13 +251,13 @@ extern "C" fn tenfour_delete_object(
             bucket.to_required_string("bucket")?,
             key.to_required_string("key")?,
         );
-        let (version, precondition) = options.read()?.to_sdk_options()?;
+        let (version_id, precondition) = options.read()?.to_sdk_options()?;
         let sdk = client.sdk.clone();
         let future = async move {
-            sdk.delete_version(&bucket, &key, version.as_deref(), &precondition)
+            sdk.delete_version(&bucket, &key, version_id.as_deref(), &precondition)
                 .await?;
             Ok(())
         };
-        Ok(Work::without_memory(future, true))
+        Ok(PreparedCall::without_memory(future, true))
     })
 }

@@ -1,11 +1,11 @@
 //! The C option structures, and their conversion to the SDK's options.
 //!
-//! Invariant: a new field must start beyond the structure's previous size, never in its trailing
-//! padding, where programs compiled against an older header may have garbage.
+//! Invariant: a new field must start at or after the end of the old structure, never in its
+//! trailing padding. Programs compiled against an older header may leave garbage in that padding.
 #![allow(unsafe_code)] // Options are read from C memory.
 
 use crate::error::CallError;
-use crate::raw::{ArrayPtr, CStrPtr, Options};
+use crate::raw::{ArrayPtr, CStrPtr, OptionsStruct};
 use std::time::Duration;
 use tenfour_client::native::{
     ClientConfig, Conditions, CustomerKey, ETag, Endpoint, From, GetOptions, Headers, ListOptions,
@@ -13,7 +13,8 @@ use tenfour_client::native::{
 };
 use tenfour_types::native::VersionSelector;
 
-/// Minimum size of the buffer pool. A smaller pool could not read an object of unknown size.
+/// Minimum size of the buffer pool. With a smaller pool, the client could not read an object of
+/// unknown size.
 const POOL_BYTES_MIN: usize = 64 << 10;
 
 /// Mirrors `tenfour_client_options` in `tenfour.h`.
@@ -38,12 +39,12 @@ pub struct CClientOptions {
 }
 
 // SAFETY: the layout matches the header, and all-zero bytes are valid integers and NULL pointers.
-unsafe impl Options for CClientOptions {}
+unsafe impl OptionsStruct for CClientOptions {}
 
 /// Mirrors `tenfour_header` in `tenfour.h`.
 #[repr(C)]
 #[derive(Clone, Copy)]
-struct Header {
+struct CHeader {
     name: CStrPtr,
     value: CStrPtr,
 }
@@ -53,14 +54,14 @@ struct Header {
 #[derive(Clone, Copy)]
 pub struct CPutOptions {
     struct_size: usize,
-    headers: ArrayPtr<Header>,
+    headers: ArrayPtr<CHeader>,
     headers_count: usize,
     if_match: CStrPtr,
     only_if_absent: u8,
 }
 
 // SAFETY: as above.
-unsafe impl Options for CPutOptions {}
+unsafe impl OptionsStruct for CPutOptions {}
 
 /// Mirrors `tenfour_get_options` in `tenfour.h`.
 #[repr(C)]
@@ -76,7 +77,7 @@ pub struct CGetOptions {
 }
 
 // SAFETY: as above.
-unsafe impl Options for CGetOptions {}
+unsafe impl OptionsStruct for CGetOptions {}
 
 /// Mirrors `tenfour_delete_options` in `tenfour.h`.
 #[repr(C)]
@@ -88,7 +89,7 @@ pub struct CDeleteOptions {
 }
 
 // SAFETY: as above.
-unsafe impl Options for CDeleteOptions {}
+unsafe impl OptionsStruct for CDeleteOptions {}
 
 /// Mirrors `tenfour_list_options` in `tenfour.h`.
 #[repr(C)]
@@ -104,7 +105,7 @@ pub struct CListOptions {
 }
 
 // SAFETY: as above.
-unsafe impl Options for CListOptions {}
+unsafe impl OptionsStruct for CListOptions {}
 
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -112,11 +113,13 @@ fn env_var(name: &str) -> Option<String> {
 
 fn credential_or_env(
     explicit_value: Option<String>,
-    name: &str,
+    option_name: &str,
     env_name: &str,
 ) -> Result<String, CallError> {
     explicit_value.or_else(|| env_var(env_name)).ok_or_else(|| {
-        CallError::invalid_argument(format!("{name} is required: pass it, or set {env_name}"))
+        CallError::invalid_argument(format!(
+            "{option_name} is required: pass it, or set {env_name}"
+        ))
     })
 }
 
@@ -125,8 +128,8 @@ impl CClientOptions {
     /// variables.
     pub fn to_config(self) -> Result<ClientConfig, CallError> {
         let explicit_access_key = self.access_key.to_optional_string("access_key")?;
-        let token = self.session_token.to_optional_string("session_token")?;
-        let token = token
+        let session_token = self.session_token.to_optional_string("session_token")?;
+        let session_token = session_token
             .or_else(|| env_var("AWS_SESSION_TOKEN").filter(|_| explicit_access_key.is_none()));
         let access_key = credential_or_env(explicit_access_key, "access_key", "AWS_ACCESS_KEY_ID")?;
         let secret_key = credential_or_env(
@@ -135,7 +138,7 @@ impl CClientOptions {
             "AWS_SECRET_ACCESS_KEY",
         )?;
         let mut config = ClientConfig {
-            session_token: token,
+            session_token,
             ..ClientConfig::new(&access_key, &secret_key)
         };
         let parse_endpoint = |text: &String| {
@@ -157,26 +160,27 @@ impl CClientOptions {
         match self.pool_bytes {
             0 => {}
             POOL_BYTES_MIN.. => config.pool_bytes = self.pool_bytes,
-            bytes => {
+            pool_bytes => {
                 return Err(CallError::invalid_argument(format!(
-                    "pool_bytes is {bytes}, but must be at least {POOL_BYTES_MIN}"
+                    "pool_bytes is {pool_bytes}, but must be at least {POOL_BYTES_MIN}"
                 )));
             }
         }
-        let duration_or = |milliseconds: u32, default: Duration| match milliseconds {
+        let millis_or_default = |milliseconds: u32, default: Duration| match milliseconds {
             0 => default,
             ms => Duration::from_millis(ms.into()),
         };
-        config.connect_deadline = duration_or(self.connect_timeout_ms, config.connect_deadline);
-        config.answer_deadline = duration_or(self.answer_timeout_ms, config.answer_deadline);
-        config.retry.patience = duration_or(self.patience_ms, config.retry.patience);
+        config.connect_deadline =
+            millis_or_default(self.connect_timeout_ms, config.connect_deadline);
+        config.answer_deadline = millis_or_default(self.answer_timeout_ms, config.answer_deadline);
+        config.retry.patience = millis_or_default(self.patience_ms, config.retry.patience);
         config.retry.overwrite = self.overwrite != 0;
         if self.attempts > 0 {
             config.retry.attempts_max = self.attempts;
         }
         if let Some(text) = self.wire_encryption.to_optional_string("wire_encryption")? {
             config.encryption = text.parse().map_err(|error| {
-                CallError::invalid_argument(format!("wire_encryption: {error}"))
+                CallError::invalid_argument(format!("invalid wire_encryption option: {error}"))
             })?;
         }
         config.customer_key = self.customer_key.first().map(CustomerKey);
@@ -203,8 +207,8 @@ fn parse_precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precond
     }
 }
 
-fn parse_etag_condition(text: CStrPtr, name: &str) -> Result<Option<Tag>, CallError> {
-    match text.to_optional_string(name)?.as_deref() {
+fn parse_etag_condition(text: CStrPtr, option_name: &str) -> Result<Option<Tag>, CallError> {
+    match text.to_optional_string(option_name)?.as_deref() {
         None => Ok(None),
         Some("*") => Ok(Some(Tag::Any)),
         Some(text) => Ok(Some(Tag::OneOf(vec![parse_etag_argument(text)?]))),
@@ -215,7 +219,7 @@ impl CPutOptions {
     /// Converts to the SDK's options.
     pub fn to_sdk_options(self) -> Result<PutOptions, CallError> {
         let mut headers = Vec::new();
-        for Header { name, value } in self.headers.to_vec(self.headers_count, "headers")? {
+        for CHeader { name, value } in self.headers.to_vec(self.headers_count, "headers")? {
             let name = name.to_required_string("header name")?;
             headers.push((
                 name.to_lowercase(),
@@ -233,20 +237,25 @@ impl CPutOptions {
 
 /// Identifies an object, and optionally one of its versions.
 pub struct ObjectName {
-    /// The bucket name, with the version selector appended.
+    /// The bucket name. If a version is requested, a version selector is appended, because the SDK
+    /// expects it in the bucket argument.
     pub bucket: String,
     /// The object key.
     pub key: String,
 }
 
 impl ObjectName {
-    /// Copies the C strings.
-    pub fn new(bucket: CStrPtr, object_key: CStrPtr, version: CStrPtr) -> Result<Self, CallError> {
-        let (bucket, version) = (
+    /// Builds the name from C strings. `version_id` may be NULL.
+    pub fn new(
+        bucket: CStrPtr,
+        object_key: CStrPtr,
+        version_id: CStrPtr,
+    ) -> Result<Self, CallError> {
+        let (bucket, version_id) = (
             bucket.to_required_string("bucket")?,
-            version.to_optional_string("version_id")?,
+            version_id.to_optional_string("version_id")?,
         );
-        let version_selector = version
+        let version_selector = version_id
             .as_deref()
             .map_or(VersionSelector::None, VersionSelector::Id);
         Ok(Self {
@@ -285,7 +294,7 @@ impl CGetOptions {
             }
             _ => {
                 return Err(CallError::invalid_argument(
-                    "last cannot be combined with start or length".to_owned(),
+                    "the option `last` cannot be combined with `start` or `length`".to_owned(),
                 ));
             }
         };

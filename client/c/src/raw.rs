@@ -1,7 +1,7 @@
 //! Wrappers for pointers that cross the C boundary. Only this module and `memory` dereference them.
 //!
-//! Invariant: every pointer is checked for NULL here. As in any C library, the caller must ensure
-//! that other pointers meet the requirements of `tenfour.h`.
+//! Invariant: this module checks every pointer for NULL. As in any C library, the caller must
+//! ensure that non-NULL pointers meet the requirements of `tenfour.h`.
 #![allow(unsafe_code)] // Dereferences C pointers.
 
 use crate::error::CallError;
@@ -17,22 +17,22 @@ pub struct CStrPtr(*const c_char);
 
 impl CStrPtr {
     /// Copies the string; `None` if the pointer is NULL.
-    pub fn to_optional_string(self, name: &str) -> Result<Option<String>, CallError> {
+    pub fn to_optional_string(self, argument_name: &str) -> Result<Option<String>, CallError> {
         if self.0.is_null() {
             return Ok(None);
         }
         // SAFETY: the header requires a NUL-terminated string that is not modified during the call.
         let text = unsafe { CStr::from_ptr(self.0) };
-        let text = text
-            .to_str()
-            .map_err(|_| CallError::invalid_argument(format!("{name} is not valid UTF-8")))?;
+        let text = text.to_str().map_err(|_| {
+            CallError::invalid_argument(format!("{argument_name} is not valid UTF-8"))
+        })?;
         Ok(Some(text.to_owned()))
     }
 
     /// Copies the string; fails if the pointer is NULL.
-    pub fn to_required_string(self, name: &str) -> Result<String, CallError> {
-        self.to_optional_string(name)?
-            .ok_or_else(|| CallError::null_argument(name))
+    pub fn to_required_string(self, argument_name: &str) -> Result<String, CallError> {
+        self.to_optional_string(argument_name)?
+            .ok_or_else(|| CallError::null_argument(argument_name))
     }
 }
 
@@ -49,12 +49,12 @@ impl<T: Copy> ArrayPtr<T> {
     }
 
     /// Copies the first `count` elements.
-    pub fn to_vec(self, count: usize, name: &str) -> Result<Vec<T>, CallError> {
+    pub fn to_vec(self, count: usize, argument_name: &str) -> Result<Vec<T>, CallError> {
         if count == 0 {
             return Ok(Vec::new());
         }
         if self.0.is_null() {
-            return Err(CallError::null_argument(name));
+            return Err(CallError::null_argument(argument_name));
         }
         // SAFETY: the header requires `count` elements.
         Ok((0..count)
@@ -65,7 +65,7 @@ impl<T: Copy> ArrayPtr<T> {
 
 impl ArrayPtr<CStrPtr> {
     /// Copies the strings before the first NULL.
-    pub fn to_strings(self, name: &str) -> Result<Vec<String>, CallError> {
+    pub fn to_strings(self, argument_name: &str) -> Result<Vec<String>, CallError> {
         let mut strings = Vec::new();
         if self.0.is_null() {
             return Ok(strings);
@@ -73,7 +73,7 @@ impl ArrayPtr<CStrPtr> {
         loop {
             // SAFETY: the header requires a terminating NULL, which has not been reached yet.
             let string_ptr = unsafe { *self.0.add(strings.len()) };
-            match string_ptr.to_optional_string(name)? {
+            match string_ptr.to_optional_string(argument_name)? {
                 Some(text) => strings.push(text),
                 None => return Ok(strings),
             }
@@ -87,14 +87,14 @@ impl ArrayPtr<CStrPtr> {
 ///
 /// The type must be a C structure that starts with a `size_t`, and for which all-zero bytes are a
 /// valid value.
-pub unsafe trait Options: Copy {}
+pub unsafe trait OptionsStruct: Copy {}
 
 /// A pointer to options, or NULL for the defaults.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
 pub struct OptionsPtr<T>(*const T);
 
-impl<T: Options> OptionsPtr<T> {
+impl<T: OptionsStruct> OptionsPtr<T> {
     /// Copies the options. If the caller was compiled against an older header, the fields that its
     /// structure lacks are zero.
     pub fn read(self) -> Result<T, CallError> {
@@ -115,7 +115,7 @@ impl<T: Options> OptionsPtr<T> {
             // SAFETY: as above.
             if (copied_bytes..struct_size).any(|index| unsafe { *source.add(index) } != 0) {
                 return Err(CallError::invalid_argument(
-                    "an unknown option is set: this library is older than the header".to_owned(),
+                    "an unknown option is set: this libtenfour is older than the tenfour.h that the program was compiled with".to_owned(),
                 ));
             }
         }
@@ -128,31 +128,32 @@ impl<T: Options> OptionsPtr<T> {
 #[repr(transparent)]
 pub struct OutPtr<T>(*mut T);
 
-// SAFETY: the header requires the target to stay valid, and not to be accessed, until the call
-// completes.
+// SAFETY: the header requires the caller to keep the pointed-to location valid, and not to access
+// it, until the call completes.
 unsafe impl<T> Send for OutPtr<T> {}
 
 impl<T> OutPtr<T> {
     /// Fails if the pointer is NULL.
-    pub fn require_non_null(self, name: &str) -> Result<Self, CallError> {
+    pub fn require_non_null(self, argument_name: &str) -> Result<Self, CallError> {
         if self.0.is_null() {
-            Err(CallError::null_argument(name))
+            Err(CallError::null_argument(argument_name))
         } else {
             Ok(self)
         }
     }
 
-    /// Computes and writes the result, unless the pointer is NULL.
-    pub fn set(self, result: impl FnOnce() -> T) {
+    /// Calls `make_value` and writes its result to the output parameter. Does neither if the
+    /// pointer is NULL.
+    pub fn set(self, make_value: impl FnOnce() -> T) {
         if !self.0.is_null() {
             // SAFETY: the header requires a valid location for one `T`.
-            unsafe { self.0.write(result()) };
+            unsafe { self.0.write(make_value()) };
         }
     }
 }
 
-/// An opaque handle held by C. It is reference-counted, so that the value outlives the calls that
-/// use it.
+/// An opaque handle held by C. The value is reference-counted, so that calls in flight can keep
+/// using it after C frees the handle.
 #[repr(transparent)]
 pub struct Handle<T>(*const T);
 
@@ -174,19 +175,20 @@ impl<T> Handle<T> {
     }
 
     /// Like `clone_arc`, but fails if the handle is NULL.
-    pub fn required(&self, name: &str) -> Result<Arc<T>, CallError> {
+    pub fn required(&self, argument_name: &str) -> Result<Arc<T>, CallError> {
         self.clone_arc()
-            .ok_or_else(|| CallError::null_argument(name))
+            .ok_or_else(|| CallError::null_argument(argument_name))
     }
 
-    /// Takes back C's reference.
+    /// Takes over the reference that C held, so that dropping the result frees the handle. Returns
+    /// `None` if the handle is NULL.
     pub fn take(self) -> Option<Arc<T>> {
         // SAFETY: created by `new`, and freed only once.
         (!self.0.is_null()).then(|| unsafe { Arc::from_raw(self.0) })
     }
 }
 
-/// A structure that C reads.
+/// A result structure that is returned to C.
 pub trait View {
     /// Owns the data that the structure's pointers refer to.
     type Owner;
@@ -257,20 +259,21 @@ impl DataPtr {
     /// The NULL pointer.
     pub const NULL: Self = Self(std::ptr::null());
 
-    /// Combines the pointer with a length, rejecting impossible ranges.
-    pub fn raw_slice(self, bytes: usize) -> Result<RawSlice, CallError> {
+    /// Combines the pointer with a length. Fails if the range exceeds the address space, or if the
+    /// pointer is NULL and the length is not zero.
+    pub fn to_raw_slice(self, len: usize) -> Result<RawSlice, CallError> {
         let start = NonNull::new(self.0.cast_mut().cast::<u8>());
-        let is_valid = bytes <= isize::MAX as usize && self.0.addr().checked_add(bytes).is_some();
+        let is_valid = len <= isize::MAX as usize && self.0.addr().checked_add(len).is_some();
         match start {
             _ if !is_valid => Err(CallError::invalid_argument(format!(
-                "invalid buffer: {bytes} bytes at this address exceed the address space"
+                "invalid buffer: {len} bytes at this address exceed the address space"
             ))),
-            None if bytes > 0 => Err(CallError::invalid_argument(format!(
-                "data is NULL, but size is {bytes}"
+            None if len > 0 => Err(CallError::invalid_argument(format!(
+                "data is NULL, but size is {len}"
             ))),
             start => Ok(RawSlice {
                 start: start.unwrap_or(NonNull::dangling()),
-                bytes,
+                bytes: len,
             }),
         }
     }
@@ -294,7 +297,7 @@ mod tests {
     }
 
     // SAFETY: all fields are integers.
-    unsafe impl Options for SampleOptions {}
+    unsafe impl OptionsStruct for SampleOptions {}
 
     fn read_options(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
         let options = SampleOptions {
@@ -308,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn options_may_be_shorter_but_not_set_unknown_fields() {
+    fn shorter_options_are_accepted_but_unknown_fields_must_be_zero() {
         assert_eq!(
             OptionsPtr::<SampleOptions>(std::ptr::null())
                 .read()
@@ -320,7 +323,7 @@ mod tests {
         assert_eq!(
             read_options(16, 2).unwrap(),
             (1, 0),
-            "`second` is beyond the caller's struct_size"
+            "`second` should read as zero, because it is beyond the caller's struct_size"
         );
         for invalid_size in [0, 7, 5000] {
             assert!(
@@ -351,9 +354,9 @@ mod tests {
     #[test]
     fn impossible_lengths_are_rejected() {
         let byte = 0_u8;
-        let checked_length = |pointer: *const u8, bytes| {
+        let checked_length = |pointer: *const u8, len| {
             DataPtr(pointer.cast())
-                .raw_slice(bytes)
+                .to_raw_slice(len)
                 .map(|slice| slice.bytes)
         };
         assert_eq!(checked_length(&raw const byte, 1).unwrap(), 1);
@@ -385,13 +388,15 @@ mod tests {
                 .message
                 .contains("UTF-8")
         );
-        let texts = [
+        let string_ptrs = [
             CStrPtr(c"a".as_ptr()),
             CStrPtr(c"b".as_ptr()),
             CStrPtr(std::ptr::null()),
         ];
         assert_eq!(
-            ArrayPtr(texts.as_ptr()).to_strings("endpoints").unwrap(),
+            ArrayPtr(string_ptrs.as_ptr())
+                .to_strings("endpoints")
+                .unwrap(),
             ["a", "b"]
         );
     }

@@ -1,13 +1,14 @@
-//! Multipart uploads. The handle records the uploaded parts.
+//! C functions for multipart uploads. The upload's handle records the uploaded parts, so the caller
+//! does not have to list them to complete the upload.
 #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-use crate::call::{Call, Work, run_call};
+use crate::call::{Call, PreparedCall, run_call};
 use crate::client::Client;
 use crate::error::CallError;
 use crate::memory::WriteSource;
 use crate::options::CPutOptions;
 use crate::raw::{CStrPtr, DataPtr, Handle, OptionsPtr, OutPtr, ViewPtr};
-use crate::views::{ErrorView, ObjectView, catch_or, stored_object_view};
+use crate::views::{ErrorView, ObjectView, catch_panic_or, stored_object_view};
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_char};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,8 +20,8 @@ pub struct Upload {
     bucket: String,
     key: String,
     id: String,
-    /// `id` as a C string.
-    c_id: CString,
+    /// `upload_id` as a C string.
+    c_upload_id: CString,
     /// Checked when the upload is completed.
     precondition: Precondition,
     /// Uploaded parts and their sizes, by part number.
@@ -55,33 +56,33 @@ extern "C" fn tenfour_upload_new(
         } = options.read()?.to_sdk_options()?;
         let client = client.clone();
         let future = async move {
-            let id = client
+            let upload_id = client
                 .sdk
                 .create_upload(&bucket, &key, &headers, None)
                 .await?;
-            let c_id = CString::new(id.as_str()).unwrap_or_default();
+            let c_upload_id = CString::new(upload_id.as_str()).unwrap_or_default();
             let parts = Mutex::default();
             upload.set(|| {
                 Handle::new(Upload {
                     client,
                     bucket,
                     key,
-                    id,
-                    c_id,
+                    id: upload_id,
+                    c_upload_id,
                     precondition,
                     parts,
                 })
             });
             Ok(())
         };
-        Ok(Work::without_memory(future, true))
+        Ok(PreparedCall::without_memory(future, true))
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_part(
     upload: Handle<Upload>,
-    number: u32,
+    part_number: u32,
     data: DataPtr,
     size: usize,
     call: Handle<Call>,
@@ -95,7 +96,8 @@ extern "C" fn tenfour_upload_part(
         &call,
         |client| {
             let upload = upload?;
-            let (body, borrowed) = client.memory.borrow_for_write(data.raw_slice(size)?)?;
+            let (body, borrowed_memory) =
+                client.memory.borrow_for_write(data.to_raw_slice(size)?)?;
             let future = async move {
                 let Upload {
                     client,
@@ -107,25 +109,25 @@ extern "C" fn tenfour_upload_part(
                 let (sdk, options) = (&client.sdk, PutOptions::default());
                 let uploaded_part = match &body {
                     WriteSource::Host(bytes) => {
-                        sdk.upload_part(bucket, key, id, number, bytes, &options)
+                        sdk.upload_part(bucket, key, id, part_number, bytes, &options)
                             .await?
                     }
                     WriteSource::Device(region) => {
-                        sdk.upload_part_from_device(bucket, key, id, number, region, &options)
+                        sdk.upload_part_from_device(bucket, key, id, part_number, region, &options)
                             .await?
                     }
                 };
                 let part = NamedPart {
-                    number,
+                    number: part_number,
                     etag: uploaded_part.etag,
                     checksum: None,
                 };
-                upload.lock_parts().insert(number, (part, size as u64));
+                upload.lock_parts().insert(part_number, (part, size as u64));
                 Ok(())
             };
-            Ok(Work {
+            Ok(PreparedCall {
                 future,
-                borrowed_memory: Some(borrowed),
+                borrowed_memory: Some(borrowed_memory),
                 is_mutating: true,
             })
         },
@@ -169,7 +171,7 @@ extern "C" fn tenfour_upload_complete(
                     size: Some(size),
                     ..CompleteOptions::default()
                 };
-                let (completed_object, version) = client
+                let (completed_object, version_id) = client
                     .sdk
                     .complete_version(bucket, key, id, &parts, &options)
                     .await?;
@@ -177,13 +179,13 @@ extern "C" fn tenfour_upload_complete(
                     stored_object_view(
                         size,
                         &completed_object.etag.to_string(),
-                        version.as_deref(),
+                        version_id.as_deref(),
                         &completed_object.served.carrier,
                     )
                 });
                 Ok(())
             };
-            Ok(Work::without_memory(future, true))
+            Ok(PreparedCall::without_memory(future, true))
         },
     )
 }
@@ -212,20 +214,20 @@ extern "C" fn tenfour_upload_abort(
                 } = &*upload;
                 Ok(client.sdk.abort_upload(bucket, key, id).await?)
             };
-            Ok(Work::without_memory(future, true))
+            Ok(PreparedCall::without_memory(future, true))
         },
     )
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_id(upload: Handle<Upload>) -> *const c_char {
-    // The string lives as long as C holds the upload.
+    // The string stays valid until C frees the upload's handle.
     upload
         .clone_arc()
-        .map_or(std::ptr::null(), |upload| upload.c_id.as_ptr())
+        .map_or(std::ptr::null(), |upload| upload.c_upload_id.as_ptr())
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_free(upload: Handle<Upload>) {
-    catch_or((), || drop(upload.take()));
+    catch_panic_or((), || drop(upload.take()));
 }

@@ -1,7 +1,7 @@
 //! The structures returned to C: errors, object information and listings.
 //!
-//! Invariant: everything that a structure points to is owned by the same allocation
-//! (`raw::ViewPtr`), in vectors that are never modified again.
+//! Invariant: a structure's allocation (`raw::ViewPtr`) also owns everything that the structure
+//! points to. That data is kept in vectors that are never modified, so the pointers stay valid.
 
 use crate::error::CallError;
 use crate::raw::{View, ViewPtr};
@@ -70,7 +70,7 @@ pub fn catch_errors(body: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<Err
 }
 
 /// Runs the body of a C function that cannot return an error. Returns `fallback` on a panic.
-pub fn catch_or<T>(fallback: T, body: impl FnOnce() -> T) -> T {
+pub fn catch_panic_or<T>(fallback: T, body: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(body)).unwrap_or(fallback)
 }
 
@@ -106,7 +106,7 @@ pub fn object_view(object: &ObjectInfo, range: (u64, u64), transport: &str) -> V
         name: strings.add(name),
         value: strings.add(value),
     };
-    // The version has a field of its own.
+    // Omit the version id header, because `ObjectView` has a field for it.
     let stored_headers = object
         .headers
         .0
@@ -131,7 +131,7 @@ pub fn object_view(object: &ObjectInfo, range: (u64, u64), transport: &str) -> V
 pub fn stored_object_view(
     size: u64,
     etag: &str,
-    version: Option<&str>,
+    version_id: Option<&str>,
     transport: &str,
 ) -> ViewPtr<ObjectView> {
     let mut strings = StringArena::default();
@@ -141,7 +141,7 @@ pub fn stored_object_view(
         count: size,
         modified_ms: 0,
         etag: strings.add(etag),
-        version_id: strings.add_optional(version),
+        version_id: strings.add_optional(version_id),
         transport: strings.add(transport),
         headers: std::ptr::null(),
         headers_count: 0,
@@ -256,8 +256,8 @@ impl ToEntry for Bucket {
     }
 }
 
-/// Returns NULL for an empty slice, since some languages assume that every non-NULL pointer is
-/// valid.
+/// Returns a pointer to the first item, or NULL if there are none. An empty slice's pointer is
+/// non-NULL but dangling, and some languages assume that every non-NULL pointer is valid.
 fn first_or_null<T>(items: &[T]) -> *const T {
     if items.is_empty() {
         std::ptr::null()
@@ -290,20 +290,20 @@ fn to_c_millis(unix_ms: u64) -> i64 {
 mod freed {
     #![allow(unsafe_code)] // Exports functions to C with `no_mangle`.
 
-    use super::{ErrorView, ListingView, ObjectView, ViewPtr, catch_or};
+    use super::{ErrorView, ListingView, ObjectView, ViewPtr, catch_panic_or};
 
     #[unsafe(no_mangle)]
     extern "C" fn tenfour_error_free(error: ViewPtr<ErrorView>) {
-        catch_or((), || error.free());
+        catch_panic_or((), || error.free());
     }
 
     #[unsafe(no_mangle)]
     extern "C" fn tenfour_object_free(object: ViewPtr<ObjectView>) {
-        catch_or((), || object.free());
+        catch_panic_or((), || object.free());
     }
 
     #[unsafe(no_mangle)]
     extern "C" fn tenfour_listing_free(listing: ViewPtr<ListingView>) {
-        catch_or((), || listing.free());
+        catch_panic_or((), || listing.free());
     }
 }

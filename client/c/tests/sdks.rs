@@ -2,8 +2,8 @@
 //! handling of invalid arguments.
 //!
 //! The checks are in Python (`client/tests/check_sdks.py`). Cargo builds the library next to this
-//! test; the `tenfour` binary is built for the tests of `cli`, and so by any
-//! `cargo test --workspace`.
+//! test. The test also needs the `tenfour` binary, which `cargo test --workspace` builds for the
+//! tests of `cli`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::Path;

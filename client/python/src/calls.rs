@@ -1,11 +1,11 @@
-//! A client's calls, and the transfer of object data to and from Python memory. See `waiting` for
-//! how calls block.
+//! Implements a client's calls, and transfers object data to and from Python memory. See `waiting`
+//! for how a Python thread blocks on a call.
 
 use crate::errors;
 use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
 use crate::parts::{Body, Upload};
 use crate::registrations::{IDLE_TIMEOUT, RegionSlice, RegistrationCache};
-use crate::waiting::{Shutdown, disconnect, wait_on};
+use crate::waiting::{PendingShutdown, block_on_interruptibly, disconnect};
 use pyo3::exceptions::PyBufferError;
 use pyo3::prelude::{PyResult, Python};
 use std::ops::RangeInclusive;
@@ -17,25 +17,27 @@ use tenfour_client::native::{
 };
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Size of the first read of an object of unknown size. Most objects are smaller, and so take one
-/// round trip.
+/// Size of the first read of an object whose size is unknown. Most objects are smaller than this,
+/// so reading them takes one round trip.
 pub const INITIAL_READ_BYTES: usize = 64 << 10;
 /// Maximum number of retries when an object is replaced while it is being read.
 const REPLACED_RETRIES_MAX: u32 = 5;
-/// The attempt numbers of a chunked read.
+/// The attempt numbers of a read that needs several GETs. Such a read starts again if the object is
+/// replaced between two GETs.
 pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
 /// Maximum size of one GET; larger reads are split.
 const GET_BYTES_MAX: usize = 1 << 30;
 /// Error code that the client itself generates for a buffer that is too small.
 pub const BUFFER_TOO_SMALL: &str = "BufferTooSmall";
 
-/// A client's connection, runtime and registration cache.
+/// A client's connection, runtime and cache of memory registrations.
 pub struct ClientCore {
     pub client: Client,
     registrations: Arc<RegistrationCache>,
-    /// Smaller objects are copied even over an RDMA device, since registering them costs more.
+    /// Objects smaller than this are copied even when an RDMA device is in use, because registering
+    /// their memory would cost more than the copy.
     zero_copy_min_bytes: usize,
-    /// Larger objects are stored with a multipart upload.
+    /// Objects larger than this are stored with a multipart upload, in parts of this size.
     part_bytes: usize,
     /// Bytes copied by this layer, in addition to the SDK's copies.
     copied_bytes: AtomicU64,
@@ -76,9 +78,9 @@ impl ReadRequest<'_> {
         }
     }
 
-    /// Returns whether a chunk failed because the object was replaced since the first chunk, and
-    /// the read should restart.
-    pub fn is_replaced(&self, error: &Error, attempt: u32) -> bool {
+    /// Returns whether the read should restart: `error` shows that the object was replaced after
+    /// the first chunk was read, the caller required no ETag, and retries remain.
+    pub fn should_restart(&self, error: &Error, attempt: u32) -> bool {
         error.code() == Some("PreconditionFailed")
             && self.etag.is_none()
             && attempt < REPLACED_RETRIES_MAX
@@ -94,13 +96,13 @@ impl ClientCore {
         cache_bytes: usize,
         part_bytes: usize,
     ) -> PyResult<Self> {
-        let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+        let core_count = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let runtime = Builder::new_multi_thread()
-            .worker_threads(cores.clamp(1, 4))
+            .worker_threads(core_count.clamp(1, 4))
             .thread_name("tenfour")
             .enable_all()
             .build()?;
-        let client = wait_on(py, runtime.handle(), || Client::connect(config))?
+        let client = block_on_interruptibly(py, runtime.handle(), || Client::connect(config))?
             .map_err(|error| errors::to_exception(py, &error))?;
         let registrations = RegistrationCache::new(cache_bytes);
         let weak_registrations = Arc::downgrade(&registrations);
@@ -134,18 +136,19 @@ impl ClientCore {
             .map_err(|error| errors::to_exception(py, &error))
     }
 
-    /// Like `wait`, but returns the call's error to the caller. Only an interruption is raised.
+    /// Like `wait`, but returns the call's error as a value. Raises an exception only if a
+    /// signal interrupts the wait.
     pub fn wait_for_result<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<Result<T, Error>> {
-        wait_on(py, &self.runtime_handle, call)
+        block_on_interruptibly(py, &self.runtime_handle, call)
     }
 
-    /// Like `wait_for_result`, for a call that writes into the caller's memory. An interruption
-    /// closes the connection, so that nothing writes to the memory after the caller resumes. Other
-    /// calls in flight reconnect.
+    /// Like `wait_for_result`, for a call that writes into the caller's memory. If a signal
+    /// interrupts the wait, closes the connection, so that the gateway cannot write to the memory
+    /// after the caller resumes. Other calls in flight then reconnect.
     pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
@@ -156,8 +159,8 @@ impl ClientCore {
         })
     }
 
-    /// Validates device memory with the GPU driver, and waits until it is ready. Host memory is
-    /// returned unchanged.
+    /// Validates GPU memory with the driver, and waits until the memory is ready for use. Host
+    /// memory is returned unchanged.
     pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<ResolvedMemory> {
         match memory {
             Memory::Host(memory) => Ok(ResolvedMemory::Host(memory)),
@@ -192,26 +195,27 @@ impl ClientCore {
             body.store(&self.client, (bucket, key), options).await
         });
         if result.is_err() {
-            // Ignore an error from the abort: the original error is more useful. The abort can be
-            // interrupted too.
+            // Abort the multipart upload, if one was started. If the abort fails, report the
+            // original error, which is more useful. If a signal interrupts the abort, raise that
+            // instead.
             drop(self.wait_for_result(py, || upload.abort())?);
         }
         result
     }
 
     async fn prepare_body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
-        let bytes = memory.bytes();
+        let len = memory.bytes();
         if !self.uses_rdma_device().await? {
-            return readable_slice(&self.client.adopt(memory), 0..bytes);
+            return readable_slice(&self.client.adopt(memory), 0..len);
         }
-        if bytes < self.zero_copy_min_bytes {
-            let mut buffer = self.client.buffer(bytes).await?;
-            buffer.copy_from_slice(&readable_slice(&self.client.adopt(memory), 0..bytes)?);
-            self.record_copy(bytes);
+        if len < self.zero_copy_min_bytes {
+            let mut buffer = self.client.buffer(len).await?;
+            buffer.copy_from_slice(&readable_slice(&self.client.adopt(memory), 0..len)?);
+            self.record_copy(len);
             return Ok(buffer.freeze());
         }
         let RegionSlice { region, offset } = self.registrations.get(&self.client, memory);
-        readable_slice(&region, offset..offset + bytes)
+        readable_slice(&region, offset..offset + len)
     }
 
     /// Reads up to `INITIAL_READ_BYTES` of the requested range into a new buffer, and returns it
@@ -227,8 +231,8 @@ impl ClientCore {
             stop,
             etag,
         } = *request;
-        let end = start.saturating_add(INITIAL_READ_BYTES as u64);
-        let stop = Some(stop.map_or(end, |stop| stop.min(end)));
+        let chunk_end = start.saturating_add(INITIAL_READ_BYTES as u64);
+        let stop = Some(stop.map_or(chunk_end, |stop| stop.min(chunk_end)));
         let buffer = self.client.buffer(INITIAL_READ_BYTES).await?;
         let first_request = ReadRequest {
             bucket,
@@ -246,7 +250,8 @@ impl ClientCore {
                 self.record_copy(response.bytes);
                 Ok((buffer, response.into()))
             }
-            // Any range of an empty object is invalid.
+            // The object may be empty, in which case every range is invalid. Check its size with a
+            // HEAD.
             (Err(Error::Refused(rejection)), Some(buffer))
                 if rejection.code == "InvalidRange" && start == 0 =>
             {
@@ -254,17 +259,17 @@ impl ClientCore {
                     stop: None,
                     ..first_request
                 };
-                let head = self
+                let head_response = self
                     .client
                     .head_object(bucket, key, &head_request.options())
                     .await?;
-                match head.object.size {
+                match head_response.object.size {
                     0 => Ok((
                         buffer,
                         ReadResult {
-                            object: head.object,
+                            object: head_response.object,
                             range: (0, 0),
-                            transport_info: head.served,
+                            transport_info: head_response.served,
                         },
                     )),
                     _ => Err(Error::Refused(rejection)),
@@ -289,7 +294,7 @@ impl ClientCore {
         for chunk_offset in range.clone().step_by(GET_BYTES_MAX) {
             let end = range.end.min(chunk_offset + GET_BYTES_MAX);
             let stop = start + (end - chunk_offset) as u64;
-            let chunk = ReadRequest {
+            let chunk_request = ReadRequest {
                 bucket,
                 key,
                 start,
@@ -299,7 +304,7 @@ impl ClientCore {
             let destination = writable_slice(region, chunk_offset..end)?;
             let response = self
                 .client
-                .get_object(bucket, key, destination, &chunk.options())
+                .get_object(bucket, key, destination, &chunk_request.options())
                 .await
                 .1?;
             if response.bytes != end - chunk_offset {
@@ -333,15 +338,16 @@ impl ClientCore {
             }
         };
         match result {
-            // One cause of `InvalidRequest` is a range that does not fit in the buffer.
+            // `InvalidRequest` may mean that the range does not fit in the buffer. To find out, get
+            // the range's size with a HEAD.
             Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
-                let head = self
+                let head_response = self
                     .client
                     .head_object(request.bucket, request.key, &request.options())
                     .await?;
-                let bytes = head.range.1.saturating_sub(head.range.0);
-                Err(Error::Refused(if bytes > capacity as u64 {
-                    buffer_too_small_error(bytes, capacity)
+                let needed_bytes = head_response.range.1.saturating_sub(head_response.range.0);
+                Err(Error::Refused(if needed_bytes > capacity as u64 {
+                    buffer_too_small_error(needed_bytes, capacity)
                 } else {
                     error
                 }))
@@ -406,47 +412,48 @@ impl ClientCore {
         range: std::ops::Range<usize>,
     ) -> Result<(usize, ReadResult), Error> {
         for attempt in READ_ATTEMPTS {
-            match self.read_version(request, region, range.clone()).await {
-                Err(error) if request.is_replaced(&error, attempt) => {}
+            match self.try_read_large(request, region, range.clone()).await {
+                Err(error) if request.should_restart(&error, attempt) => {}
                 result => return result,
             }
         }
         Err(Error::Broken)
     }
 
-    /// One attempt of `read_large`, pinned to the current version by its ETag.
-    async fn read_version(
+    /// Makes one attempt for `read_large`. Every GET requires the ETag from an initial HEAD, so all
+    /// chunks come from the same version.
+    async fn try_read_large(
         &self,
         request: &ReadRequest<'_>,
         region: &HostRegion,
         range: std::ops::Range<usize>,
     ) -> Result<(usize, ReadResult), Error> {
         let ReadRequest { bucket, key, .. } = *request;
-        let head = self
+        let head_response = self
             .client
             .head_object(bucket, key, &request.options())
             .await?;
-        let bytes = head.range.1.saturating_sub(head.range.0);
-        let count = usize::try_from(bytes)
+        let needed_bytes = head_response.range.1.saturating_sub(head_response.range.0);
+        let read_len = usize::try_from(needed_bytes)
             .ok()
-            .filter(|count| *count <= range.len());
-        let count =
-            count.ok_or_else(|| Error::Refused(buffer_too_small_error(bytes, range.len())))?;
+            .filter(|len| *len <= range.len());
+        let read_len = read_len
+            .ok_or_else(|| Error::Refused(buffer_too_small_error(needed_bytes, range.len())))?;
         let pinned_request = ReadRequest {
             bucket,
             key,
-            start: head.range.0,
+            start: head_response.range.0,
             stop: None,
-            etag: Some(head.object.etag),
+            etag: Some(head_response.object.etag),
         };
-        self.read_exact_into(&pinned_request, region, range.start..range.start + count)
+        self.read_exact_into(&pinned_request, region, range.start..range.start + read_len)
             .await?;
         Ok((
-            count,
+            read_len,
             ReadResult {
-                object: head.object,
-                range: head.range,
-                transport_info: head.served,
+                object: head_response.object,
+                range: head_response.range,
+                transport_info: head_response.served,
             },
         ))
     }
@@ -460,7 +467,7 @@ impl ClientCore {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Returns the named counters of copies and registrations of Python memory.
+    /// Returns the counters of copies and registrations of Python memory, as (name, value) pairs.
     pub fn counters(&self) -> [(&'static str, u64); 5] {
         let counters = self.client.host_memory_counters();
         [
@@ -480,7 +487,8 @@ impl ClientCore {
         self.registrations.clear();
     }
 
-    /// Closes the connection gracefully and stops the threads. Blocks.
+    /// Closes the connection gracefully and stops the runtime's threads. Blocks until both are
+    /// done.
     pub fn close(mut self) {
         let shutdown = self.take_shutdown();
         drop(self);
@@ -489,9 +497,9 @@ impl ClientCore {
         }
     }
 
-    fn take_shutdown(&mut self) -> Option<Shutdown> {
+    fn take_shutdown(&mut self) -> Option<PendingShutdown> {
         let runtime = self.runtime.take()?;
-        Some(Shutdown {
+        Some(PendingShutdown {
             client: self.client.clone(),
             registrations: self.registrations.clone(),
             runtime,
@@ -506,7 +514,8 @@ impl Drop for ClientCore {
         let Some(shutdown) = self.take_shutdown() else {
             return;
         };
-        // If spawning fails, the client is simply dropped, and the gateway sees the socket close.
+        // If the thread cannot be spawned, the client is dropped without a graceful shutdown, and
+        // the gateway sees its socket close.
         drop(
             std::thread::Builder::new()
                 .name("tenfour-end".to_owned())
@@ -539,9 +548,9 @@ impl From<Got> for ReadResult {
     }
 }
 
-fn buffer_too_small_error(bytes: u64, capacity: usize) -> Refusal {
+fn buffer_too_small_error(needed_bytes: u64, capacity: usize) -> Refusal {
     let message = format!(
-        "the buffer is too small: {bytes} bytes are to be read, but it holds {capacity}; pass a \
+        "the buffer is too small: {needed_bytes} bytes are to be read, but it holds {capacity}; pass a \
          larger buffer or request a range"
     );
     Refusal {

@@ -1,5 +1,5 @@
-//! `tenfour._native.NativeClient`: takes plain arguments and returns tuples, which `python/tenfour`
-//! wraps in named types.
+//! The class `tenfour._native.NativeClient`. Its methods take plain arguments and return tuples,
+//! which `python/tenfour` wraps in named types.
 
 use crate::calls::{
     BUFFER_TOO_SMALL, ClientCore, INITIAL_READ_BYTES, READ_ATTEMPTS, ReadRequest, ReadResult,
@@ -45,8 +45,8 @@ type VersionPage = (Vec<(String, Option<VersionTuple>)>, Option<String>);
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
     calls: Mutex<Option<Arc<ClientCore>>>,
-    /// Id of the creating process, to detect forks: a child inherits the memory, but none of the
-    /// threads.
+    /// Used to detect a fork: a child process inherits the client's memory, but none of the
+    /// client's threads.
     process: u32,
 }
 
@@ -95,9 +95,9 @@ impl NativeClient {
         config.endpoints = endpoints.map_err(|error| PyValueError::new_err(error.to_string()))?;
         (config.fallback_http, config.region, config.pool_bytes) = (http, region, pool_bytes);
         config.tunables.traffic_class = traffic_class;
-        config.encryption = wire_encryption
-            .parse()
-            .map_err(|error| PyValueError::new_err(format!("wire_encryption: {error}")))?;
+        config.encryption = wire_encryption.parse().map_err(|error| {
+            PyValueError::new_err(format!("invalid wire_encryption option: {error}"))
+        })?;
         config.customer_key = customer_key.map(parse_customer_key).transpose()?;
         config.connect_deadline = parse_timeout(connect_timeout_s)?;
         config.answer_deadline = parse_timeout(answer_timeout_s)?;
@@ -112,7 +112,8 @@ impl NativeClient {
         })
     }
 
-    /// Stores a buffer as an object. Returns the ETag, the two transports used, and the version id.
+    /// Stores a buffer as an object. Returns the ETag, the transports to the gateway and to the
+    /// nodes, and the version id.
     #[allow(clippy::too_many_arguments)] // As above.
     fn put(
         &self,
@@ -154,16 +155,16 @@ impl NativeClient {
             mode,
             ..PutOptions::default()
         };
-        let (put_result, version) = core.put(py, bucket, key, memory, &options)?;
+        let (put_result, version_id) = core.put(py, bucket, key, memory, &options)?;
         Ok((
             put_result.etag.to_string(),
             put_result.served.carrier,
             put_result.served.fabric,
-            version,
+            version_id,
         ))
     }
 
-    /// Reads an object, or a range of it, into new `bytes`.
+    /// Reads an object, or a range of it, into a new Python `bytes` object.
     #[allow(clippy::too_many_arguments)] // As above.
     fn get(
         &self,
@@ -176,7 +177,7 @@ impl NativeClient {
         version: Option<&str>,
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let core = self.core(py)?;
-        let bucket = &versioned_bucket(bucket, version);
+        let bucket = &bucket_with_version_selector(bucket, version);
         let etag = if_match.map(parse_etag_argument).transpose()?;
         let request = ReadRequest {
             bucket,
@@ -191,14 +192,14 @@ impl NativeClient {
             let end = stop.map_or(read_result.object.size, |stop| {
                 stop.min(read_result.object.size)
             });
-            let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
-            if first_chunk.len() >= count {
+            let total_len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
+            if first_chunk.len() >= total_len {
                 return Ok((
                     PyBytes::new(py, first_chunk).unbind(),
                     to_info_tuple(read_result),
                 ));
             }
-            let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
+            let (bytes, memory) = PythonMemory::new_bytes(py, total_len)?;
             let region = core.client.adopt(memory);
             let to_exception = |error: Error| errors::to_exception(py, &error);
             writable_slice(&region, 0..first_chunk.len())
@@ -212,7 +213,7 @@ impl NativeClient {
                 ..request
             };
             let fill_result = core.wait_for_result(py, || {
-                core.read_exact_into(&rest_request, &region, first_chunk.len()..count)
+                core.read_exact_into(&rest_request, &region, first_chunk.len()..total_len)
             });
             // Deregistering memory from a device is slow, so release the GIL.
             py.detach(move || drop(region));
@@ -226,7 +227,7 @@ impl NativeClient {
                         }),
                     ));
                 }
-                Err(error) if request.is_replaced(&error, attempt) => {}
+                Err(error) if request.should_restart(&error, attempt) => {}
                 Err(error) => return Err(to_exception(error)),
             }
         }
@@ -242,7 +243,7 @@ impl NativeClient {
         version: Option<&str>,
     ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let core = self.core(py)?;
-        let bucket = &versioned_bucket(bucket, version);
+        let bucket = &bucket_with_version_selector(bucket, version);
         let request = ReadRequest {
             bucket,
             key,
@@ -273,7 +274,7 @@ impl NativeClient {
         version: Option<&str>,
     ) -> PyResult<(usize, ObjectInfoTuple)> {
         let core = self.core(py)?;
-        let bucket = &versioned_bucket(bucket, version);
+        let bucket = &bucket_with_version_selector(bucket, version);
         let request = ReadRequest {
             bucket,
             key,
@@ -283,9 +284,9 @@ impl NativeClient {
         };
         let destination = core.resolve_memory(py, Memory::from_writable_object(buffer)?)?;
         match core.wait_or_disconnect(py, || core.read_into(&request, destination))? {
-            Ok((count, read_result)) => Ok((count, to_info_tuple(read_result))),
+            Ok((bytes_read, read_result)) => Ok((bytes_read, to_info_tuple(read_result))),
             Err(Error::Refused(rejection)) if rejection.code == BUFFER_TOO_SMALL => Err(
-                errors::exception(py, BUFFER_TOO_SMALL, &rejection.message, None, false),
+                errors::new_exception(py, BUFFER_TOO_SMALL, &rejection.message, None, false),
             ),
             Err(error) => Err(errors::to_exception(py, &error)),
         }
@@ -300,18 +301,18 @@ impl NativeClient {
         version: Option<&str>,
     ) -> PyResult<ObjectInfoTuple> {
         let core = self.core(py)?;
-        let bucket = &versioned_bucket(bucket, version);
+        let bucket = &bucket_with_version_selector(bucket, version);
         let options = GetOptions::default();
-        let head = core.wait(py, || core.client.head_object(bucket, key, &options))?;
+        let head_response = core.wait(py, || core.client.head_object(bucket, key, &options))?;
         Ok(to_info_tuple(ReadResult {
-            object: head.object,
-            range: head.range,
-            transport_info: head.served,
+            object: head_response.object,
+            range: head_response.range,
+            transport_info: head_response.served,
         }))
     }
 
-    /// Deletes an object, or permanently deletes one version. Returns the id of the new delete
-    /// marker or the deleted version, and whether it is a delete marker.
+    /// Deletes an object, or permanently deletes one version. Returns the version id of the new
+    /// delete marker or of the deleted version, and whether that version is a delete marker.
     fn delete(
         &self,
         py: Python<'_>,
@@ -456,8 +457,8 @@ impl NativeClient {
         Ok(())
     }
 
-    /// In a forked child, abandons the client and returns the descriptors that the child must
-    /// close. Later calls return none.
+    /// In a forked child, abandons the client and returns the file descriptors that the child must
+    /// close. Later calls return an empty list.
     fn left_to_parent(&self) -> Vec<RawFd> {
         let core = self.calls.try_lock().and_then(|mut core| core.take());
         let descriptors = core
@@ -484,7 +485,8 @@ impl NativeClient {
 
 impl NativeClient {
     fn core(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
-        let invalid_request = |text| errors::exception(py, "InvalidRequest", text, None, false);
+        let invalid_request =
+            |message| errors::new_exception(py, "InvalidRequest", message, None, false);
         if self.is_forked() {
             return Err(invalid_request(
                 "this client was created before a fork: create a new one in the child, or call \
@@ -512,7 +514,7 @@ impl Drop for NativeClient {
 }
 
 /// Appends the version selector, if any, to the bucket name.
-fn versioned_bucket(bucket: &str, version: Option<&str>) -> String {
+fn bucket_with_version_selector(bucket: &str, version: Option<&str>) -> String {
     version
         .map_or(VersionSelector::None, VersionSelector::Id)
         .append_to(bucket)
@@ -530,7 +532,7 @@ fn to_info_tuple(read_result: ReadResult) -> ObjectInfoTuple {
     let ReadResult {
         object,
         range,
-        transport_info: served,
+        transport_info,
     } = read_result;
     let etag = object.etag.to_string();
     (
@@ -539,8 +541,8 @@ fn to_info_tuple(read_result: ReadResult) -> ObjectInfoTuple {
         object.modified_ms,
         object.headers.0,
         range,
-        served.carrier,
-        served.fabric,
+        transport_info.carrier,
+        transport_info.fabric,
     )
 }
 

@@ -7,7 +7,7 @@ use tenfour_rdma::LeaseError;
 
 /// Converts an SDK error to an exception.
 pub fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
-    exception(
+    new_exception(
         py,
         exception_class(error),
         &error.to_string(),
@@ -17,17 +17,17 @@ pub fn to_exception(py: Python<'_>, error: &Error) -> PyErr {
 }
 
 /// Creates an exception of the named class in `tenfour.errors`.
-pub fn exception(
+pub fn new_exception(
     py: Python<'_>,
-    class: &str,
-    text: &str,
+    class_name: &str,
+    message: &str,
     code: Option<&str>,
     is_retryable: bool,
 ) -> PyErr {
     let build_exception = || -> PyResult<PyErr> {
-        let class = py.import("tenfour.errors")?.getattr(class)?;
+        let class = py.import("tenfour.errors")?.getattr(class_name)?;
         Ok(PyErr::from_value(class.call1((
-            text,
+            message,
             code,
             is_retryable,
         ))?))
@@ -68,8 +68,8 @@ fn exception_class_for_code(code: &str) -> &'static str {
         "PreconditionFailed" => "PreconditionFailed",
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => "Busy",
         "XAmzContentSHA256Mismatch" => "Corrupt",
-        // These reach the caller only for read-only calls; for other calls the SDK reports an
-        // unknown outcome.
+        // Only read-only calls fail with these codes. For other calls, the SDK reports
+        // `OutcomeUnknown` instead.
         "InternalError" | "InsufficientStorage" => "Error",
         _ => "InvalidRequest",
     }

@@ -2,11 +2,11 @@
 //! and threads.
 //!
 //! `python/tenfour` is the public API: names, types, defaults and NumPy support. This crate does
-//! not know NumPy; an array is just an object with the buffer protocol. The semantics of calls and
-//! retries are the SDK's (`tenfour_client::native`).
+//! not depend on NumPy, and treats an array like any object with the buffer protocol. Calls and
+//! retries behave as in the Rust SDK (`tenfour_client::native`).
 //!
-//! Start at `client`, the class that Python sees. `calls` transfers object data, and `waiting`
-//! blocks until a call completes.
+//! Start reading at `client`, the class that Python sees. The module `calls` transfers object data,
+//! and `waiting` blocks until a call completes.
 //!
 //! Invariants: no thread blocks while holding the GIL. A Python object's memory is pinned, by a
 //! buffer export, until no transfer can access it any more (`memory`).

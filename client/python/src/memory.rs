@@ -1,13 +1,13 @@
 //! Exposes the memory of Python objects to the SDK.
 //!
-//! Each object is pinned by a private `memoryview`: while the view exists, the exporter cannot
-//! free, move or resize the memory. Dropping the view never blocks, on any thread. On a Python
-//! thread, the view is released when that thread next holds the GIL; other threads hand the view to
-//! a runtime thread that acquires the GIL.
+//! Each object is pinned by a private `memoryview`: while the view exists, the object cannot free,
+//! move or resize its memory. Releasing the view needs the GIL, but dropping it never blocks. A
+//! Python thread releases the view when it next holds the GIL. Any other thread hands the view to a
+//! runtime thread, which acquires the GIL.
 //!
 //! Pinning does not stop other Python threads from accessing the memory during a call. As with
 //! `socket.recv_into`, the bytes are then unspecified: a PUT fails its digest check, and a GET
-//! raises.
+//! raises an exception.
 //!
 //! Invariant: a `PythonMemory` points to its view's memory, and keeps the view alive.
 #![allow(unsafe_code)] // Python passes memory as a pointer and a length.
@@ -67,14 +67,14 @@ impl Memory {
 }
 
 /// A Python object reference that may be dropped on any thread.
-struct Owner(Option<Py<PyAny>>);
+struct OwnerRef(Option<Py<PyAny>>);
 
 /// Host memory, with the Python object that keeps it alive.
 pub struct PythonMemory {
     start: NonNull<u8>,
     bytes: usize,
     is_writable: bool,
-    _owner: Owner,
+    _owner: OwnerRef,
 }
 
 // SAFETY: plain memory, valid on every thread; the owner's reference count changes only under the
@@ -105,7 +105,7 @@ impl PythonMemory {
             start: NonNull::dangling(),
             bytes: 0,
             is_writable: true,
-            _owner: Owner(None),
+            _owner: OwnerRef(None),
         }
     }
 
@@ -114,7 +114,7 @@ impl PythonMemory {
         let py = object.py();
         let view = PyMemoryView::from(object).map_err(|error| not_a_buffer_error(object, error))?;
         let view = match view.getattr("ndim")?.extract::<usize>()? {
-            // A scalar has no shape, which pyo3 requires.
+            // A zero-dimensional view has no shape, but pyo3 requires one. Cast the view to bytes.
             0 => view.call_method1("cast", ("B",))?,
             _ => view.into_any(),
         };
@@ -124,19 +124,20 @@ impl PythonMemory {
             start: NonNull::new(buffer.buf_ptr().cast()).unwrap_or(NonNull::dangling()),
             bytes: buffer.len_bytes(),
             is_writable: !buffer.readonly(),
-            _owner: Owner(Some(view.unbind())),
+            _owner: OwnerRef(Some(view.unbind())),
         };
         buffer.release(py);
         if !is_contiguous {
             return Err(PyBufferError::new_err(
-                "the buffer is not contiguous: make a contiguous copy (bytes(view), \
+                "the buffer is not contiguous: make a contiguous copy (for example, bytes(view) or \
                  numpy.ascontiguousarray(array))",
             ));
         }
         Ok(memory)
     }
 
-    /// Creates a zeroed `bytes` object, which must not be exposed to Python before it is filled.
+    /// Creates a zeroed `bytes` object, and returns it with its memory. The object must not be
+    /// exposed to Python code before it is filled.
     pub fn new_bytes(py: Python<'_>, size: usize) -> PyResult<(Py<PyBytes>, Self)> {
         let length = ffi::Py_ssize_t::try_from(size)
             .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {size} bytes")))?;
@@ -154,7 +155,7 @@ impl PythonMemory {
             start: NonNull::new(start.cast()).unwrap_or(NonNull::dangling()),
             bytes: size,
             is_writable: true,
-            _owner: Owner(Some(object.clone().unbind())),
+            _owner: OwnerRef(Some(object.clone().unbind())),
         };
         py.detach(|| {
             // SAFETY: the object has `size` bytes at this address, and is not shared yet.
@@ -164,16 +165,16 @@ impl PythonMemory {
     }
 }
 
-impl Drop for Owner {
+impl Drop for OwnerRef {
     fn drop(&mut self) {
         // SAFETY: only checks whether this thread has a Python thread state.
-        let is_foreign_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
+        let is_non_python_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
         if let Ok(runtime) = Handle::try_current()
-            && is_foreign_thread
+            && is_non_python_thread
             && let Some(owner) = self.0.take()
         {
-            // Attaching fails only if the interpreter has exited, in which case the object no
-            // longer exists.
+            // Acquiring the GIL (`try_attach`) fails only if the interpreter has exited, and then
+            // there is no object left to release.
             drop(runtime.spawn_blocking(move || Python::try_attach(move |_| drop(owner))));
         }
     }
@@ -183,25 +184,25 @@ fn not_a_buffer_error(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     if !error.is_instance_of::<PyTypeError>(object.py()) {
         return error;
     }
-    let name = object
+    let type_name = object
         .get_type()
         .name()
         .map_or_else(|_| "this object".to_owned(), |name| name.to_string());
     PyTypeError::new_err(format!(
         "expected an object that supports the buffer protocol (bytes, bytearray, an array) or a \
-         GPU array, not {name}"
+         GPU array, not {type_name}"
     ))
 }
 
-/// Returns a range of adopted memory as the destination of a read.
+/// Returns a range of `region` as a buffer that a GET can write to.
 pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
-    // SAFETY: Python cannot guarantee that no other thread accesses the object. The contract allows
-    // that, and leaves the bytes unspecified: they are only hashed, copied and compared, and memory
-    // safety does not depend on them.
+    // SAFETY: Python cannot guarantee that no other thread accesses the object. `HostRegion`'s
+    // contract allows such access, and leaves the bytes unspecified. The bytes are only hashed,
+    // copied and compared, so memory safety does not depend on them.
     unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }
 
-/// Returns a range of adopted memory as the source of a write.
+/// Returns a range of `region` as a buffer that a PUT can read from.
 pub fn readable_slice(region: &HostRegion, range: Range<usize>) -> Result<Frozen, Error> {
     // SAFETY: as above.
     unsafe { region.frozen(range) }.ok_or(Error::Buffer("the range is outside the buffer"))

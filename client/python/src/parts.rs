@@ -1,10 +1,12 @@
-//! Multipart uploads, for objects too large for one PUT, or to reduce the data resent after a
-//! broken connection.
+//! Multipart uploads. They store objects that are too large for one PUT, and limit the data that
+//! must be resent after a broken connection.
 //!
 //! Invariant: a failed upload is aborted before the call returns, since the caller may be about to
-//! exit. If no gateway responds within [`ABORT_TIMEOUT`], or the process is killed, the upload
-//! remains, and any S3 client can abort it. A gateway restart does not fail an upload: each request
-//! is retried until the client's retry timeout.
+//! exit. The upload is left behind only if no gateway responds within [`ABORT_TIMEOUT`], or if the
+//! process is killed. Any S3 client can then abort it.
+//!
+//! A gateway restart does not fail an upload, because each request is retried until the client's
+//! retry timeout expires.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use tenfour_types::Scaled as _;
 use tenfour_types::limits::PARTS_MAX;
 use tokio::time::{sleep, timeout};
 
-/// How long an abort is retried, so that it can outlast a gateway restart.
+/// How long an abort is retried. Long enough to outlast a gateway restart.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between attempts to abort.
 const ABORT_RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -48,7 +50,7 @@ impl Body {
     }
 }
 
-/// A multipart upload, which is created only if `store` is called.
+/// A multipart upload. It is created on the server only when `store` is called.
 pub struct Upload<'a> {
     client: &'a Client,
     bucket: &'a str,
@@ -86,8 +88,8 @@ impl<'a> Upload<'a> {
             part_bytes.max(body.len().div_ceil(PARTS_MAX as usize)),
         );
         let parts = parts.await.map_err(|error| match error {
-            // Only the outcome of a part upload, or of creating the upload, is unknown; the object
-            // itself is unchanged.
+            // Creating the upload or uploading a part never changes the object. So even if that
+            // step's outcome is unknown, the PUT as a whole has definitely failed.
             Error::OutcomeUnknown => Error::Broken,
             error => error,
         })?;
@@ -96,9 +98,9 @@ impl<'a> Upload<'a> {
             size: Some(body.len() as u64),
             ..CompleteOptions::default()
         };
-        let id = self.id.get().ok_or(Error::Broken)?;
-        let (completed_object, version) = client
-            .complete_version(bucket, key, id, &parts, &complete_options)
+        let upload_id = self.id.get().ok_or(Error::Broken)?;
+        let (completed_object, version_id) = client
+            .complete_version(bucket, key, upload_id, &parts, &complete_options)
             .await?;
         let checksums = completed_object.checksum.into_iter().collect();
         Ok((
@@ -107,7 +109,7 @@ impl<'a> Upload<'a> {
                 checksums,
                 served: completed_object.served,
             },
-            version,
+            version_id,
         ))
     }
 
@@ -123,33 +125,40 @@ impl<'a> Upload<'a> {
             key,
             ..
         } = *self;
-        let id = client
+        let new_upload_id = client
             .create_upload(bucket, key, &options.headers, None)
             .await?;
-        let id = self.id.get_or_init(|| id);
+        let upload_id = self.id.get_or_init(|| new_upload_id);
         let part_options = PutOptions {
             mode: options.mode,
             ..PutOptions::default()
         };
         let mut parts = Vec::new();
-        for (number, start) in (1..).zip((0..body.len()).step_by(part_bytes)) {
+        for (part_number, start) in (1..).zip((0..body.len()).step_by(part_bytes)) {
             let range = start..body.len().min(start + part_bytes);
             let stored_part = match body {
                 Body::Host(bytes) => {
                     let part = bytes.slice(range).ok_or(Error::Broken)?;
                     client
-                        .upload_part(bucket, key, id, number, &part, &part_options)
+                        .upload_part(bucket, key, upload_id, part_number, &part, &part_options)
                         .await?
                 }
                 Body::Device(region) => {
                     let part = region.slice(range).ok_or(Error::Broken)?;
                     client
-                        .upload_part_from_device(bucket, key, id, number, &part, &part_options)
+                        .upload_part_from_device(
+                            bucket,
+                            key,
+                            upload_id,
+                            part_number,
+                            &part,
+                            &part_options,
+                        )
                         .await?
                 }
             };
             parts.push(NamedPart {
-                number,
+                number: part_number,
                 etag: stored_part.etag,
                 checksum: None,
             });
@@ -159,11 +168,15 @@ impl<'a> Upload<'a> {
 
     /// Aborts the upload, if it was created, to free its parts.
     pub async fn abort(&self) -> Result<(), Error> {
-        let Some(id) = self.id.get() else {
+        let Some(upload_id) = self.id.get() else {
             return Ok(());
         };
         let abort_with_retries = async {
-            while let Err(error) = self.client.abort_upload(self.bucket, self.key, id).await {
+            while let Err(error) = self
+                .client
+                .abort_upload(self.bucket, self.key, upload_id)
+                .await
+            {
                 if !error.is_retryable() {
                     return Err(error);
                 }

@@ -1,9 +1,11 @@
 //! Caches RDMA memory registrations for later calls with the same memory.
 //!
-//! Each entry holds a buffer export of its object, so that the address cannot be reused for other
-//! memory. The cache is therefore bounded in bytes and entries (evicting the least recently used),
-//! and in time, so that objects that the program has dropped are freed soon. A cached object cannot
-//! be resized (`bytearray.extend` raises); [`RegistrationCache::clear`] releases all entries.
+//! Each entry pins its Python object, so that the address cannot be reused for other memory. The
+//! cache is therefore limited in bytes and in entries, and evicts the least recently used entry.
+//! Idle entries expire too, so that objects that the program has dropped are freed soon.
+//!
+//! While an object is cached, it cannot be resized (`bytearray.extend` raises an exception).
+//! [`RegistrationCache::clear`] releases all entries.
 //!
 //! Invariant: eviction does not end a registration that a transfer is using, since the transfer
 //! holds its own reference.
@@ -39,28 +41,28 @@ pub struct RegionSlice {
 }
 
 impl RegistrationCache {
-    pub fn new(bytes_max: usize) -> Arc<Self> {
+    pub fn new(max_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
-            bytes_max,
+            bytes_max: max_bytes,
             entries: Mutex::default(),
         })
     }
 
-    /// Returns a cached region that contains `memory`, or else a new one, which is cached if it
-    /// fits.
+    /// Returns a cached region that contains `memory`. If there is none, creates a region, and
+    /// caches it unless it exceeds the cache's size limit.
     pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
         let evicted_entries;
         let slice = {
             let mut entries = self.entries.lock();
             match entries
                 .iter()
-                .position(|entry| offset_in(&entry.region, &memory).is_some())
+                .position(|entry| offset_in_region(&entry.region, &memory).is_some())
             {
                 Some(index) => {
                     evicted_entries = Vec::new();
                     let entry = entries.remove(index);
                     let slice = entry.and_then(|entry| {
-                        let offset = offset_in(&entry.region, &memory)?;
+                        let offset = offset_in_region(&entry.region, &memory)?;
                         let region = entry.region.clone();
                         entries.push_back(Entry {
                             last_used: Instant::now(),
@@ -97,11 +99,11 @@ impl RegistrationCache {
         let mut total_bytes: usize = entries.iter().map(|entry| entry.region.bytes()).sum();
         let mut evicted_entries = Vec::new();
         while total_bytes > self.bytes_max || entries.len() > ENTRIES_MAX {
-            let Some(oldest) = entries.pop_front() else {
+            let Some(oldest_entry) = entries.pop_front() else {
                 break;
             };
-            total_bytes -= oldest.region.bytes();
-            evicted_entries.push(oldest);
+            total_bytes -= oldest_entry.region.bytes();
+            evicted_entries.push(oldest_entry);
         }
         evicted_entries
     }
@@ -127,9 +129,9 @@ impl RegistrationCache {
     }
 }
 
-/// Returns the offset of `memory` in `region`, if the region contains it and allows the same
-/// access.
-fn offset_in(region: &HostRegion, memory: &PythonMemory) -> Option<usize> {
+/// Returns the offset of `memory` in `region`. Returns `None` if the region does not contain it, or
+/// if the region is read-only and `memory` is writable.
+fn offset_in_region(region: &HostRegion, memory: &PythonMemory) -> Option<usize> {
     let offset = memory
         .start()
         .as_ptr()

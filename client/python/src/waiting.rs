@@ -1,8 +1,9 @@
-//! Blocks a Python thread on a call, or on a client's shutdown.
+//! Blocks a Python thread until a call, or a client's shutdown, completes.
 //!
-//! Each call runs on its calling thread; the runtime's threads serve the connection. The wait polls
-//! for signals, so Ctrl-C interrupts it, as does a [`Cancellation`] from another thread. An
-//! interruption ends only the wait: the call's memory stays pinned until its transfer has ended.
+//! Each call runs on the thread that made it; the runtime's threads only serve the connection. The
+//! wait polls for signals, so Ctrl-C interrupts it. Another thread can also interrupt it with a
+//! [`Cancellation`]. An interruption ends only the wait: the call's memory stays pinned until its
+//! transfer has ended.
 //!
 //! Invariant: a waiting thread does not hold the GIL, and Python code never runs inside the
 //! runtime.
@@ -22,7 +23,7 @@ use tokio::time::timeout;
 
 /// Interval at which a wait checks for signals.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum wait for a connection to release its memory.
+/// How long to wait for a closed connection to stop using the caller's memory.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
@@ -56,13 +57,14 @@ impl Cancellation {
     }
 }
 
-/// Runs `call` on this thread with the GIL released, until it completes or a signal handler raises.
-/// Handlers run outside the runtime, so they may make calls of their own.
+/// Runs `call` on this thread with the GIL released, until it completes or a Python signal handler
+/// raises an exception. Signal handlers run outside the runtime, so they may make SDK calls of
+/// their own.
 #[allow(
     clippy::redundant_closure_for_method_calls,
     reason = "the method is not general over lifetimes"
 )]
-pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
+pub fn block_on_interruptibly<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,
     runtime_handle: &Handle,
     call: impl FnOnce() -> C + Send,
@@ -85,34 +87,37 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
                 Some(Err(_)) => {}
                 None => return Err(PyInterruptedError::new_err("the call was cancelled")),
             }
-            // Attaching fails only while the interpreter is exiting, when no signals need handling.
+            // Acquiring the GIL (`try_attach`) fails only while the interpreter is exiting, when no
+            // signals need handling.
             Python::try_attach(|py| py.check_signals()).unwrap_or(Ok(()))?;
         }
     })
 }
 
-/// The parts of a client that are slow to shut down, detached so that they can be shut down on
-/// another thread.
-pub struct Shutdown {
+/// The parts of a client that are slow to shut down. They are moved out of the client, so that
+/// another thread can shut them down.
+pub struct PendingShutdown {
     pub client: Client,
     pub registrations: Arc<RegistrationCache>,
     pub runtime: Runtime,
 }
 
-impl Shutdown {
-    /// Closes the connection gracefully and stops the threads. Blocks.
+impl PendingShutdown {
+    /// Closes the connection gracefully and stops the runtime's threads. Blocks until both are
+    /// done.
     pub fn run(self) {
         self.registrations.clear();
         disconnect(self.runtime.handle(), &self.client);
         drop(self.client);
         self.runtime.shutdown_timeout(RELEASE_TIMEOUT);
-        // Attach once, so that the objects dropped here are released now, not on the next call into
-        // this package.
+        // Acquire the GIL once, so that the Python objects dropped above are released now instead
+        // of on the next call into this package.
         let _ = Python::try_attach(|_| ());
     }
 }
 
-/// Closes the connection, and waits up to `RELEASE_TIMEOUT` for it to release its memory.
+/// Closes the connection, and waits up to `RELEASE_TIMEOUT` for the connection to stop using the
+/// caller's memory.
 pub fn disconnect(runtime_handle: &Handle, client: &Client) {
     let result =
         runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });

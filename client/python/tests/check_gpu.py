@@ -237,8 +237,8 @@ def what_is_no_memory_of_a_gpu_is_refused(world):
         return str(error)
 
     assert "it is host memory" in refused(data=(ctypes.addressof(host), False))
-    assert "only 10000 are allocated" in refused(shape=(10_001,))
-    assert "only 1 are allocated" in refused(shape=(2,), data=(array.address + 9_999, False))
+    assert "only 10000 bytes of GPU memory are allocated" in refused(shape=(10_001,))
+    assert "only 1 bytes of GPU memory are allocated" in refused(shape=(2,), data=(array.address + 9_999, False))
     freed = world.gpu.allocate(100)
     world.gpu.free(freed)
     assert "was freed" in refused(shape=(100,), data=(freed, False))

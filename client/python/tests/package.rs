@@ -1,8 +1,8 @@
 //! Tests the freshly built Python package, both without a cluster and against one.
 //!
 //! The checks are in Python (`check_arrays.py`, `check_client.py`, `check_gpu.py`). Cargo builds
-//! the library next to this test; the `tenfour` binary is built for the tests of `cli`, and so by
-//! any `cargo test --workspace`.
+//! the library next to this test. The cluster tests also need the `tenfour` binary, which `cargo
+//! test --workspace` builds for the tests of `cli`.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::path::{Path, PathBuf};
@@ -36,17 +36,21 @@ fn venv_python() -> Option<PathBuf> {
     None
 }
 
-fn assert_passes(script: &str, arguments: &[&Path]) {
+fn assert_script_passes(script: &str, arguments: &[&Path]) {
     let Some(python) = venv_python() else { return };
-    let library = build_dir().join("lib_native.so");
-    assert!(library.is_file(), "{} is missing", library.display());
+    let library_path = build_dir().join("lib_native.so");
+    assert!(
+        library_path.is_file(),
+        "{} is missing",
+        library_path.display()
+    );
     let script = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests")
         .join(script);
     let output = Command::new(python)
         .arg(script)
         .arg("--native")
-        .arg(library)
+        .arg(library_path)
         .args(arguments)
         .output()
         .unwrap();
@@ -57,18 +61,18 @@ fn assert_passes(script: &str, arguments: &[&Path]) {
 
 #[test]
 fn array_checks_pass() {
-    assert_passes("check_arrays.py", &[]);
+    assert_script_passes("check_arrays.py", &[]);
 }
 
 #[test]
 fn type_hints_pass_mypy() {
     let Some(python) = venv_python() else { return };
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut mypy = Command::new(python);
     mypy.args(["-m", "mypy", "--strict"])
-        .arg(dir.join("tests/check_types.py"));
+        .arg(manifest_dir.join("tests/check_types.py"));
     let output = mypy
-        .env("MYPYPATH", dir.join("python"))
+        .env("MYPYPATH", manifest_dir.join("python"))
         .current_dir(env!("CARGO_TARGET_TMPDIR"))
         .output()
         .unwrap();
@@ -80,22 +84,22 @@ fn type_hints_pass_mypy() {
     );
 }
 
-fn assert_passes_with_cluster(script: &str) {
+fn assert_script_passes_with_cluster(script: &str) {
     let binary_path = build_dir().parent().unwrap().join("tenfour");
     assert!(
         binary_path.is_file(),
         "{} is missing: cargo test --workspace builds it",
         binary_path.display()
     );
-    assert_passes(script, &[Path::new("--tenfour"), &binary_path]);
+    assert_script_passes(script, &[Path::new("--tenfour"), &binary_path]);
 }
 
 #[test]
 fn client_works_over_every_transport() {
-    assert_passes_with_cluster("check_client.py");
+    assert_script_passes_with_cluster("check_client.py");
 }
 
 #[test]
 fn gpu_array_checks_pass() {
-    assert_passes_with_cluster("check_gpu.py");
+    assert_script_passes_with_cluster("check_gpu.py");
 }

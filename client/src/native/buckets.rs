@@ -5,7 +5,7 @@ use super::error::{Error, Failure, unexpected_response};
 use super::link::{Event, Link};
 use super::objects::object_request;
 use super::results::Bucket;
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_types::BucketName;
@@ -13,8 +13,8 @@ use tenfour_types::native::{
     Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, buckets,
 };
 
-/// Returns whether an older gateway mistook a bucket operation for a request with an invalid bucket
-/// name.
+/// Returns whether `failure` means that the gateway is too old to support bucket operations over
+/// RDMA. Such a gateway rejects them with `InvalidBucketName` even if the name is valid.
 fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
     failure.error.code() == Some("InvalidBucketName")
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
@@ -35,8 +35,8 @@ fn gateway_too_old_error() -> Failure {
 impl Client {
     /// Creates a bucket owned by this user; succeeds if the user already owns it.
     pub async fn create_bucket(&self, bucket: &str) -> Result<(), Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let attempt = |route| async move {
+        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.create_bucket(bucket).await,
                 Route::Rdma(link) => {
@@ -55,7 +55,7 @@ impl Client {
                         precondition: Precondition::None,
                         content,
                     };
-                    match self.bucket_request(&link, bucket, operation).await {
+                    match self.send_bucket_request(&link, bucket, operation).await {
                         Ok(Response::Stored { .. }) => Ok(()),
                         Ok(_) => Err(unexpected_response()),
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
@@ -69,9 +69,11 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, attempt).await {
+        match self.with_retries(&mut attempts, attempt_once).await {
             Err(Error::Refused(error)) if error.code == "BucketAlreadyOwnedByYou" => Ok(()),
-            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("BucketAlreadyOwnedByYou") => {
+            Err(Error::OutcomeUnknown)
+                if attempts.unknown_outcome_then_rejected_with("BucketAlreadyOwnedByYou") =>
+            {
                 Ok(())
             }
             result => result,
@@ -81,7 +83,7 @@ impl Client {
     /// Deletes an empty bucket, along with its incomplete multipart uploads.
     pub async fn delete_bucket(&self, bucket: &str) -> Result<(), Error> {
         let is_retry_safe = self.config().retry.overwrite;
-        let mut attempts = Attempts::new(
+        let mut attempts = RetryState::new(
             self,
             if is_retry_safe {
                 RetrySafety::Safe
@@ -89,14 +91,14 @@ impl Client {
                 RetrySafety::Unsafe
             },
         );
-        let attempt = |route| async move {
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.delete_bucket(bucket).await,
                 Route::Rdma(link) => {
                     let operation = Operation::Delete {
                         precondition: Precondition::None,
                     };
-                    match self.bucket_request(&link, bucket, operation).await {
+                    match self.send_bucket_request(&link, bucket, operation).await {
                         Ok(Response::Deleted) => Ok(()),
                         Ok(_) => Err(unexpected_response()),
                         Err(failure) if is_unsupported_by_gateway(bucket, &failure) => {
@@ -110,16 +112,20 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, attempt).await {
-            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchBucket") => Ok(()),
+        match self.with_retries(&mut attempts, attempt_once).await {
+            Err(Error::OutcomeUnknown)
+                if attempts.unknown_outcome_then_rejected_with("NoSuchBucket") =>
+            {
+                Ok(())
+            }
             result => result,
         }
     }
 
     /// Returns the buckets visible to this user, sorted by name.
     pub async fn list_buckets(&self) -> Result<Vec<Bucket>, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let attempt = |route| async move {
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.list_buckets().await,
                 Route::Rdma(link) => {
@@ -135,17 +141,17 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, attempt).await
+        self.with_retries(&mut attempts, attempt_once).await
     }
 
-    async fn bucket_request(
+    async fn send_bucket_request(
         &self,
         link: &Arc<Link>,
         bucket: &str,
         operation: Operation,
     ) -> Result<Response, Failure> {
         Ok(self
-            .simple_request(
+            .send_simple_request(
                 link,
                 object_request(&buckets::resource(bucket), "", operation),
                 true,
@@ -164,7 +170,7 @@ impl Client {
             let Event::Entries(entries) = event else {
                 return None;
             };
-            let count = entries.len();
+            let entry_count = entries.len();
             buckets.extend(entries.into_iter().filter_map(|entry| match entry {
                 Entry::Object {
                     key, modified_ms, ..
@@ -174,7 +180,7 @@ impl Client {
                 }),
                 Entry::CommonPrefix(_) => None,
             }));
-            Some(count)
+            Some(entry_count)
         };
         self.stream_over_rdma(link, &buckets::resource(""), &options, on_event)
             .await?;
@@ -187,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_gateway_is_distinguished_from_invalid_name() {
+    fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
         let rejection = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Failure::from(Refusal {

@@ -9,8 +9,9 @@ use tenfour_types::{Checksum, ChecksumKind, Headers, WireEncryption};
 /// The configuration of a client.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// Gateways, in the order in which they are tried. Among adjacent `verbs` addresses, those
-    /// reached through RDMA devices close to this process's CPUs are tried first.
+    /// The gateways' addresses, in the order in which they are tried. Among consecutive `verbs`
+    /// addresses, the client prefers those that it reaches through an RDMA device close to this
+    /// process's CPUs.
     pub endpoints: Vec<Endpoint>,
     /// The user's access key.
     pub access_key: String,
@@ -23,41 +24,44 @@ pub struct ClientConfig {
     /// The region of the cluster; `us-east-1` by default.
     pub region: String,
     /// HTTP endpoint, such as `http://127.0.0.1:9000`, to use when no gateway can be reached over
-    /// RDMA within a second. None by default, so that a client never falls back silently. Over HTTP
-    /// the server is not authenticated, nothing is encrypted, and only whole objects are verified
-    /// against their checksums; an attacker who can block RDMA can force this fallback.
+    /// RDMA within a second. None by default, so that a client never falls back silently.
+    ///
+    /// Over HTTP, the server is not authenticated, nothing is encrypted, and only whole objects are
+    /// verified against their checksums. An attacker who can block RDMA can force this fallback.
     pub fallback_http: Option<String>,
     /// Total size of the registered buffer pool, in bytes. 64 MiB by default.
     pub pool_bytes: usize,
-    /// Timeout for connecting, including login. 10 s by default. Until a gateway has responded for
-    /// the first time, this timeout also bounds client creation and each call, since the addresses
-    /// may be wrong.
+    /// Timeout for connecting, including login; 10 s by default. As long as no gateway has ever
+    /// responded, the addresses may simply be wrong. This timeout then also limits client creation
+    /// and each call.
     pub connect_deadline: Duration,
-    /// A call that gets no response for this long closes its connection; every message for the call
-    /// resets the timer. Calls that transfer data before the response get one more second per 256
-    /// KiB. 120 s by default.
+    /// Response timeout; 120 s by default. If a call gets no response for this long, the client
+    /// closes the connection. Every message for the call resets the timer. A call that transfers
+    /// data before the response gets one more second per 256 KiB.
     pub answer_deadline: Duration,
     /// Selects the calls that are retried, and limits the time spent retrying.
     pub retry: RetryPolicy,
     /// Whether connections are encrypted. By default, `tcp` connections are encrypted if the
     /// gateway is on another host and supports encryption. Other connections are encrypted only if
-    /// the gateway requires it, since over `verbs` and `shm` encryption costs a pass over all data
-    /// and a copy of uploaded data. [`WireEncryption::Always`] cannot be combined with
-    /// `fallback_http`.
+    /// the gateway requires it: over `verbs` and `shm`, encryption costs an extra pass over all
+    /// data, and a copy of uploaded data.
+    ///
+    /// [`WireEncryption::Always`] cannot be combined with `fallback_http`.
     pub encryption: WireEncryption,
     /// A customer-provided key (SSE-C) used to store and read all objects; none by default. The
     /// cluster does not keep the key, so the objects are unreadable if it is lost. As on S3, a
     /// client with a key cannot read objects stored without one. Implies
     /// [`WireEncryption::Always`].
     pub customer_key: Option<CustomerKey>,
-    /// Timeouts and other settings of the fabric.
+    /// Timeouts and other settings of the transport layer (`verbs`, `shm` and `tcp`).
     pub tunables: Tunables,
 }
 
 impl std::fmt::Debug for ClientConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut out = f.debug_struct("ClientConfig");
-        out.field("endpoints", &self.endpoints)
+        let mut debug_struct = f.debug_struct("ClientConfig");
+        debug_struct
+            .field("endpoints", &self.endpoints)
             .field("access_key", &self.access_key)
             .finish_non_exhaustive()
     }
@@ -83,7 +87,7 @@ impl ClientConfig {
         }
     }
 
-    /// Forces encryption if there is a customer key. If encryption is required, rejects settings
+    /// Turns encryption on if there is a customer key. If encryption is required, rejects settings
     /// that could send plaintext.
     pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
         let reason = match (&self.customer_key, self.encryption) {
@@ -99,7 +103,7 @@ impl ClientConfig {
         self.encryption = WireEncryption::Always;
         match &self.fallback_http {
             Some(url) => Err(Error::Config(format!(
-                "{reason}, but {url} is unencrypted: remove the HTTP address"
+                "{reason}, but the HTTP fallback {url} is unencrypted: remove the HTTP address"
             ))),
             None => Ok(()),
         }
@@ -109,26 +113,26 @@ impl ClientConfig {
 /// Controls retries; see [`super::retry`] for the rationale.
 #[derive(Clone, Debug)]
 pub struct RetryPolicy {
-    /// Maximum number of attempts per call, including the first. Attempts within `patience` of a
-    /// failure do not count. 5 by default; 1 disables retries.
+    /// Maximum number of attempts per call, including the first. Retries within `patience` of the
+    /// first failure do not count. 5 by default; 1 disables retries.
     pub attempts_max: u32,
     /// How long to keep retrying while a gateway is unreachable or unavailable, as during a
     /// restart. One minute by default.
     pub patience: Duration,
     /// Delay before the first retry; it doubles each time, up to one second. 50 ms by default.
     pub pause: Duration,
-    /// Retry unconditional PUTs and DELETEs even if the outcome of the first attempt is unknown.
-    /// Off by default, since the retry could undo another client's write in between.
+    /// Whether to retry an unconditional PUT or DELETE whose outcome is unknown. Off by default,
+    /// because the retry could undo a write that another client made between the attempts.
     pub overwrite: bool,
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        let (retry_timeout, pause) = (Duration::from_secs(60), Duration::from_millis(50));
+        let (retry_timeout, initial_backoff) = (Duration::from_secs(60), Duration::from_millis(50));
         Self {
             attempts_max: 5,
             patience: retry_timeout,
-            pause,
+            pause: initial_backoff,
             overwrite: false,
         }
     }
@@ -137,15 +141,15 @@ impl Default for RetryPolicy {
 /// Selects how the data of a PUT is transferred.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum PutMode {
-    /// Small objects are pushed into a slot (a buffer that the gateway grants in advance), in one
-    /// round trip; larger objects are pulled.
+    /// The client writes a small object into a slot (a buffer that the gateway grants in advance),
+    /// which takes one round trip. Larger objects are transferred as with `Pull`.
     #[default]
     Auto,
-    /// The client writes into memory that the gateway grants: small objects in a slot, others chunk
-    /// by chunk.
+    /// The client writes into memory that the gateway grants. A small object goes into a slot, and
+    /// a larger one is written chunk by chunk.
     Push,
-    /// The gateway reads the client's memory. Caller memory that the gateway cannot read is pushed
-    /// instead.
+    /// The gateway reads the client's memory. If the memory is the caller's own and the gateway
+    /// cannot read it, the data is transferred as with `Push`.
     Pull,
 }
 
@@ -182,7 +186,7 @@ pub struct CompleteOptions {
 
 /// The destination of a PUT: an object, or a part of an upload.
 #[derive(Clone, Copy)]
-pub(super) enum PutTarget<'a> {
+pub(super) enum PutDestination<'a> {
     Object,
     Part(&'a str, u32),
 }

@@ -2,21 +2,24 @@
 //!
 //! Over an RDMA device, the gateway reads and writes GPU memory in place, and the GPU computes the
 //! digests, so no data passes through the host. This requires a GPU driver that exports its memory
-//! (DMA-BUF) and a NIC that can register that memory; support is detected by attempting the
-//! registration. Otherwise, and for small transfers, data is copied through host memory. The
-//! fallback is logged once with its reason, and [`super::HostMemoryCounters`] counts both paths.
+//! (DMA-BUF), and a NIC that can register that memory. The client detects support by attempting the
+//! registration.
 //!
-//! Invariant: as with host memory (`host`), the memory's owner is dropped only after all access has
-//! ended.
+//! Without that support, and for small transfers, data is copied through host memory. The client
+//! logs the reason for this fallback once, and [`super::HostMemoryCounters`] counts both kinds of
+//! transfer.
+//!
+//! Invariant: as with host memory (module `host`), the memory's owner is dropped only after all
+//! access has ended.
 
-use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
+use super::config::{GetOptions, PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{GRANT_TTL, Link, RANGE_BYTES_MAX, RequestGrants};
+use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, RequestGrants};
 use super::objects::{object_request, parse_read_response};
 use super::put::{PutCall, StoredVersion, await_put_response};
 use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served, Stored};
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::versions::{is_unsupported_by_gateway, translate_unsupported_error};
 use super::{Client, Route};
 use std::fmt;
@@ -30,9 +33,10 @@ use tenfour_types::Scaled as _;
 use tenfour_types::native::{Operation, TransferMode, VersionSelector};
 use tokio::time::timeout;
 
-/// Smaller transfers are copied, since registering the memory would take longer.
-const DIRECT_BYTES_MIN: usize = 64 << 10;
-/// Required alignment of data that is digested on the GPU.
+/// Transfers smaller than this are copied through host memory, which is faster than registering the
+/// GPU memory.
+const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
+/// Required alignment of data that is hashed on the GPU.
 const ALIGN_BYTES: usize = 16;
 /// Chunk size of reads that are copied through the host.
 const CHUNK_BYTES: usize = 4 << 20;
@@ -47,13 +51,13 @@ pub struct DeviceRegion {
 
 struct SharedDeviceMemory {
     memory: Arc<CudaRegion>,
-    /// The memory in a form that can be granted to gateways, set on first use; `None` if it must be
-    /// copied instead.
-    grantable: OnceLock<Option<Grantable>>,
+    /// The memory as exported through DMA-BUF, so that gateways can be granted access to it. Set on
+    /// first use; `None` if the export failed and the data must be copied instead.
+    exported_memory: OnceLock<Option<Grantable>>,
 }
 
 impl SharedDeviceMemory {
-    fn grantable(&self, pool: &Pool) -> Option<Grantable> {
+    fn export_once(&self, pool: &Pool) -> Option<Grantable> {
         let export_dma_buf = || {
             let memory = &self.memory;
             let dma_buf = memory
@@ -69,7 +73,7 @@ impl SharedDeviceMemory {
                 owner: Box::new(memory.clone()),
             }))
         };
-        self.grantable.get_or_init(export_dma_buf).clone()
+        self.exported_memory.get_or_init(export_dma_buf).clone()
     }
 }
 
@@ -94,8 +98,9 @@ impl DeviceRegion {
         })
     }
 
-    /// Returns the same memory with a guard attached. The guard is dropped once nothing uses the
-    /// returned region or its slices, regardless of other regions of the same memory.
+    /// Returns a region for the same memory that also owns `guard`. The guard is dropped once
+    /// nothing uses the returned region or its slices, even if other regions of the same memory are
+    /// still in use.
     pub fn holding(&self, guard: impl Send + Sync + 'static) -> Self {
         Self {
             keepalive: Some(Arc::new(guard)),
@@ -105,14 +110,19 @@ impl DeviceRegion {
 }
 
 impl fmt::Debug for DeviceRegion {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "DeviceRegion({} bytes)", self.len())
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "DeviceRegion({} bytes)", self.len())
     }
 }
 
 fn log_copy_fallback(reason: &str) {
     static LOGGED: Once = Once::new();
-    LOGGED.call_once(|| tracing::info!(reason, "copying GPU memory through host memory"));
+    LOGGED.call_once(|| {
+        tracing::info!(
+            reason,
+            "direct RDMA to GPU memory is unavailable; copying through host memory instead"
+        );
+    });
 }
 
 fn gpu_failure(error: &PointerError) -> Failure {
@@ -120,15 +130,15 @@ fn gpu_failure(error: &PointerError) -> Failure {
 }
 
 impl Client {
-    /// Makes CUDA device memory usable in this client's calls. Waits for the CUDA stream that fills
-    /// the memory, if one is specified; any other work on the memory must finish before a call is
-    /// made.
+    /// Makes CUDA device memory usable in this client's calls. If `memory` names the CUDA stream
+    /// that fills it, waits for that stream. The caller must ensure that any other work on the
+    /// memory has finished before making a call.
     pub fn adopt_device(&self, memory: impl CudaMemory) -> Result<DeviceRegion, PointerError> {
         let memory = Arc::new(self.inner.cuda_devices.region(memory)?);
         let range = 0..memory.bytes();
         let shared = Arc::new(SharedDeviceMemory {
             memory,
-            grantable: OnceLock::new(),
+            exported_memory: OnceLock::new(),
         });
         Ok(DeviceRegion {
             shared,
@@ -149,7 +159,7 @@ impl Client {
         if !dest.shared.memory.is_writable() {
             return Err(Error::Buffer("the memory is read-only"));
         }
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
             let result = match self.route().await {
                 Ok(route) => {
@@ -178,18 +188,18 @@ impl Client {
     ) -> Result<(Stored, Option<String>), Error> {
         let resource = VersionSelector::ReportVersions.append_to(bucket);
         let call = PutCall {
-            target: PutTarget::Object,
+            target: PutDestination::Object,
             bucket: &resource,
             key,
             options,
         };
         match self
-            .put_device(self.put_attempts(options), call, source)
+            .put_device_with_retries(self.new_put_attempts(options), call, source)
             .await
         {
             Err(error) if is_unsupported_by_gateway(&resource, &error) => {
-                self.put_device(
-                    self.put_attempts(options),
+                self.put_device_with_retries(
+                    self.new_put_attempts(options),
                     PutCall { bucket, ..call },
                     source,
                 )
@@ -210,20 +220,20 @@ impl Client {
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let call = PutCall {
-            target: PutTarget::Part(upload, number),
+            target: PutDestination::Part(upload, number),
             bucket,
             key,
             options,
         };
         Ok(self
-            .put_device(Attempts::new(self, RetrySafety::Safe), call, source)
+            .put_device_with_retries(RetryState::new(self, RetrySafety::Safe), call, source)
             .await?
             .0)
     }
 
-    async fn put_device(
+    async fn put_device_with_retries(
         &self,
-        mut attempts: Attempts,
+        mut attempts: RetryState,
         call: PutCall<'_>,
         source: &DeviceRegion,
     ) -> Result<StoredVersion, Error> {
@@ -248,32 +258,33 @@ impl Client {
         self.put(&mut attempts, call, &host_copy).await
     }
 
-    /// Lets the gateway read the memory in place. Returns `None` if it must be copied instead.
+    /// Sends a PUT in which the gateway reads the GPU memory in place. Returns `None` if the data
+    /// must be copied through host memory instead.
     async fn pull_from_device(
         &self,
         link: &Arc<Link>,
         put_call: PutCall<'_>,
         source: &DeviceRegion,
-        digest: &mut Option<[u8; 32]>,
+        cached_digest: &mut Option<[u8; 32]>,
     ) -> Result<Option<StoredVersion>, Failure> {
         if put_call.options.mode == PutMode::Push {
             return Ok(None);
         }
-        let Some(grantable) = self.grantable_for_link(link, source).await? else {
+        let Some(exported_memory) = self.export_for_link(link, source).await? else {
             return Ok(None);
         };
-        let digest = match *digest {
+        let digest = match *cached_digest {
             Some(digest) => digest,
-            None => *digest.insert(self.digest_on_gpu(source, source.len()).await?),
+            None => *cached_digest.insert(self.digest_on_gpu(source, source.len()).await?),
         };
         let mut grants = RequestGrants::default();
-        for offset in source.range.clone().step_by(RANGE_BYTES_MAX) {
-            let range = offset..source.range.end.min(offset + RANGE_BYTES_MAX);
+        for offset in source.range.clone().step_by(GRANT_BYTES_MAX) {
+            let range = offset..source.range.end.min(offset + GRANT_BYTES_MAX);
             let grant = link
                 .core
                 .connection
-                .grant_device_read(&grantable, range, GRANT_TTL);
-            let Some(grant) = optional_grant(grant)? else {
+                .grant_device_read(&exported_memory, range, GRANT_TTL);
+            let Some(grant) = grant_or_copy_fallback(grant)? else {
                 return Ok(None);
             };
             grants.device_grants.push(grant);
@@ -299,9 +310,9 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         if let Route::Rdma(link) = route
-            && let Some(grantable) = self.grantable_for_link(link, dest).await?
+            && let Some(exported_memory) = self.export_for_link(link, dest).await?
             && let Some(result) = self
-                .get_in_place(link, bucket_and_key, (&grantable, dest), options)
+                .get_in_place(link, bucket_and_key, (&exported_memory, dest), options)
                 .await?
         {
             return Ok(result);
@@ -312,7 +323,7 @@ impl Client {
                 .get_via_host_buffer(route, bucket_and_key, dest, options)
                 .await;
         }
-        let head = match route {
+        let head_response = match route {
             Route::Rdma(link) => {
                 self.head_over_rdma(link, bucket_and_key.0, bucket_and_key.1, options)
                     .await?
@@ -322,68 +333,68 @@ impl Client {
                     .await?
             }
         };
-        let version = PinnedVersion::from_head(head, dest.len())?;
-        for chunk in version.chunks(chunk_bytes) {
+        let pinned_version = PinnedVersion::from_head(head_response, dest.len())?;
+        for chunk in pinned_version.chunks(chunk_bytes) {
             let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
             let result = self
                 .get_via_host_buffer(
                     route,
                     bucket_and_key,
                     &destination,
-                    &version.chunk_options(&chunk),
+                    &pinned_version.chunk_options(&chunk),
                 )
                 .await;
-            version.check_chunk(&chunk, result)?;
+            pinned_version.check_chunk(&chunk, result)?;
         }
-        Ok(version.into_result())
+        Ok(pinned_version.into_result())
     }
 
-    /// Lets the gateway write directly into the memory. Returns `None` if the NIC cannot register
-    /// it.
+    /// Sends a GET in which the gateway writes directly into the GPU memory. Returns `None` if the
+    /// gateway cannot be granted access to that memory.
     async fn get_in_place(
         &self,
         link: &Arc<Link>,
         bucket_and_key: (&str, &str),
-        (grantable, dest): (&Grantable, &DeviceRegion),
+        (exported_memory, dest): (&Grantable, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
-        if dest.len() <= RANGE_BYTES_MAX {
+        if dest.len() <= GRANT_BYTES_MAX {
             return self
-                .get_with_grant(link, bucket_and_key, (grantable, dest), options)
+                .get_with_grant(link, bucket_and_key, (exported_memory, dest), options)
                 .await;
         }
-        let version =
+        let pinned_version =
             PinnedVersion::pin_current(self, link, bucket_and_key, options, dest.len()).await?;
-        for chunk in version.chunks(RANGE_BYTES_MAX) {
+        for chunk in pinned_version.chunks(GRANT_BYTES_MAX) {
             let destination = dest.slice(chunk.clone()).ok_or_else(unexpected_response)?;
             let result = self
                 .get_with_grant(
                     link,
                     bucket_and_key,
-                    (grantable, &destination),
-                    &version.chunk_options(&chunk),
+                    (exported_memory, &destination),
+                    &pinned_version.chunk_options(&chunk),
                 )
                 .await;
             let Some(result) = result.transpose() else {
                 return Ok(None);
             };
-            version.check_chunk(&chunk, result)?;
+            pinned_version.check_chunk(&chunk, result)?;
         }
-        Ok(Some(version.into_result()))
+        Ok(Some(pinned_version.into_result()))
     }
 
     async fn get_with_grant(
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (grantable, dest): (&Grantable, &DeviceRegion),
+        (exported_memory, dest): (&Grantable, &DeviceRegion),
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
         let grant =
             link.core
                 .connection
-                .grant_device_write(grantable, dest.range.clone(), GRANT_TTL);
-        let Some(grant) = optional_grant(grant)? else {
+                .grant_device_write(exported_memory, dest.range.clone(), GRANT_TTL);
+        let Some(grant) = grant_or_copy_fallback(grant)? else {
             return Ok(None);
         };
         let operation = Operation::Get {
@@ -406,8 +417,9 @@ impl Client {
             fabric: reply.node_transport,
         };
         let (result, digest) = parse_read_response(reply.result?, dest.len(), transport_info)?;
-        // The grants have ended, so the data can no longer change.
-        self.call_gpu(dest, 0, |shared, _| Ok(shared.memory.order_writes()?))
+        // The grants are revoked, so the gateway can no longer change the data. Make its writes
+        // visible to the GPU, and then verify the digest.
+        self.run_gpu_call(dest, 0, |shared, _| Ok(shared.memory.order_writes()?))
             .await?;
         if self.digest_on_gpu(dest, result.bytes).await? == digest {
             Ok(Some(result))
@@ -431,7 +443,7 @@ impl Client {
         };
         let (result, mut buffer) = (result?, buffer.ok_or_else(unexpected_response)?);
         buffer.truncate(result.bytes);
-        self.call_gpu(dest, result.bytes, move |shared, offset| {
+        self.run_gpu_call(dest, result.bytes, move |shared, offset| {
             shared.memory.write(offset, &buffer)
         })
         .await?;
@@ -441,34 +453,38 @@ impl Client {
 
     /// Copies the region to host memory, for an ordinary PUT.
     async fn copy_to_host(&self, source: &DeviceRegion) -> Result<Frozen, Error> {
-        let bytes = source.len();
+        let len = source.len();
         let read_to_host = move |shared: &SharedDeviceMemory, offset: usize| {
-            let mut copy = Vec::new();
-            if copy.try_reserve_exact(bytes).is_err() {
+            let mut host_copy = Vec::new();
+            if host_copy.try_reserve_exact(len).is_err() {
                 return Ok(None);
             }
-            copy.resize(bytes, 0);
-            shared.memory.read(offset, &mut copy).map(|()| Some(copy))
+            host_copy.resize(len, 0);
+            shared
+                .memory
+                .read(offset, &mut host_copy)
+                .map(|()| Some(host_copy))
         };
-        let copy = self.call_gpu(source, bytes, read_to_host).await?;
-        let copy = copy.ok_or(Error::Buffer(
-            "not enough host memory for a copy: upload smaller parts",
+        let host_copy = self.run_gpu_call(source, len, read_to_host).await?;
+        let host_copy = host_copy.ok_or(Error::Buffer(
+            "not enough host memory to copy the data from the GPU: upload it in smaller parts",
         ))?;
-        self.inner.record_copy(bytes);
-        Ok(self.adopt_bytes(copy.into_boxed_slice()).freeze())
+        self.inner.record_copy(len);
+        Ok(self.adopt_bytes(host_copy.into_boxed_slice()).freeze())
     }
 
-    /// Returns the region in a form that can be granted over this connection, or `None` if the
-    /// region must be copied. The reason for copying is logged, except for small regions.
-    async fn grantable_for_link(
+    /// Returns the region in a form that the gateway can be granted access to over this connection.
+    /// Returns `None` if the region must be copied instead, and logs the reason unless the region
+    /// is small.
+    async fn export_for_link(
         &self,
         link: &Link,
         region: &DeviceRegion,
     ) -> Result<Option<Grantable>, Failure> {
-        if region.len() < DIRECT_BYTES_MIN {
+        if region.len() < ZERO_COPY_BYTES_MIN {
             return Ok(None);
         }
-        if !link.is_device() {
+        if !link.uses_rdma_device() {
             log_copy_fallback("the connection does not use an RDMA device");
             return Ok(None);
         }
@@ -476,45 +492,41 @@ impl Client {
             log_copy_fallback("the region is not aligned to 16 bytes");
             return Ok(None);
         }
-        let exported = match region.shared.grantable.get() {
-            Some(grantable) => grantable.clone(),
+        let cached_export = match region.shared.exported_memory.get() {
+            Some(exported_memory) => exported_memory.clone(),
             None => {
                 let pool = self.inner.domain.pool().clone();
-                self.call_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool)))
+                self.run_gpu_call(region, 0, move |shared, _| Ok(shared.export_once(&pool)))
                     .await?
             }
         };
-        let with_keepalive = |grantable: Grantable| match &region.keepalive {
-            Some(keepalive) => grantable.with_keepalive(keepalive.clone()),
-            None => grantable,
+        let with_keepalive = |exported_memory: Grantable| match &region.keepalive {
+            Some(keepalive) => exported_memory.with_keepalive(keepalive.clone()),
+            None => exported_memory,
         };
-        Ok(exported.map(with_keepalive))
+        Ok(cached_export.map(with_keepalive))
     }
 
-    /// Computes the BLAKE3 digest of the first `bytes` bytes on the GPU.
-    async fn digest_on_gpu(
-        &self,
-        region: &DeviceRegion,
-        bytes: usize,
-    ) -> Result<[u8; 32], Failure> {
+    /// Computes the BLAKE3 digest of the region's first `len` bytes on the GPU.
+    async fn digest_on_gpu(&self, region: &DeviceRegion, len: usize) -> Result<[u8; 32], Failure> {
         let compute_digest = move |shared: &SharedDeviceMemory, offset: usize| {
-            shared.memory.blake3(offset..offset + bytes)
+            shared.memory.blake3(offset..offset + len)
         };
-        self.call_gpu(region, bytes, compute_digest).await
+        self.run_gpu_call(region, len, compute_digest).await
     }
 
-    /// Calls the GPU driver on a blocking thread, with the timeout of a gateway transfer of
-    /// `bytes`. `call` receives the region's start offset.
-    async fn call_gpu<T: Send + 'static>(
+    /// Runs `call`, which uses the GPU driver, on a blocking thread, and passes it the region's
+    /// start offset. The timeout is the same as for transferring `len` bytes to a gateway.
+    async fn run_gpu_call<T: Send + 'static>(
         &self,
         region: &DeviceRegion,
-        bytes: usize,
+        len: usize,
         call: impl FnOnce(&SharedDeviceMemory, usize) -> Result<T, PointerError> + Send + 'static,
     ) -> Result<T, Failure> {
         let region = region.clone();
         let task = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
-        match timeout(self.response_timeout(bytes).scaled(), task).await {
-            Ok(Ok(response)) => response.map_err(|error| gpu_failure(&error)),
+        match timeout(self.response_timeout(len).scaled(), task).await {
+            Ok(Ok(gpu_result)) => gpu_result.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => Err(Failure::not_applied(Error::Config(
                 "the GPU driver did not respond".to_owned(),
             ))),
@@ -522,9 +534,11 @@ impl Client {
     }
 }
 
-/// Returns `None` for grant errors after which the data should be copied through host memory
-/// instead.
-fn optional_grant(grant: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
+/// Returns the grant, or `None` if granting failed but the data can still be copied through host
+/// memory. Any other error is passed on.
+fn grant_or_copy_fallback(
+    grant: Result<DeviceGrant, GrantError>,
+) -> Result<Option<DeviceGrant>, Failure> {
     match grant {
         Ok(grant) => Ok(Some(grant)),
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {

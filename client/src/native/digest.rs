@@ -5,7 +5,8 @@ use crc_fast::CrcAlgorithm;
 use tenfour_types::native::crc64_digest;
 use tenfour_types::{Checksum, ChecksumKind};
 
-/// Bytes hashed between yields; a few milliseconds on a slow CPU.
+/// Number of bytes hashed before yielding to the runtime. Hashing them takes a few milliseconds on
+/// a slow CPU.
 const CHUNK_BYTES: usize = 4 << 20;
 
 async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
@@ -69,7 +70,8 @@ enum Hasher {
 }
 
 impl ChecksumVerifier {
-    /// Uses the first supported full-object checksum; `None` if there is none.
+    /// Creates a verifier for the first supported full-object checksum, or returns `None` if there
+    /// is none.
     pub(super) fn for_checksums(checksums: &[Checksum]) -> Option<Self> {
         checksums
             .iter()
@@ -125,8 +127,8 @@ mod tests {
     /// Uses the check values from the CRC catalogue, and the SHA-256 of the same input.
     #[tokio::test]
     async fn verifies_every_checksum_kind_except_sha1() {
-        let digits = b"123456789";
-        let sha256 = sha256_digest(digits).await;
+        let input = b"123456789";
+        let sha256 = sha256_digest(input).await;
         for (kind, value) in [
             (ChecksumKind::Crc32, &[0xcb, 0xf4, 0x39, 0x26][..]),
             (ChecksumKind::Crc32c, &[0xe3, 0x06, 0x92, 0x83]),
@@ -136,18 +138,14 @@ mod tests {
             ),
             (ChecksumKind::Sha256, &sha256),
         ] {
-            assert_eq!(
-                checksum_matches(kind, value, digits),
-                Some(true),
-                "{kind:?}"
-            );
+            assert_eq!(checksum_matches(kind, value, input), Some(true), "{kind:?}");
             assert_eq!(
                 checksum_matches(kind, value, b"123456780"),
                 Some(false),
                 "{kind:?}"
             );
         }
-        assert_eq!(checksum_matches(ChecksumKind::Sha1, &[0; 20], digits), None);
+        assert_eq!(checksum_matches(ChecksumKind::Sha1, &[0; 20], input), None);
         let composite_checksum = Checksum {
             kind: ChecksumKind::Crc32,
             value: vec![0; 4],

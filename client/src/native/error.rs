@@ -44,8 +44,8 @@ pub enum Error {
     /// No registered memory is available.
     #[error(transparent)]
     Memory(#[from] LeaseError),
-    /// Memory cannot be granted to the gateway now.
-    #[error("failed to grant memory to the gateway: {0}")]
+    /// The gateway cannot be granted remote access to the client's memory at the moment.
+    #[error("failed to grant the gateway access to client memory: {0}")]
     Grant(GrantError),
     /// The buffer is unusable: for example, it belongs to another client, or the object is too
     /// large for one call.
@@ -140,7 +140,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// A failure that definitely had no effect.
+    /// Creates a failure that definitely had no effect.
     pub(crate) fn not_applied(error: Error) -> Self {
         Self {
             error,
@@ -148,7 +148,7 @@ impl Failure {
         }
     }
 
-    /// The connection failed during the request.
+    /// Creates a failure for a connection that broke during the request.
     pub(crate) fn connection_broken(may_have_applied: bool) -> Self {
         let error = if may_have_applied {
             Error::OutcomeUnknown
@@ -211,9 +211,9 @@ pub(super) fn unexpected_response() -> Failure {
 }
 
 /// Builds the same error that a gateway returns for a range that does not fit in the buffer.
-pub(super) fn buffer_too_small(bytes: u64, capacity: usize) -> Failure {
+pub(super) fn buffer_too_small(needed_bytes: u64, capacity: usize) -> Failure {
     let message = format!(
-        "The range has {bytes} bytes, but the client's buffer holds only {capacity}. Pass a \
+        "The range has {needed_bytes} bytes, but the client's buffer holds only {capacity}. Pass a \
          larger buffer or request a smaller range."
     );
     Refusal {

@@ -1,23 +1,29 @@
-//! Transfers with caller-owned memory, such as a training job's, instead of the client's buffers.
+//! Transfers that use caller-owned memory, such as a training job's, instead of the client's
+//! buffers.
 //!
-//! Over `verbs`, the gateway's device reads and writes the memory in place, with no CPU copy. Over
-//! `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory and
-//! the transport. Over `shm` the gateway cannot read the memory, so a PUT is staged through a
-//! client buffer in chunks. PUTs and GETs are also staged when the device cannot register the
-//! memory. Small objects are written to a slot, a buffer that the gateway grants in advance.
+//! Over `verbs`, the gateway's RDMA device reads and writes the memory in place, with no CPU copy.
+//! If the memory cannot be registered, PUTs and GETs are staged through a client buffer.
 //!
-//! Invariant: however a call ends, the memory is held until nothing can access it: by a grant (the
-//! gateway's remote access right) until the gateway has responded or the connection is dead
-//! (`link`), and by the fabric until its device has released the memory
-//! (`tenfour_rdma::HostRegion`). Dropping a future or interrupting a thread abandons only the
-//! response.
+//! Over `tcp`, and for GETs over `shm` and HTTP, data is copied once, directly between the memory
+//! and the transport.
+//!
+//! Over `shm`, the gateway cannot read the memory, so a PUT is staged through a client buffer in
+//! chunks.
+//!
+//! Small objects are written to a slot, a buffer that the gateway grants in advance.
+//!
+//! Invariant: however a call ends, the memory is kept alive until nothing can access it. A grant
+//! (the gateway's remote access right) keeps the memory alive until the gateway has responded or
+//! the connection is dead; see `link`. The transport keeps the memory alive until the RDMA device
+//! has released it; see `tenfour_rdma::HostRegion`. Dropping a future or interrupting a thread only
+//! abandons the response.
 
 use super::config::GetOptions;
 use super::error::{Failure, unexpected_response};
 use super::link::Link;
 use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served};
-use super::{Client, Inner};
+use super::{Client, ClientInner};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -31,16 +37,17 @@ type GetFuture<'a> =
 /// Chunk size in bytes for reads into memory that the device could not register.
 const CHUNK_BYTES: usize = 512 << 10;
 /// The zero-copy transport.
-const DEVICE_TRANSPORT: &str = "verbs";
+const ZERO_COPY_TRANSPORT: &str = "verbs";
 
 /// Counters of transfers with caller-owned memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostMemoryCounters {
     /// Transfers that an RDMA device made in place, with no CPU copy.
     pub zero_copy_transfers: u64,
-    /// Bytes granted for those transfers.
+    /// Size in bytes of the memory that the gateway was granted access to for the zero-copy
+    /// transfers.
     pub zero_copy_bytes: u64,
-    /// Bytes that were copied once.
+    /// Bytes that the CPU copied to or from caller-owned memory.
     pub copied_bytes: u64,
     /// Number of memory registrations with a device.
     pub registrations: u64,
@@ -50,13 +57,14 @@ pub struct HostMemoryCounters {
 
 impl Client {
     /// Makes caller-owned memory usable in this client's calls, through buffers created from the
-    /// returned region. The memory is registered with a device on first use, and stays registered
-    /// while the region lives, so keep the region for memory that is reused.
+    /// returned region. The memory is registered with an RDMA device on first use, and stays
+    /// registered while the region lives. If you reuse the memory, keep the region, so that the
+    /// memory is registered only once.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         self.inner.domain.pool().adopt(memory)
     }
 
-    /// Adopts exclusively owned bytes, and returns them directly as a buffer.
+    /// Takes ownership of `bytes`, and returns them as a buffer without copying.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         self.inner.domain.pool().adopt_bytes(bytes)
     }
@@ -69,7 +77,7 @@ impl Client {
             zero_copy_bytes: fabric_counters.device_bytes,
             copied_bytes: self.inner.copied_bytes.load(Ordering::Relaxed),
             registrations: fabric_counters.registrations,
-            held_bytes: fabric_counters.held_bytes,
+            held_bytes: fabric_counters.adopted_bytes,
         }
     }
 
@@ -79,10 +87,10 @@ impl Client {
         &self,
         is_caller_memory: bool,
         transport_info: &Served,
-        bytes: usize,
+        byte_count: usize,
     ) {
-        if is_caller_memory && transport_info.carrier != DEVICE_TRANSPORT {
-            self.inner.record_copy(bytes);
+        if is_caller_memory && transport_info.carrier != ZERO_COPY_TRANSPORT {
+            self.inner.record_copy(byte_count);
         }
     }
 
@@ -92,19 +100,19 @@ impl Client {
         link: &Link,
         source: Frozen,
     ) -> Result<Frozen, Failure> {
-        if link.core.connection.can_send(&source) {
+        if link.core.connection.can_send_in_place(&source) {
             return Ok(source);
         }
         let mut buffer = self.buffer(source.len()).await?;
         buffer.copy_from_slice(&source);
-        if link.is_device() {
+        if link.uses_rdma_device() {
             self.inner.record_copy(source.len());
         }
         Ok(buffer.freeze())
     }
 
-    /// Fallback for memory that the device could not register: reads chunks into a client buffer,
-    /// and copies them. Boxed, because it is recursive.
+    /// Reads an object into memory that the RDMA device could not register, by reading chunks into
+    /// a client buffer and copying them. The future is boxed because the call is recursive.
     pub(super) fn get_by_copy<'a>(
         &'a self,
         link: &'a Arc<Link>,
@@ -132,26 +140,28 @@ impl Client {
         destination: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let version =
+        let pinned_version =
             PinnedVersion::pin_current(self, link, (bucket, key), options, destination.len())
                 .await?;
-        for chunk in version.chunks(CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes())) {
+        for chunk in
+            pinned_version.chunks(CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes()))
+        {
             let buffer = self.buffer(chunk.len()).await?;
-            let options = version.chunk_options(&chunk);
+            let options = pinned_version.chunk_options(&chunk);
             let (buffer, result) = self
                 .get_over_rdma(link, bucket, key, buffer, &options)
                 .await;
-            version.check_chunk(&chunk, result)?;
+            pinned_version.check_chunk(&chunk, result)?;
             let chunk_destination = destination.get_mut(chunk).ok_or_else(unexpected_response)?;
             chunk_destination.copy_from_slice(&buffer.ok_or_else(unexpected_response)?);
         }
-        let result = version.into_result();
+        let result = pinned_version.into_result();
         self.inner.record_copy(result.bytes);
         Ok(result)
     }
 }
 
-impl Inner {
+impl ClientInner {
     /// Counts bytes copied to or from caller memory.
     pub(super) fn record_copy(&self, bytes: usize) {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -159,9 +169,8 @@ impl Inner {
 }
 
 impl Link {
-    /// Returns whether the connection uses an RDMA device. For other transports,
-    /// [`Client::record_transfer`] counts the copies.
-    pub(super) fn is_device(&self) -> bool {
-        self.transport_name() == DEVICE_TRANSPORT
+    /// Returns whether the connection uses an RDMA device.
+    pub(super) fn uses_rdma_device(&self) -> bool {
+        self.transport_name() == ZERO_COPY_TRANSPORT
     }
 }

@@ -11,13 +11,13 @@ mod xml;
 
 use self::error::{rejection_from_code, to_failure};
 use self::headers::{
-    CHECKSUM_KINDS, CHECKSUM_MODE, HeaderList, checksum_header, checksum_name, checksum_type_name,
-    checksums_from_headers, encode_base64, etag_from_headers, invalid_name, parse_checksum,
-    parse_etag, parse_iso_date_ms, parse_object_info, precondition_header, read_request_headers,
-    validate_stored_headers,
+    CHECKSUM_KINDS, CHECKSUM_MODE_HEADER, HeaderList, checksum_header, checksum_name,
+    checksum_type_name, checksums_from_headers, encode_base64, etag_from_headers,
+    invalid_name_error, parse_checksum, parse_etag, parse_iso_date_ms, parse_object_info,
+    precondition_header, read_request_headers, validate_stored_headers,
 };
 use super::config::{
-    ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, PutTarget,
+    ClientConfig, CompleteOptions, GetOptions, ListOptions, PutDestination, PutOptions,
 };
 use super::digest::{ChecksumVerifier, sha256_digest};
 use super::error::{Error, Failure, buffer_too_small, unexpected_response};
@@ -26,7 +26,7 @@ use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
 use crate::signed::{
     SignedHttpClient, SignedHttpConfig, UnsignedRequest, bucket_path, object_path,
 };
-use crate::xml::{parse_object_page, parse_upload_id, text_of};
+use crate::xml::{element_text, parse_object_page, parse_upload_id};
 use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
@@ -48,21 +48,24 @@ pub(crate) struct HttpClient {
 }
 
 /// Builds a request for an object, or for one of its versions.
-fn object_call(
+fn http_object_request(
     method: Method,
     bucket: &str,
     key: &str,
 ) -> Result<UnsignedRequest<'static>, Failure> {
     let (bucket, selector) = VersionSelector::split(bucket);
-    let mut call = UnsignedRequest::new(method, object_path(bucket, key).map_err(invalid_name)?);
+    let mut request = UnsignedRequest::new(
+        method,
+        object_path(bucket, key).map_err(invalid_name_error)?,
+    );
     if let VersionSelector::Id(id) = selector {
-        call.query.push(("versionId", id.to_owned()));
+        request.query.push(("versionId", id.to_owned()));
     }
-    Ok(call)
+    Ok(request)
 }
 
 /// Returns the id of the version that a request created or deleted.
-fn version_id(headers: &HeaderMap) -> Option<String> {
+fn version_id_from_headers(headers: &HeaderMap) -> Option<String> {
     headers
         .get("x-amz-version-id")
         .and_then(|id| id.to_str().ok())
@@ -70,18 +73,18 @@ fn version_id(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Builds a GET or HEAD request with its range and conditions.
-fn read_call(
+fn http_read_request(
     method: Method,
     bucket: &str,
     key: &str,
     options: &GetOptions,
 ) -> Result<UnsignedRequest<'static>, Failure> {
-    let mut call = object_call(method, bucket, key)?;
-    call.headers = read_request_headers(options)?;
+    let mut request = http_object_request(method, bucket, key)?;
+    request.headers = read_request_headers(options)?;
     if let Range::Part(number) = options.range {
-        call.query.push(("partNumber", number.to_string()));
+        request.query.push(("partNumber", number.to_string()));
     }
-    Ok(call)
+    Ok(request)
 }
 
 impl HttpClient {
@@ -93,21 +96,21 @@ impl HttpClient {
             ..
         } = config;
         let session_token = config.session_token.as_deref();
-        let service_config = SignedHttpConfig {
+        let http_config = SignedHttpConfig {
             endpoint: url,
             region,
             access_key,
             secret_key,
             session_token,
         };
-        let service = SignedHttpClient::new(
-            &service_config,
+        let signed_client = SignedHttpClient::new(
+            &http_config,
             config.connect_deadline,
             config.answer_deadline,
         );
-        let service = service.map_err(|error| Error::Config(error.to_string()))?;
+        let signed_client = signed_client.map_err(|error| Error::Config(error.to_string()))?;
         Ok(Self {
-            service,
+            service: signed_client,
             has_responded: AtomicBool::new(false),
         })
     }
@@ -117,14 +120,14 @@ impl HttpClient {
         self.has_responded.load(Ordering::Relaxed)
     }
 
-    /// Sends a request. `is_mutation` determines whether a broken connection leaves the outcome
-    /// unknown.
+    /// Sends a request. If `is_mutation` is set, a broken connection is reported as an unknown
+    /// outcome.
     async fn send(
         &self,
-        call: UnsignedRequest<'_>,
+        request: UnsignedRequest<'_>,
         is_mutation: bool,
     ) -> Result<Response<Incoming>, Failure> {
-        let response = self.service.send(call).await;
+        let response = self.service.send(request).await;
         if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
             self.has_responded.store(true, Ordering::Relaxed);
         }
@@ -132,7 +135,7 @@ impl HttpClient {
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.has_responded()
         {
-            tracing::warn!(%error, "the HTTP endpoint has not responded yet");
+            tracing::warn!(%error, "cannot connect to the HTTP endpoint, which has never responded; check its address");
         }
         response.map_err(|error| to_failure(error, is_mutation))
     }
@@ -156,13 +159,13 @@ impl HttpClient {
         options: &GetOptions,
     ) -> Result<Got, Failure> {
         let response = self
-            .send(read_call(Method::GET, bucket, key, options)?, false)
+            .send(http_read_request(Method::GET, bucket, key, options)?, false)
             .await?;
         let (object, range) = parse_object_info(response.headers())?;
-        let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected_response())?;
+        let body_len = usize::try_from(range.1 - range.0).map_err(|_| unexpected_response())?;
         let capacity = destination.len();
         let mut unfilled_buffer = destination
-            .get_mut(..bytes)
+            .get_mut(..body_len)
             .ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
         let is_whole_object = range == (0, object.size);
         let mut verifier =
@@ -175,14 +178,14 @@ impl HttpClient {
             let Ok(data) = frame.into_data() else {
                 continue;
             };
-            let (head, tail) = unfilled_buffer
+            let (frame_buffer, rest) = unfilled_buffer
                 .split_at_mut_checked(data.len())
                 .ok_or_else(unexpected_response)?;
-            head.copy_from_slice(&data);
+            frame_buffer.copy_from_slice(&data);
             if let Some(verifier) = &mut verifier {
-                verifier.update(head);
+                verifier.update(frame_buffer);
             }
-            unfilled_buffer = tail;
+            unfilled_buffer = rest;
         }
         if !unfilled_buffer.is_empty() {
             return Err(Failure::connection_broken(false));
@@ -193,7 +196,7 @@ impl HttpClient {
         Ok(Got {
             object,
             range,
-            bytes,
+            bytes: body_len,
             served: http_transport_info(),
         })
     }
@@ -207,9 +210,14 @@ impl HttpClient {
         options: &GetOptions,
     ) -> Result<Head, Failure> {
         let mut response = self
-            .send(read_call(Method::HEAD, bucket, key, options)?, false)
+            .send(
+                http_read_request(Method::HEAD, bucket, key, options)?,
+                false,
+            )
             .await;
-        // A HEAD response has no body to explain the error, so retry without requesting checksums.
+        // Requesting checksums needs access to the object's encryption key, which may be why the
+        // request was rejected. A HEAD error has no body to confirm that, so retry without
+        // checksums.
         let is_rejected = |failure: &Failure| {
             matches!(
                 failure.error.code(),
@@ -217,9 +225,11 @@ impl HttpClient {
             )
         };
         if response.as_ref().is_err_and(is_rejected) {
-            let mut call = read_call(Method::HEAD, bucket, key, options)?;
-            call.headers.retain(|(name, _)| name != CHECKSUM_MODE);
-            response = self.send(call, false).await;
+            let mut request = http_read_request(Method::HEAD, bucket, key, options)?;
+            request
+                .headers
+                .retain(|(name, _)| name != CHECKSUM_MODE_HEADER);
+            response = self.send(request, false).await;
         }
         let (object, range) = parse_object_info(response?.headers())?;
         Ok(Head {
@@ -231,47 +241,50 @@ impl HttpClient {
 
     pub(super) async fn put(
         &self,
-        put_target: PutTarget<'_>,
+        put_target: PutDestination<'_>,
         bucket: &str,
         key: &str,
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<StoredVersion, Failure> {
-        let mut call = object_call(Method::PUT, bucket, key)?;
+        let mut request = http_object_request(Method::PUT, bucket, key)?;
         if let Some(checksum) = &options.checksum {
-            call.headers.push((
+            request.headers.push((
                 checksum_header(checksum.kind),
                 encode_base64(&checksum.value),
             ));
         } else if let Some(kind) = options.keep {
-            call.headers.push((
+            request.headers.push((
                 "x-amz-sdk-checksum-algorithm".to_owned(),
                 checksum_name(kind).to_uppercase(),
             ));
         }
-        call.headers.extend(
+        request.headers.extend(
             options
                 .md5
                 .map(|md5| ("content-md5".to_owned(), encode_base64(&md5))),
         );
         match put_target {
-            PutTarget::Object => {
-                call.headers
+            PutDestination::Object => {
+                request
+                    .headers
                     .extend(validate_stored_headers(&options.headers)?);
-                call.headers
+                request
+                    .headers
                     .extend(precondition_header(&options.precondition));
             }
-            PutTarget::Part(upload_id, number) => {
-                call.query = vec![
+            PutDestination::Part(upload_id, number) => {
+                request.query = vec![
                     ("partNumber", number.to_string()),
                     ("uploadId", upload_id.to_owned()),
                 ];
             }
         }
-        call.sha256 = Some(sha256_digest(body).await);
-        call.body = Body::from(Bytes::from_owner(body.clone()));
-        let response = self.send(call, true).await?;
-        // A response without an ETag is not from S3, so the outcome is unknown.
+        request.sha256 = Some(sha256_digest(body).await);
+        request.body = Body::from(Bytes::from_owner(body.clone()));
+        let response = self.send(request, true).await?;
+        // A response without an ETag did not come from an S3 server, so the PUT's outcome is
+        // unknown.
         let headers = response.headers();
         let etag = etag_from_headers(headers).ok_or_else(|| Failure::connection_broken(true))?;
         Ok((
@@ -280,7 +293,7 @@ impl HttpClient {
                 checksums: checksums_from_headers(headers),
                 served: http_transport_info(),
             },
-            version_id(headers),
+            version_id_from_headers(headers),
         ))
     }
 
@@ -288,34 +301,40 @@ impl HttpClient {
         &self,
         bucket: &str,
         key: &str,
-        condition: &Precondition,
+        precondition: &Precondition,
     ) -> Result<Deleted, Failure> {
-        let mut call = object_call(Method::DELETE, bucket, key)?;
-        call.headers.extend(precondition_header(condition));
-        let response = self.send(call, true).await?;
+        let mut request = http_object_request(Method::DELETE, bucket, key)?;
+        request.headers.extend(precondition_header(precondition));
+        let response = self.send(request, true).await?;
         let is_marker = response
             .headers()
             .get("x-amz-delete-marker")
             .is_some_and(|value| value == "true");
         Ok(Deleted {
-            version_id: version_id(response.headers()),
+            version_id: version_id_from_headers(response.headers()),
             is_marker,
         })
     }
 
     pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), Failure> {
-        let call = UnsignedRequest::new(Method::PUT, bucket_path(bucket).map_err(invalid_name)?);
-        self.send(call, true).await.map(drop)
+        let request = UnsignedRequest::new(
+            Method::PUT,
+            bucket_path(bucket).map_err(invalid_name_error)?,
+        );
+        self.send(request, true).await.map(drop)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: &str) -> Result<(), Failure> {
-        let call = UnsignedRequest::new(Method::DELETE, bucket_path(bucket).map_err(invalid_name)?);
-        self.send(call, true).await.map(drop)
+        let request = UnsignedRequest::new(
+            Method::DELETE,
+            bucket_path(bucket).map_err(invalid_name_error)?,
+        );
+        self.send(request, true).await.map(drop)
     }
 
     pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
-        let call = UnsignedRequest::new(Method::GET, "/".to_owned());
-        let text = response_text(self.send(call, false).await?, false).await?;
+        let request = UnsignedRequest::new(Method::GET, "/".to_owned());
+        let text = response_text(self.send(request, false).await?, false).await?;
         xml::parse_buckets(&text).ok_or_else(unexpected_response)
     }
 
@@ -325,30 +344,36 @@ impl HttpClient {
         bucket: &str,
         options: &ListOptions,
     ) -> Result<(Vec<VersionEntry>, Option<String>), Failure> {
-        let mut call =
-            UnsignedRequest::new(Method::GET, bucket_path(bucket).map_err(invalid_name)?);
-        call.query = vec![
+        let mut request = UnsignedRequest::new(
+            Method::GET,
+            bucket_path(bucket).map_err(invalid_name_error)?,
+        );
+        request.query = vec![
             ("versions", String::new()),
             ("encoding-type", "url".to_owned()),
         ];
-        call.query
+        request
+            .query
             .push(("max-keys", options.most.min(PAGE_KEYS_MAX).to_string()));
-        call.query.push(("prefix", options.prefix.clone()));
+        request.query.push(("prefix", options.prefix.clone()));
         if !options.delimiter.is_empty() {
-            call.query.push(("delimiter", options.delimiter.clone()));
+            request.query.push(("delimiter", options.delimiter.clone()));
         }
         match &options.from {
             From::Start => {}
-            From::After(key) => call.query.push(("key-marker", key.clone())),
+            From::After(key) => request.query.push(("key-marker", key.clone())),
             From::Token(token) => {
-                let (id, key) = token.split_once(' ').ok_or_else(unexpected_response)?;
-                call.query.push(("key-marker", key.to_owned()));
-                if !id.is_empty() {
-                    call.query.push(("version-id-marker", id.to_owned()));
+                let (version_id_marker, key) =
+                    token.split_once(' ').ok_or_else(unexpected_response)?;
+                request.query.push(("key-marker", key.to_owned()));
+                if !version_id_marker.is_empty() {
+                    request
+                        .query
+                        .push(("version-id-marker", version_id_marker.to_owned()));
                 }
             }
         }
-        let text = response_text(self.send(call, false).await?, false).await?;
+        let text = response_text(self.send(request, false).await?, false).await?;
         xml::parse_versions(&text).ok_or_else(unexpected_response)
     }
 
@@ -358,26 +383,27 @@ impl HttpClient {
         options: &ListOptions,
         on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
-        let path = bucket_path(bucket).map_err(invalid_name)?;
-        let (mut cursor, mut remaining) = (options.from.clone(), options.most);
+        let path = bucket_path(bucket).map_err(invalid_name_error)?;
+        let (mut cursor, mut remaining_keys) = (options.from.clone(), options.most);
         loop {
-            let mut call = UnsignedRequest::new(Method::GET, path.clone());
-            call.query = vec![
+            let mut request = UnsignedRequest::new(Method::GET, path.clone());
+            request.query = vec![
                 ("list-type", "2".to_owned()),
                 ("encoding-type", "url".to_owned()),
             ];
-            call.query
-                .push(("max-keys", remaining.min(PAGE_KEYS_MAX).to_string()));
-            call.query.push(("prefix", options.prefix.clone()));
+            request
+                .query
+                .push(("max-keys", remaining_keys.min(PAGE_KEYS_MAX).to_string()));
+            request.query.push(("prefix", options.prefix.clone()));
             if !options.delimiter.is_empty() {
-                call.query.push(("delimiter", options.delimiter.clone()));
+                request.query.push(("delimiter", options.delimiter.clone()));
             }
             match &cursor {
                 From::Start => {}
-                From::After(key) => call.query.push(("start-after", key.clone())),
-                From::Token(token) => call.query.push(("continuation-token", token.clone())),
+                From::After(key) => request.query.push(("start-after", key.clone())),
+                From::Token(token) => request.query.push(("continuation-token", token.clone())),
             }
-            let text = response_text(self.send(call, false).await?, false).await?;
+            let text = response_text(self.send(request, false).await?, false).await?;
             let page = parse_object_page(&text).map_err(|_| unexpected_response())?;
             let mut entries: Vec<Entry> = Vec::new();
             for object in page.objects {
@@ -399,10 +425,10 @@ impl HttpClient {
             }
             entries.extend(page.prefixes.into_iter().map(Entry::CommonPrefix));
             entries.sort_by(|a, b| sort_key(a).cmp(sort_key(b)));
-            remaining = remaining.saturating_sub(entries.len() as u64);
+            remaining_keys = remaining_keys.saturating_sub(entries.len() as u64);
             on_page(entries);
             match page.next_token {
-                Some(token) if remaining > 0 => cursor = From::Token(token),
+                Some(token) if remaining_keys > 0 => cursor = From::Token(token),
                 next_token => return Ok((next_token, http_transport_info())),
             }
         }
@@ -415,20 +441,20 @@ impl HttpClient {
         headers: &Headers,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<String, Failure> {
-        let mut call = object_call(Method::POST, bucket, key)?;
-        call.query.push(("uploads", String::new()));
-        call.headers = validate_stored_headers(headers)?;
-        if let Some((kind, full_object)) = checksum {
-            call.headers.push((
+        let mut request = http_object_request(Method::POST, bucket, key)?;
+        request.query.push(("uploads", String::new()));
+        request.headers = validate_stored_headers(headers)?;
+        if let Some((kind, is_full_object)) = checksum {
+            request.headers.push((
                 "x-amz-checksum-algorithm".to_owned(),
                 checksum_name(kind).to_uppercase(),
             ));
-            call.headers.push((
+            request.headers.push((
                 "x-amz-checksum-type".to_owned(),
-                checksum_type_name(full_object).to_owned(),
+                checksum_type_name(is_full_object).to_owned(),
             ));
         }
-        let text = response_text(self.send(call, true).await?, true).await?;
+        let text = response_text(self.send(request, true).await?, true).await?;
         parse_upload_id(&text).map_err(|_| unexpected_response())
     }
 
@@ -440,8 +466,8 @@ impl HttpClient {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Failure> {
-        let mut call = object_call(Method::POST, bucket, key)?;
-        call.query.push(("uploadId", upload_id.to_owned()));
+        let mut request = http_object_request(Method::POST, bucket, key)?;
+        request.query.push(("uploadId", upload_id.to_owned()));
         let mut headers: HeaderList = precondition_header(&options.precondition)
             .into_iter()
             .collect();
@@ -462,25 +488,28 @@ impl HttpClient {
                 .size
                 .map(|size| ("x-amz-mp-object-size".to_owned(), size.to_string())),
         );
-        call.headers = headers;
+        request.headers = headers;
         let body = xml::complete_upload_body(parts);
-        call.sha256 = Some(sha256_digest(body.as_bytes()).await);
-        call.body = Body::from(Bytes::from(body));
-        let response = self.send(call, true).await?;
-        let version = version_id(response.headers());
+        request.sha256 = Some(sha256_digest(body.as_bytes()).await);
+        request.body = Body::from(Bytes::from(body));
+        let response = self.send(request, true).await?;
+        let completed_version_id = version_id_from_headers(response.headers());
         let text = response_text(response, true).await?;
-        // A slow completion returns status 200 early, and reports any error in the body.
-        if let Some(code) = text_of(&text, "Code") {
-            return Err(
-                rejection_from_code(code, text_of(&text, "Message").unwrap_or_default()).into(),
-            );
+        // If completion is slow, the server sends status 200 before it has finished, and reports
+        // any error in the body.
+        if let Some(code) = element_text(&text, "Code") {
+            return Err(rejection_from_code(
+                code,
+                element_text(&text, "Message").unwrap_or_default(),
+            )
+            .into());
         }
-        let etag = text_of(&text, "ETag")
+        let etag = element_text(&text, "ETag")
             .as_deref()
             .and_then(parse_etag)
             .ok_or_else(|| Failure::connection_broken(true))?;
-        let checksum_for = |kind: ChecksumKind| {
-            let text = text_of(
+        let find_checksum = |kind: ChecksumKind| {
+            let text = element_text(
                 &text,
                 &format!("Checksum{}", checksum_name(kind).to_uppercase()),
             )?;
@@ -488,10 +517,10 @@ impl HttpClient {
         };
         let completed_upload = Completed {
             etag,
-            checksum: CHECKSUM_KINDS.into_iter().find_map(checksum_for),
+            checksum: CHECKSUM_KINDS.into_iter().find_map(find_checksum),
             served: http_transport_info(),
         };
-        Ok((completed_upload, version))
+        Ok((completed_upload, completed_version_id))
     }
 
     pub(super) async fn abort_upload(
@@ -500,9 +529,9 @@ impl HttpClient {
         key: &str,
         upload_id: &str,
     ) -> Result<(), Failure> {
-        let mut call = object_call(Method::DELETE, bucket, key)?;
-        call.query.push(("uploadId", upload_id.to_owned()));
-        self.send(call, true).await.map(drop)
+        let mut request = http_object_request(Method::DELETE, bucket, key)?;
+        request.query.push(("uploadId", upload_id.to_owned()));
+        self.send(request, true).await.map(drop)
     }
 }
 

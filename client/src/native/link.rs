@@ -1,5 +1,5 @@
-//! One connection to a gateway, from login to close. Tracks each outstanding request by id until
-//! its response arrives.
+//! A link: one connection to a gateway, from login to close. The link tracks each outstanding
+//! request by id until its response arrives.
 //!
 //! Invariant: a request's grants (the gateway's remote access to client memory) stay valid until
 //! the gateway has responded or the connection is dead. Revoking a grant that the gateway still
@@ -25,7 +25,7 @@ use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant,
     Open, OperationError, ReadGrant, Received, Remote,
 };
-use tenfour_types::native::login::{Secrets, SigningKey, format_date, with_token};
+use tenfour_types::native::login::{Secrets, SigningKey, format_access_key, format_date};
 use tenfour_types::native::{
     CustomerKey, Entry, Greeting, HEADER_BYTES, Login, LoginResponse, Opener, Refusal, Response,
     Sealer, Slot, ToClient, ToGateway, VersionEntry, Welcome, response, slot_body_offset,
@@ -35,15 +35,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-/// Lifetime of a request's grant; longer than any connection lasts.
+/// Lifetime of a request's grant. It is deliberately long, so that a grant does not expire while
+/// the gateway may use it.
 pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum size of one grant, in bytes.
-pub(super) const RANGE_BYTES_MAX: usize = 1 << 30;
+pub(super) const GRANT_BYTES_MAX: usize = 1 << 30;
 const SECONDS_PER_DAY: u64 = 24 * 3600;
 
 /// A message from the gateway for one request.
 pub(super) enum Event {
-    /// The destination for a chunk of a pushed PUT.
+    /// The index of a chunk of a push-mode PUT, and the gateway memory to write it to.
     ChunkDestination(u32, Remote),
     /// A batch of listing entries.
     Entries(Vec<Entry>),
@@ -51,7 +52,7 @@ pub(super) enum Event {
     Versions(Vec<VersionEntry>),
     /// The final response, with the request's grants.
     Reply(Box<Reply>),
-    /// The connection died, so no response will come.
+    /// The connection died, so no response will come. Returns the request's grants to the caller.
     Broken(RequestGrants),
 }
 
@@ -93,14 +94,14 @@ impl From<UnsentRequest> for Failure {
 }
 
 pub(super) struct PendingRequest {
-    /// The channel is unbounded, but the protocol limits a request to 4 chunk messages, 16 listing
-    /// messages and one response.
+    /// Sends events to the caller. The channel is unbounded, but the protocol limits what can be
+    /// queued for a request to 4 chunk messages, 16 listing messages and one response.
     pub(super) events: mpsc::UnboundedSender<Event>,
     pub(super) grants: RequestGrants,
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
-/// State shared by the senders and the receive task.
+/// The part of a link that the calls share with the receive task.
 pub(super) struct LinkCore {
     pub(super) connection: Connection,
     state: Mutex<LinkState>,
@@ -115,8 +116,8 @@ pub(super) struct LinkState {
     /// The gateway is shutting down: it completes requests in flight, but accepts no new ones.
     pub(super) is_stopping: bool,
     /// Time at which the current series of consecutive `ServiceUnavailable` responses started.
-    pub(super) failing_since: Option<Instant>,
-    last_id: u32,
+    pub(super) unavailable_since: Option<Instant>,
+    last_request_id: u32,
 }
 
 impl LinkCore {
@@ -130,7 +131,7 @@ pub(crate) struct Link {
     pub(super) core: Arc<LinkCore>,
     pub(super) digest_kind: DigestKind,
     sealer: tokio::sync::Mutex<Sealer>,
-    permits: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     /// Sent with object requests; set only if the connection is encrypted.
     customer_key: Option<CustomerKey>,
     receive_task: JoinHandle<()>,
@@ -139,18 +140,18 @@ pub(crate) struct Link {
 impl Drop for Link {
     fn drop(&mut self) {
         self.receive_task.abort();
-        let pending = {
+        let pending_requests = {
             let mut state = self.core.state();
             state.is_dead = true;
             std::mem::take(&mut state.pending)
         };
-        // Drop the grants only after closing the connection, so that the gateway does not hit
-        // revoked memory.
+        // Drop the grants only after closing the connection, so that the gateway never accesses
+        // memory whose grant is revoked.
         let core = self.core.clone();
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 core.connection.close().await;
-                drop(pending);
+                drop(pending_requests);
             });
         }
     }
@@ -177,7 +178,7 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let client_greeting = encryption::greeting(random_nonce(), config);
+        let client_greeting = encryption::build_greeting(random_nonce(), config);
         let options = ConnectOptions {
             private_data: client_greeting.encode().to_vec(),
             timeout: config.connect_deadline,
@@ -193,12 +194,12 @@ impl Link {
             .as_secs()
             / SECONDS_PER_DAY;
         let date = format_date(i64::try_from(days_since_epoch).unwrap_or(0));
-        let key = SigningKey::derive(&config.secret_key, &date, &config.region);
-        let access_key = with_token(&config.access_key, config.session_token.as_deref());
+        let signing_key = SigningKey::derive(&config.secret_key, &date, &config.region);
+        let access_key = format_access_key(&config.access_key, config.session_token.as_deref());
         let credential_scope = (access_key.as_str(), date.as_str(), config.region.as_str());
         let binding = encryption::transport_binding(&connection, &peer_greeting)?;
         let secrets = Secrets::new(
-            key,
+            signing_key,
             &client_greeting,
             &peer_greeting,
             binding,
@@ -236,7 +237,7 @@ impl Link {
             ToClient::Closing(error) => return Err(Error::Refused(error)),
             _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
-        let customer_key = encryption::customer_key(&connection, config)?;
+        let customer_key = encryption::customer_key_to_send(&connection, config)?;
         let digest_kind = if peer_greeting.accepts_crc64() {
             DigestKind::Crc64
         } else {
@@ -268,12 +269,12 @@ impl Link {
             transport_name: welcome.transport,
         });
         let receive_task = tokio::spawn(receive::run(core.clone(), opener));
-        let permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
+        let request_permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
         Arc::new(Self {
             core,
             digest_kind,
             sealer: tokio::sync::Mutex::new(sealer),
-            permits,
+            request_permits,
             customer_key,
             receive_task,
         })
@@ -294,8 +295,8 @@ impl Link {
         self: &Arc<Self>,
         grants: RequestGrants,
     ) -> Result<Call, UnsentRequest> {
-        let permit = self.permits.clone().acquire_owned().await;
-        let (events, receiver) = mpsc::unbounded_channel();
+        let permit = self.request_permits.clone().acquire_owned().await;
+        let (event_tx, event_rx) = mpsc::unbounded_channel();
         let mut state = self.core.state();
         let permit = match permit {
             Ok(permit) if !state.is_dead => permit,
@@ -306,16 +307,16 @@ impl Link {
                 });
             }
         };
-        let id = loop {
-            state.last_id = state.last_id.wrapping_add(1);
-            if !state.pending.contains_key(&state.last_id) {
-                break state.last_id;
+        let request_id = loop {
+            state.last_request_id = state.last_request_id.wrapping_add(1);
+            if !state.pending.contains_key(&state.last_request_id) {
+                break state.last_request_id;
             }
         };
         state.pending.insert(
-            id,
+            request_id,
             PendingRequest {
-                events,
+                events: event_tx,
                 grants,
                 _permit: permit,
             },
@@ -323,8 +324,8 @@ impl Link {
         drop(state);
         Ok(Call {
             link: self.clone(),
-            id,
-            events: receiver,
+            id: request_id,
+            events: event_rx,
             is_sent: false,
         })
     }
@@ -366,22 +367,22 @@ impl Link {
         Ok(())
     }
 
-    /// Writes a message followed by the object's data to a slot. `staging` must have exactly the
-    /// size of the resulting slot contents.
+    /// Writes a message, followed by the object's data, to a slot in the gateway. The slot's
+    /// contents are first assembled in `staging`, whose length must equal theirs exactly.
     async fn write_slot(
         &self,
         mut staging: Buffer,
-        mut guard: SlotGuard<'_>,
+        mut slot_guard: SlotGuard<'_>,
         message: &[u8],
         content: &[u8],
     ) -> Result<(), OperationError> {
         let body_offset = slot_body_offset(message.len());
-        let (bytes, slot) = (staging.len(), guard.slot);
-        let remote_region = u32::try_from(bytes)
+        let (staging_len, slot) = (staging.len(), slot_guard.slot);
+        let remote_region = u32::try_from(staging_len)
             .ok()
-            .and_then(|bytes| slot.remote.subrange(0, bytes));
+            .and_then(|len| slot.remote.subrange(0, len));
         let remote_region = remote_region
-            .filter(|_| bytes == body_offset + content.len())
+            .filter(|_| staging_len == body_offset + content.len())
             .ok_or(OperationError::LocalProtection)?;
         let mut copy_to_staging = |range: std::ops::Range<usize>, source: &[u8]| {
             if let Some(destination) = staging
@@ -396,7 +397,7 @@ impl Link {
             HEADER_BYTES + message.len()..body_offset,
             &[0; 64][..body_offset - HEADER_BYTES - message.len()],
         );
-        copy_to_staging(body_offset..bytes, content);
+        copy_to_staging(body_offset..staging_len, content);
         let mut sealer = self.sealer.lock().await;
         let header = sealer
             .header(message)
@@ -409,13 +410,14 @@ impl Link {
             .post_write(staging.freeze(), remote_region, Some(u32::from(slot.index)))
             .await?;
         sealer.advance();
-        guard.is_written = true;
+        slot_guard.is_written = true;
         Ok(())
     }
 }
 
 /// Reserves a slot for one request. If the guard is dropped before the slot is written, the slot
-/// returns to the free list, since the gateway re-grants only slots that were written.
+/// goes back on the free list. It would otherwise be lost, because the gateway grants a slot again
+/// only after a write to it.
 pub(super) struct SlotGuard<'a> {
     core: &'a LinkCore,
     slot: Slot,
@@ -460,8 +462,8 @@ fn seal_frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> 
     Ok(frame.freeze())
 }
 
-/// Generates a nonce with the OS generator, since a forked child would repeat its parent's
-/// user-space random numbers.
+/// Generates a nonce with the operating system's random number generator. With a user-space
+/// generator, a forked child would repeat its parent's nonces.
 fn random_nonce() -> [u8; 32] {
     UnwrapErr(SysRng).random()
 }

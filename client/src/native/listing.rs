@@ -1,20 +1,21 @@
-//! Streaming object listings.
+//! Object listings, which the gateway streams in batches.
 
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected_response};
 use super::link::{Event, Link, RequestGrants};
 use super::objects::object_request;
 use super::results::{Listed, Served};
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_types::native::{Entry, LIST_WINDOW_MAX, Operation, Response, ToGateway};
 
 impl Client {
-    /// Lists keys into memory. Limit the result with `most`, or use [`Client::list_each`].
+    /// Lists keys, and returns them all in memory. For large listings, limit the result with
+    /// `options.most`, or use [`Client::list_each`].
     pub async fn list(&self, bucket: &str, options: &ListOptions) -> Result<Listed, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let attempt = |route| async move {
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let attempt_once = |route| async move {
             let mut entries = Vec::new();
             let on_entries = &mut |batch: Vec<Entry>| entries.extend(batch);
             let (next_token, transport_info) = match route {
@@ -30,19 +31,19 @@ impl Client {
                 served: transport_info,
             })
         };
-        self.with_retries(&mut attempts, attempt).await
+        self.with_retries(&mut attempts, attempt_once).await
     }
 
-    /// Lists keys, passing each batch to `on_entries`; a slow callback applies backpressure to the
-    /// gateway. Not retried after the first batch. Returns the continuation token, if there are
-    /// more keys.
+    /// Lists keys, passing each batch to `on_entries`. A slow callback applies backpressure to the
+    /// gateway. Once a batch has been delivered, a failure is no longer retried. Returns the
+    /// continuation token, if there are more keys.
     pub async fn list_each(
         &self,
         bucket: &str,
         options: &ListOptions,
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<Option<String>, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         let mut has_delivered = false;
         loop {
             let on_entries = &mut |entries| {
@@ -72,26 +73,25 @@ impl Client {
         options: &ListOptions,
         on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
-        let on_entries = &mut |event| match event {
+        let on_event = &mut |event| match event {
             Event::Entries(entries) => {
-                let count = entries.len();
+                let entry_count = entries.len();
                 on_entries(entries);
-                Some(count)
+                Some(entry_count)
             }
             _ => None,
         };
-        self.stream_over_rdma(link, bucket, options, on_entries)
-            .await
+        self.stream_over_rdma(link, bucket, options, on_event).await
     }
 
-    /// Streams a listing of objects or versions. `on_entries` returns the number of entries in an
+    /// Streams a listing of objects or versions. `on_event` returns the number of entries in an
     /// event, or `None` for an unexpected kind of event.
     pub(super) async fn stream_over_rdma(
         &self,
         link: &Arc<Link>,
         bucket: &str,
         options: &ListOptions,
-        on_entries: &mut (dyn FnMut(Event) -> Option<usize> + Send),
+        on_event: &mut (dyn FnMut(Event) -> Option<usize> + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let operation = Operation::List {
             prefix: options.prefix.clone(),
@@ -106,7 +106,7 @@ impl Client {
         loop {
             match call.next_event(self.config().answer_deadline).await {
                 event @ (Event::Entries(_) | Event::Versions(_)) => {
-                    entry_count += on_entries(event).ok_or_else(unexpected_response)? as u64;
+                    entry_count += on_event(event).ok_or_else(unexpected_response)? as u64;
                     consumed_messages += 1;
                     if consumed_messages == LIST_WINDOW_MAX / 2 {
                         let credit_message = ToGateway::MoreEntries {

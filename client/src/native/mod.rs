@@ -2,11 +2,12 @@
 //! unavailable.
 //!
 //! A [`Client`] owns a pool of registered memory of a configurable size, and one connection to one
-//! gateway, which carries any number of concurrent calls. It reconnects when the connection breaks
-//! or is about to expire, or when its gateway shuts down. Object data moves by one-sided operations
-//! between the gateway's memory and pool buffers, the caller's own memory ([`Client::adopt`]), or
-//! GPU memory ([`Client::adopt_device`]). [`retry`] explains which calls are retried, and why that
-//! is safe.
+//! gateway. That connection carries any number of concurrent calls. The client reconnects when the
+//! connection breaks or is about to expire, or when its gateway shuts down.
+//!
+//! Object data moves by one-sided RDMA operations between the gateway's memory and the client's. On
+//! the client, that is a pool buffer, the caller's own memory ([`Client::adopt`]) or GPU memory
+//! ([`Client::adopt_device`]). [`retry`] explains which calls are retried, and why that is safe.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -65,7 +66,7 @@ pub use tenfour_types::native::{
 pub use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, WireEncryption};
 
 use http::HttpClient;
-use retry::{Attempts, RetrySafety};
+use retry::{RetrySafety, RetryState};
 use shared_link::{Route, SharedLink};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
@@ -77,17 +78,17 @@ use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 /// A client for one cluster and one user. Clones share the connection and memory.
 #[derive(Clone)]
 pub struct Client {
-    inner: Arc<Inner>,
+    inner: Arc<ClientInner>,
 }
 
-struct Inner {
+struct ClientInner {
     config: ClientConfig,
     domain: Domain,
     http: Option<HttpClient>,
     shared_link: Mutex<SharedLink>,
     /// Bytes copied to or from caller memory.
     copied_bytes: AtomicU64,
-    /// The CUDA devices on which caller memory was found.
+    /// The CUDA devices that hold memory which the caller has passed to this client.
     cuda_devices: CudaDevices,
 }
 
@@ -117,15 +118,16 @@ impl Client {
         if providers.is_empty()
             || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp))
         {
-            // The domain needs a provider even if it only supplies the memory pool.
+            // The transport domain also supplies the buffer pool, so the domain needs a provider
+            // even if all calls go over HTTP.
             providers.push(Provider::Tcp);
         }
-        let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+        let handshake_key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
         let mut domain_config =
-            DomainConfig::with_providers(providers, "client", key, config.pool_bytes);
+            DomainConfig::with_providers(providers, "client", handshake_key, config.pool_bytes);
         domain_config.tunables = config.tunables.clone();
         (domain_config.encryption, domain_config.encrypts_payloads) = (config.encryption, true);
-        // Treat a device that cannot register the memory as absent.
+        // If the RDMA device cannot register the pool, continue without `verbs`.
         let domain = Domain::open_with_fallback(domain_config, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
         let http = config
@@ -135,12 +137,13 @@ impl Client {
             .transpose()?;
         if config.endpoints.is_empty() && http.is_none() {
             return Err(Error::Config(
-                "specify at least one endpoint or an HTTP address".to_owned(),
+                "no gateway is configured: specify at least one endpoint or an HTTP address"
+                    .to_owned(),
             ));
         }
         let (shared_link, copied_bytes) = (Mutex::default(), AtomicU64::new(0));
         let cuda_devices = CudaDevices::default();
-        let inner = Inner {
+        let inner = ClientInner {
             config,
             domain,
             http,
@@ -151,7 +154,7 @@ impl Client {
         let client = Self {
             inner: Arc::new(inner),
         };
-        let mut attempts = Attempts::new(&client, RetrySafety::ReadOnly);
+        let mut attempts = RetryState::new(&client, RetrySafety::ReadOnly);
         while let Err(failure) = client.route_with_timeout(Duration::MAX).await {
             attempts.wait_for_retry(failure).await?;
         }
@@ -170,7 +173,7 @@ impl Client {
 
     /// Returns the current transport: `shm`, `tcp`, `verbs` or `http`.
     pub async fn transport(&self) -> Result<String, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         loop {
             match self.route().await {
                 Ok(Route::Rdma(link)) => return Ok(link.transport_name().to_owned()),
@@ -184,8 +187,8 @@ impl Client {
         &self.inner.config
     }
 
-    /// Returns the response timeout for a call that transfers `bytes`.
-    pub(crate) fn response_timeout(&self, bytes: usize) -> Duration {
-        crate::response_timeout(self.config().answer_deadline, bytes as u64)
+    /// Returns the response timeout for a call that transfers `transfer_len` bytes.
+    pub(crate) fn response_timeout(&self, transfer_len: usize) -> Duration {
+        crate::response_timeout(self.config().answer_deadline, transfer_len as u64)
     }
 }

@@ -3,9 +3,9 @@
 use super::config::GetOptions;
 use super::digest::DigestKind;
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{GRANT_TTL, Link, RANGE_BYTES_MAX, Reply, RequestGrants, UnsentRequest};
+use super::link::{GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestGrants, UnsentRequest};
 use super::results::{Deleted, Got, Head, Served};
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::versions::translate_unsupported_error;
 use super::{Client, Route};
 use std::sync::Arc;
@@ -45,7 +45,7 @@ impl Client {
         destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         let is_caller_memory = destination.is_host();
         let mut buffer = Some(destination);
         loop {
@@ -83,9 +83,9 @@ impl Client {
         destination: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        if destination.len() > RANGE_BYTES_MAX {
+        if destination.len() > GRANT_BYTES_MAX {
             return self
-                .get_by_ranges(link, (bucket, key), destination, options, RANGE_BYTES_MAX)
+                .get_by_ranges(link, (bucket, key), destination, options, GRANT_BYTES_MAX)
                 .await;
         }
         let full_range = 0..destination.len();
@@ -93,7 +93,7 @@ impl Client {
             .await
     }
 
-    /// Reads into the given range of the buffer.
+    /// Sends one GET, whose data the gateway writes to `range` of the buffer.
     pub(super) async fn get_range(
         &self,
         link: &Arc<Link>,
@@ -140,7 +140,7 @@ impl Client {
         }
         match call.wait_for_reply(self.response_timeout(bytes)).await {
             Ok(Reply {
-                node_transport: fabric,
+                node_transport,
                 result,
                 grants,
             }) => {
@@ -151,7 +151,7 @@ impl Client {
                 let buffer = grant.seal().await.into_buffer();
                 let transport_info = Served {
                     carrier: link.transport_name().to_owned(),
-                    fabric,
+                    fabric: node_transport,
                 };
                 let read_result = match result {
                     Ok(response) => {
@@ -181,14 +181,14 @@ impl Client {
         key: &str,
         options: &GetOptions,
     ) -> Result<Head, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
-        let attempt = |route| async move {
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.head(bucket, key, options).await,
                 Route::Rdma(link) => self.head_over_rdma(&link, bucket, key, options).await,
             }
         };
-        self.with_retries(&mut attempts, attempt)
+        self.with_retries(&mut attempts, attempt_once)
             .await
             .map_err(|error| translate_unsupported_error(bucket, error))
     }
@@ -202,7 +202,7 @@ impl Client {
     ) -> Result<Head, Failure> {
         let operation = Operation::Head(options.into());
         let (response, transport_info) = self
-            .simple_request(link, object_request(bucket, key, operation), false)
+            .send_simple_request(link, object_request(bucket, key, operation), false)
             .await?;
         match response {
             Response::Object { object, range } => Ok(Head {
@@ -215,8 +215,8 @@ impl Client {
         }
     }
 
-    /// Deletes an object. Succeeds if the object does not exist, unless the precondition requires
-    /// it to.
+    /// Deletes an object. If the object does not exist, the call still succeeds, unless the
+    /// precondition requires an existing object.
     pub async fn delete_object(
         &self,
         bucket: &str,
@@ -228,8 +228,9 @@ impl Client {
             .map(drop)
     }
 
-    /// Like `delete_object`, but `bucket` may carry a version selector. `is_permanent_delete` means
-    /// that the request deletes a version whose id is never reused, so it is safe to retry.
+    /// Like `delete_object`, but `bucket` may have a version selector appended. Set
+    /// `is_permanent_delete` if the request deletes a version whose id is never reused. Such a
+    /// request is safe to retry.
     pub(super) async fn delete_resource(
         &self,
         bucket: &str,
@@ -239,7 +240,7 @@ impl Client {
     ) -> Result<Deleted, Error> {
         let is_conditional = is_permanent_delete || matches!(precondition, Precondition::Match(_));
         let is_retry_safe = is_conditional || self.config().retry.overwrite;
-        let mut attempts = Attempts::new(
+        let mut attempts = RetryState::new(
             self,
             if is_retry_safe {
                 RetrySafety::Safe
@@ -247,7 +248,7 @@ impl Client {
                 RetrySafety::Unsafe
             },
         );
-        let attempt = |route| async move {
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.delete(bucket, key, precondition).await,
                 Route::Rdma(link) => {
@@ -255,7 +256,7 @@ impl Client {
                         precondition: precondition.clone(),
                     };
                     match self
-                        .simple_request(&link, object_request(bucket, key, operation), true)
+                        .send_simple_request(&link, object_request(bucket, key, operation), true)
                         .await?
                         .0
                     {
@@ -269,8 +270,10 @@ impl Client {
                 }
             }
         };
-        match self.with_retries(&mut attempts, attempt).await {
-            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchKey") => {
+        match self.with_retries(&mut attempts, attempt_once).await {
+            Err(Error::OutcomeUnknown)
+                if attempts.unknown_outcome_then_rejected_with("NoSuchKey") =>
+            {
                 Ok(Deleted::default())
             }
             result => result,
@@ -278,7 +281,7 @@ impl Client {
     }
 
     /// Sends a request that transfers no data and has a single response message.
-    pub(super) async fn simple_request(
+    pub(super) async fn send_simple_request(
         &self,
         link: &Arc<Link>,
         request: Request,
@@ -314,18 +317,18 @@ pub(super) fn parse_read_response(
         Response::NotModified { .. } => return Err(Failure::not_applied(Error::NotModified)),
         _ => return Err(unexpected_response()),
     };
-    let bytes = range
+    let range_len = range
         .1
         .checked_sub(range.0)
-        .and_then(|bytes| usize::try_from(bytes).ok());
-    let bytes = bytes
-        .filter(|bytes| *bytes <= capacity)
+        .and_then(|len| usize::try_from(len).ok());
+    let bytes_read = range_len
+        .filter(|len| *len <= capacity)
         .ok_or_else(unexpected_response)?;
     Ok((
         Got {
             object,
             range,
-            bytes,
+            bytes: bytes_read,
             served: transport_info,
         },
         digest,

@@ -1,12 +1,12 @@
 //! Uploads of objects and parts, in one of three modes: inline (the body is sent with the request),
 //! push (the client WRITEs the body to the gateway), or pull (the gateway READs it).
 
-use super::config::{PutMode, PutOptions, PutTarget};
+use super::config::{PutDestination, PutMode, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
-use super::link::{Call, Event, GRANT_TTL, Link, RANGE_BYTES_MAX, Reply, RequestGrants};
+use super::link::{Call, Event, GRANT_BYTES_MAX, GRANT_TTL, Link, Reply, RequestGrants};
 use super::objects::object_request;
 use super::results::{Served, Stored};
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
@@ -18,7 +18,8 @@ use tenfour_types::native::{
 use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
 
-/// The result of a PUT, and the new version's id if it was requested and the bucket is versioned.
+/// The result of a PUT, and the new version's id. The id is set only if the caller asked for it and
+/// the bucket is versioned.
 pub(super) type StoredVersion = (Stored, Option<String>);
 
 impl Client {
@@ -34,7 +35,7 @@ impl Client {
         Ok(self.put_resource(bucket, key, body, options).await?.0)
     }
 
-    /// Like `put_object`, but `bucket` may carry a version selector.
+    /// Like `put_object`, but `bucket` may have a version selector appended.
     pub(super) async fn put_resource(
         &self,
         bucket: &str,
@@ -42,11 +43,11 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<StoredVersion, Error> {
-        let mut attempts = self.put_attempts(options);
+        let mut attempts = self.new_put_attempts(options);
         self.put(
             &mut attempts,
             PutCall {
-                target: PutTarget::Object,
+                target: PutDestination::Object,
                 bucket,
                 key,
                 options,
@@ -57,13 +58,13 @@ impl Client {
     }
 
     /// Returns the retry state for a PUT with these options.
-    pub(super) fn put_attempts(&self, options: &PutOptions) -> Attempts {
+    pub(super) fn new_put_attempts(&self, options: &PutOptions) -> RetryState {
         let is_conditional = matches!(
             options.precondition,
             Precondition::Absent | Precondition::Match(_)
         );
         let is_retry_safe = is_conditional || self.config().retry.overwrite;
-        Attempts::new(
+        RetryState::new(
             self,
             if is_retry_safe {
                 RetrySafety::Safe
@@ -75,7 +76,7 @@ impl Client {
 
     pub(super) async fn put(
         &self,
-        attempts: &mut Attempts,
+        attempts: &mut RetryState,
         put_call: PutCall<'_>,
         body: &Frozen,
     ) -> Result<StoredVersion, Error> {
@@ -122,15 +123,15 @@ impl Client {
 /// The destination and options of a PUT.
 #[derive(Clone, Copy)]
 pub(super) struct PutCall<'a> {
-    pub(super) target: PutTarget<'a>,
+    pub(super) target: PutDestination<'a>,
     pub(super) bucket: &'a str,
     pub(super) key: &'a str,
     pub(super) options: &'a PutOptions,
 }
 
 impl PutCall<'_> {
-    pub(super) fn check_size(&self, bytes: usize) -> Result<(), Error> {
-        if bytes as u64 > PUT_BYTES_MAX {
+    pub(super) fn check_size(&self, body_len: usize) -> Result<(), Error> {
+        if body_len as u64 > PUT_BYTES_MAX {
             return Err(Error::Buffer(
                 "a single PUT is limited to 5 GiB: use a multipart upload",
             ));
@@ -139,10 +140,10 @@ impl PutCall<'_> {
     }
 
     /// Builds the request for a body of this size and digest.
-    pub(super) fn request(&self, bytes: usize, digest: [u8; 32], mode: TransferMode) -> Request {
+    pub(super) fn request(&self, body_len: usize, digest: [u8; 32], mode: TransferMode) -> Request {
         let options = self.options;
         let content = Content {
-            size: bytes as u64,
+            size: body_len as u64,
             digest,
             md5: options.md5,
             checksum: options.checksum.clone(),
@@ -150,12 +151,12 @@ impl PutCall<'_> {
             mode,
         };
         let operation = match self.target {
-            PutTarget::Object => Operation::Put {
+            PutDestination::Object => Operation::Put {
                 headers: options.headers.clone(),
                 precondition: options.precondition.clone(),
                 content,
             },
-            PutTarget::Part(upload_id, number) => Operation::UploadPart {
+            PutDestination::Part(upload_id, number) => Operation::UploadPart {
                 upload: upload_id.to_owned(),
                 number,
                 content,
@@ -192,8 +193,8 @@ impl PutAttempt<'_> {
         self.put_call.request(self.body.len(), self.digest, mode)
     }
 
-    /// Sends the request and body in a single WRITE. Returns `None` if the object is too large, or
-    /// if no slot or copy buffer is free.
+    /// Sends the request and body to a slot in a single WRITE. Returns `None` if the object is too
+    /// large for a slot, or if no slot or staging buffer is free.
     async fn try_inline(&self) -> Result<Option<StoredVersion>, Failure> {
         if self.body.len() >= SLOT_BYTES {
             return Ok(None);
@@ -202,18 +203,18 @@ impl PutAttempt<'_> {
         let message = call
             .build_message(self.request(TransferMode::Inline))
             .to_bytes();
-        let bytes = slot_body_offset(message.len()) + self.body.len();
-        if bytes > SLOT_BYTES {
+        let slot_len = slot_body_offset(message.len()) + self.body.len();
+        if slot_len > SLOT_BYTES {
             return Ok(None);
         }
-        let Some(buffer) = self.client.inner.domain.pool().try_lease(bytes) else {
+        let Some(buffer) = self.client.inner.domain.pool().try_lease(slot_len) else {
             return Ok(None);
         };
         let Some(slot) = self.link.take_slot() else {
             return Ok(None);
         };
         call.send_in_slot(buffer, slot, &message, self.body).await?;
-        if self.body.is_host() && self.link.is_device() {
+        if self.body.is_host() && self.link.uses_rdma_device() {
             self.client.inner.record_copy(self.body.len());
         }
         self.await_put_response(&mut call).await.map(Some)
@@ -222,8 +223,8 @@ impl PutAttempt<'_> {
     async fn pull(&self) -> Result<StoredVersion, Failure> {
         let mut grants = RequestGrants::default();
         let mut ranges = Vec::new();
-        for start in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
-            let range = start..self.body.len().min(start + RANGE_BYTES_MAX);
+        for start in (0..self.body.len()).step_by(GRANT_BYTES_MAX) {
+            let range = start..self.body.len().min(start + GRANT_BYTES_MAX);
             let grant = self
                 .link
                 .core
@@ -253,19 +254,23 @@ impl PutAttempt<'_> {
         loop {
             match call.next_event(self.client.config().answer_deadline).await {
                 Event::ChunkDestination(chunk_index, remote) => {
-                    let bytes = (remote.bytes as usize).min(self.body.len() - written_bytes);
-                    let source = self.body.slice(written_bytes..written_bytes + bytes);
-                    let destination = remote.subrange(0, bytes as u32);
+                    let chunk_len = (remote.bytes as usize).min(self.body.len() - written_bytes);
+                    let source = self.body.slice(written_bytes..written_bytes + chunk_len);
+                    let destination = remote.subrange(0, chunk_len as u32);
                     let (Some(source), Some(destination)) = (source, destination) else {
                         return Err(unexpected_response());
                     };
-                    let max_wait = self.client.config().answer_deadline.scaled();
-                    let copy_result =
-                        timeout(max_wait, self.client.ensure_sendable(&self.link, source)).await;
+                    let buffer_timeout = self.client.config().answer_deadline.scaled();
+                    let copy_result = timeout(
+                        buffer_timeout,
+                        self.client.ensure_sendable(&self.link, source),
+                    )
+                    .await;
                     let source =
                         copy_result.map_err(|_| Error::Memory(LeaseError::Overloaded))??;
-                    written_bytes += bytes;
-                    // The gateway commits nothing until it has the last byte.
+                    written_bytes += chunk_len;
+                    // The gateway commits nothing until it has the last byte, so the outcome is
+                    // unknown only if the last chunk may have arrived.
                     let write_result = call.write_chunk(source, destination, chunk_index).await;
                     write_result.map_err(|_| {
                         Failure::connection_broken(written_bytes == self.body.len())
@@ -290,9 +295,9 @@ pub(super) async fn await_put_response(
     client: &Client,
     link: &Link,
     call: &mut Call,
-    bytes: usize,
+    body_len: usize,
 ) -> Result<StoredVersion, Failure> {
-    let reply = call.wait_for_reply(client.response_timeout(bytes)).await;
+    let reply = call.wait_for_reply(client.response_timeout(body_len)).await;
     parse_put_response(link, reply.map_err(|_| Failure::connection_broken(true))?)
 }
 

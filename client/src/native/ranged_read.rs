@@ -1,5 +1,5 @@
-//! Reads an object with several GETs that are pinned to one version. If the object changes, the
-//! whole read is retried.
+//! Reads an object with several GETs. They all require the same ETag, so they read the same
+//! version. If the object changes, the whole read is retried.
 
 use super::config::GetOptions;
 use super::error::{Error, Failure, buffer_too_small, unexpected_response};
@@ -17,7 +17,8 @@ pub(super) struct PinnedVersion {
 }
 
 impl PinnedVersion {
-    /// Pins the current version. Fails if the range does not fit in `capacity` bytes.
+    /// Pins the object's current version with a HEAD. Fails if the requested range does not fit in
+    /// `capacity` bytes.
     pub(super) async fn pin_current(
         client: &Client,
         link: &Arc<Link>,
@@ -51,14 +52,14 @@ impl PinnedVersion {
             .map(move |start| start..bytes.min(start + max_len))
     }
 
-    fn object_range(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
+    fn range_in_object(&self, chunk: &ops::Range<usize>) -> (u64, u64) {
         let start = self.head.range.0;
         (start + chunk.start as u64, start + chunk.end as u64)
     }
 
-    /// Returns options that request a chunk of this version only.
+    /// Returns the options for a GET of `chunk` that fails if the object's ETag has changed.
     pub(super) fn chunk_options(&self, chunk: &ops::Range<usize>) -> GetOptions {
-        let (start, end) = self.object_range(chunk);
+        let (start, end) = self.range_in_object(chunk);
         let if_match = Some(Tag::OneOf(vec![self.head.object.etag]));
         let conditions = Conditions {
             matches: if_match,
@@ -78,9 +79,10 @@ impl PinnedVersion {
         result: Result<Got, Failure>,
     ) -> Result<(), Failure> {
         match result {
-            Ok(result) if result.range == self.object_range(chunk) => Ok(()),
+            Ok(result) if result.range == self.range_in_object(chunk) => Ok(()),
             Ok(_) => Err(unexpected_response()),
-            // The object was replaced in the meantime, so restart the whole read.
+            // The object was replaced during the read. Report a retryable failure, so that the
+            // whole read restarts.
             Err(Failure {
                 error: Error::Refused(error),
                 ..
@@ -116,7 +118,7 @@ impl Client {
         options: &GetOptions,
         max_len: usize,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let version = match PinnedVersion::pin_current(
+        let pinned_version = match PinnedVersion::pin_current(
             self,
             link,
             bucket_and_key,
@@ -129,19 +131,19 @@ impl Client {
             Err(failure) => return (Some(destination), Err(failure)),
         };
         let mut buffer = Some(destination);
-        for chunk in version.chunks(max_len) {
+        for chunk in pinned_version.chunks(max_len) {
             let Some(destination) = buffer.take() else {
                 return (None, Err(unexpected_response()));
             };
-            let options = version.chunk_options(&chunk);
+            let options = pinned_version.chunk_options(&chunk);
             let (returned_buffer, result) = self
                 .get_range(link, bucket_and_key, (destination, chunk.clone()), &options)
                 .await;
             buffer = returned_buffer;
-            if let Err(failure) = version.check_chunk(&chunk, result) {
+            if let Err(failure) = pinned_version.check_chunk(&chunk, result) {
                 return (buffer, Err(failure));
             }
         }
-        (buffer, Ok(version.into_result()))
+        (buffer, Ok(pinned_version.into_result()))
     }
 }

@@ -107,7 +107,7 @@ impl Got {
         let requested_range = match options.range {
             Range::All => whole_object,
             Range::From(start, end) => (start, end.unwrap_or(size).min(size)),
-            Range::Last(bytes) => (size.saturating_sub(bytes), size),
+            Range::Last(suffix_len) => (size.saturating_sub(suffix_len), size),
             Range::Part(_) => self.range,
         };
         // If `If-Range` does not match, the whole object is returned.

@@ -1,9 +1,11 @@
 //! Retry policy: which failed calls are retried, and why that is safe.
 //!
-//! An attempt that failed *before* its request was sent, or that the gateway rejected with a
-//! retryable error, had no effect, so any call can be retried. If the connection broke *after* the
-//! request was sent, or the gateway reports an unknown outcome, the change was applied completely
-//! or not at all, or may still be applied. In that case:
+//! An attempt had no effect if it failed *before* its request was sent, or if the gateway rejected
+//! it with a retryable error. Any call can then be retried.
+//!
+//! The outcome is unknown if the connection broke *after* the request was sent, or if the gateway
+//! reports it as unknown. The change was then applied completely or not at all, or may still be
+//! applied. Whether the call is retried depends on its kind:
 //!
 //! | call | retried? | reason |
 //! |---|---|---|
@@ -17,16 +19,18 @@
 //! | abort an upload | yes | `NoSuchUpload` on a retry means that the abort succeeded |
 //! | create an upload | yes | the first attempt may leave an orphaned upload, which holds no data, and is removed with the bucket or by listing and aborting it |
 //!
-//! Once an attempt has had an unknown outcome, the rejection of a later attempt does not resolve
-//! it: a precondition may fail because of the first attempt or because of another client, and the
-//! user may have been disabled in between. The caller gets [`super::Error::OutcomeUnknown`]. The
-//! only exception is a removal whose target no longer exists, which counts as success.
+//! Once an attempt has had an unknown outcome, a rejection of a later attempt does not show what
+//! happened to the first. A precondition may fail because of the first attempt or because of
+//! another client, and the user may have been disabled in between. The caller therefore gets
+//! [`super::Error::OutcomeUnknown`]. The only exception is a delete or abort that finds nothing
+//! left to remove, which counts as success.
 //!
-//! A gateway restart takes seconds, so retries continue for `RetryPolicy::patience` after the first
-//! failure, and only then count against the attempt limit. Until the client has received its first
-//! response, the configured addresses may be wrong, so that period is capped at
-//! `ClientConfig::connect_deadline`. The backoff doubles up to one second, with jitter, so that
-//! clients that lost the same gateway do not all reconnect at once.
+//! A gateway restart takes seconds, so retries within `RetryPolicy::patience` of the first failure
+//! do not count against the attempt limit. Until the client has received its first response, the
+//! configured addresses may be wrong, so that period is capped at `ClientConfig::connect_deadline`.
+//!
+//! The backoff doubles up to one second. It has jitter, so that clients that lost the same gateway
+//! do not all reconnect at once.
 
 use super::error::{Error, Failure};
 use super::{Client, ClientConfig, Route};
@@ -49,27 +53,27 @@ pub(super) enum RetrySafety {
 }
 
 /// Retry state of one call.
-pub(super) struct Attempts {
+pub(super) struct RetryState {
     safety: RetrySafety,
     attempts_left: u32,
     retry_timeout: Duration,
     backoff: Duration,
     /// Time of the first failure.
-    failing_since: Option<Instant>,
+    first_failure_time: Option<Instant>,
     /// Whether any attempt may have applied the change.
     may_have_applied: bool,
-    /// Error code of the last attempt.
+    /// Error code of the final attempt. Set only when the call gives up.
     last_error_code: Option<String>,
 }
 
-impl Attempts {
+impl RetryState {
     pub(super) fn new(client: &Client, safety: RetrySafety) -> Self {
         let ClientConfig {
             retry: policy,
             connect_deadline,
             ..
         } = client.config();
-        let timeout_max = if client.has_reached_server() {
+        let max_retry_timeout = if client.has_reached_server() {
             Duration::MAX
         } else {
             *connect_deadline
@@ -77,9 +81,9 @@ impl Attempts {
         Self {
             safety,
             attempts_left: policy.attempts_max.max(1),
-            retry_timeout: policy.patience.min(timeout_max).scaled(),
+            retry_timeout: policy.patience.min(max_retry_timeout).scaled(),
             backoff: policy.pause,
-            failing_since: None,
+            first_failure_time: None,
             may_have_applied: false,
             last_error_code: None,
         }
@@ -89,10 +93,12 @@ impl Attempts {
     /// retried.
     pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
         let is_within_timeout = self
-            .failing_since
-            .is_some_and(|since| since.elapsed() < self.retry_timeout);
-        self.failing_since.get_or_insert_with(Instant::now);
-        // Corrupt data does not indicate a restarting gateway, so it always counts as an attempt.
+            .first_failure_time
+            .is_some_and(|first_failure_time| first_failure_time.elapsed() < self.retry_timeout);
+        self.first_failure_time.get_or_insert_with(Instant::now);
+        // To allow for a gateway restart, failures within the retry timeout do not count against
+        // the attempt limit. Corrupt data does not suggest a restart, so that failure always
+        // counts.
         self.attempts_left -=
             u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
         let may_have_applied = failure.may_have_applied && self.safety != RetrySafety::ReadOnly;
@@ -112,19 +118,21 @@ impl Attempts {
         Ok(())
     }
 
-    /// Whether an attempt had an unknown outcome, and a later attempt was rejected with this code.
-    pub(super) fn retry_failed_with(&self, code: &str) -> bool {
+    /// Returns whether an attempt had an unknown outcome, and the last attempt was rejected with
+    /// `code`.
+    pub(super) fn unknown_outcome_then_rejected_with(&self, code: &str) -> bool {
         self.may_have_applied && self.last_error_code.as_deref() == Some(code)
     }
 }
 
 impl Client {
-    /// Repeats a call until it succeeds, fails permanently, or runs out of attempts. Avoids
-    /// `AsyncFnMut`: the compiler cannot prove that a future that holds a borrowing async closure
-    /// is `Send`, so the call could not be spawned.
+    /// Repeats a call until it succeeds, fails permanently, or runs out of attempts.
+    ///
+    /// `attempt` is not an `AsyncFnMut`. The compiler cannot prove that a future holding a
+    /// borrowing async closure is `Send`, so callers would be unable to spawn the call.
     pub(super) async fn with_retries<'a, T, C: Future<Output = Result<T, Failure>>>(
         &'a self,
-        attempts: &mut Attempts,
+        attempts: &mut RetryState,
         mut attempt: impl FnMut(Route<'a>) -> C,
     ) -> Result<T, Error> {
         loop {

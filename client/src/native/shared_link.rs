@@ -1,14 +1,14 @@
 //! Establishes and replaces the connection shared by all calls of a client.
 //!
-//! A single task connects on behalf of all waiting calls. A call that has a fallback (HTTP, or the
-//! connection being replaced) waits only briefly. Calls in flight on a replaced connection run to
-//! completion on that connection.
+//! A single task connects on behalf of all waiting calls. A call waits only briefly if it has a
+//! fallback: HTTP, or the old connection that is being replaced. Calls in flight on a replaced
+//! connection run to completion on that connection.
 
 use super::config::ClientConfig;
 use super::error::{Error, Failure};
 use super::http::HttpClient;
 use super::link::{Link, LinkCore};
-use super::{Client, Inner};
+use super::{Client, ClientInner};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -19,14 +19,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// Minimum time between a failed connection attempt and the next one, for calls that have a
-/// fallback.
+/// For calls that have a fallback: the minimum time between a failed connection attempt and the
+/// next one.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time that calls with a fallback wait for a connection attempt, measured from its start.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Age at which a connection is replaced: one hour before the gateway ends its session, which would
-/// abort calls in flight.
-const REPLACE_AFTER: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
+/// Age at which a connection is replaced. The gateway ends the connection's session one hour later,
+/// which would abort calls in flight.
+const LINK_MAX_AGE: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
 
 /// The transport chosen for a call.
 pub(crate) enum Route<'a> {
@@ -39,16 +39,16 @@ pub(crate) enum Route<'a> {
 pub(super) struct SharedLink {
     link: Option<Arc<Link>>,
     /// When the link has to be replaced.
-    pub(super) replace_at: Option<Instant>,
+    pub(super) replacement_time: Option<Instant>,
     /// Index of the endpoint that last accepted a connection.
     endpoint_index: usize,
     pending_connect: Option<PendingConnect>,
     /// Whether any gateway has ever accepted a connection.
     has_connected: bool,
     /// Time of the last failover from an unhealthy gateway.
-    last_failover: Option<Instant>,
+    last_failover_time: Option<Instant>,
     /// Time of the last connection attempt, if that attempt failed.
-    last_connect_failure: Option<Instant>,
+    last_connect_failure_time: Option<Instant>,
     /// All connections that may still hold memory, including replaced ones.
     connections: Vec<Weak<LinkCore>>,
 }
@@ -62,20 +62,21 @@ struct PendingConnect {
 
 impl PendingConnect {
     async fn wait(mut self) -> Result<Arc<Link>, Error> {
-        // If the connecting task was dropped with its runtime, the channel's initial error is the
-        // result.
+        // `changed` fails if the connecting task was dropped with its runtime. The result is then
+        // the channel's initial value, `Error::Broken`.
         let _ = self.result.changed().await;
         self.result.borrow().clone()
     }
 }
 
 impl SharedLink {
-    /// Returns the endpoints to try, starting with the last endpoint that accepted a connection. A
-    /// working connection is replaced only at the same endpoint, even if that gateway has no
-    /// capacity for a second connection; the client retries that endpoint until it connects or the
-    /// session ends.
+    /// Returns the endpoints to try, starting with the last one that accepted a connection.
+    ///
+    /// While the current connection still works, only its own endpoint is returned, even if that
+    /// gateway has no capacity for a second connection. The client keeps retrying that endpoint
+    /// until it connects or the session ends.
     fn endpoints_to_try(&self, endpoints: &[Endpoint]) -> Vec<(usize, Endpoint)> {
-        let count = if self.link.is_some() {
+        let endpoint_count = if self.link.is_some() {
             1
         } else {
             endpoints.len()
@@ -86,55 +87,59 @@ impl SharedLink {
             .enumerate()
             .cycle()
             .skip(self.endpoint_index)
-            .take(count)
+            .take(endpoint_count)
             .collect()
     }
 
-    /// Switches to the next gateway if the current gateway keeps failing. Rate-limited, because the
-    /// failure may affect all gateways.
+    /// Switches to the next gateway if the current one keeps failing. Switching is rate-limited,
+    /// because the failure may affect all gateways.
     fn fail_over_if_unhealthy(&mut self, endpoint_count: usize) {
         let failing_since = self
             .link
             .as_ref()
-            .and_then(|link| link.core.state().failing_since);
+            .and_then(|link| link.core.state().unavailable_since);
         let is_unhealthy = failing_since
             .is_some_and(|failing_since| failing_since.elapsed() >= FALLBACK_TIMEOUT.scaled());
         if is_unhealthy
             && endpoint_count > 1
             && self
-                .last_failover
+                .last_failover_time
                 .is_none_or(|time| time.elapsed() >= RECONNECT_INTERVAL)
         {
-            (self.link, self.last_failover) = (None, Some(Instant::now()));
+            (self.link, self.last_failover_time) = (None, Some(Instant::now()));
             self.endpoint_index = (self.endpoint_index + 1) % endpoint_count;
         }
     }
 
-    pub(super) fn record_result(&mut self, result: &Result<(Arc<Link>, usize), Error>) {
+    pub(super) fn record_connect_result(&mut self, result: &Result<(Arc<Link>, usize), Error>) {
         self.pending_connect = None;
         match result {
             Ok((link, endpoint_index)) => {
                 self.connections.retain(|core| core.strong_count() > 0);
                 self.connections.push(Arc::downgrade(&link.core));
-                (self.link, self.endpoint_index, self.last_connect_failure) =
-                    (Some(link.clone()), *endpoint_index, None);
-                (self.replace_at, self.has_connected) =
-                    (Some(Instant::now() + REPLACE_AFTER), true);
+                (
+                    self.link,
+                    self.endpoint_index,
+                    self.last_connect_failure_time,
+                ) = (Some(link.clone()), *endpoint_index, None);
+                (self.replacement_time, self.has_connected) =
+                    (Some(Instant::now() + LINK_MAX_AGE), true);
             }
             Err(error) if is_fatal(error) => {}
-            Err(_) => self.last_connect_failure = Some(Instant::now()),
+            Err(_) => self.last_connect_failure_time = Some(Instant::now()),
         }
     }
 }
 
-impl Inner {
+impl ClientInner {
     pub(super) fn shared_link(&self) -> MutexGuard<'_, SharedLink> {
         self.shared_link
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Spawns a task that connects. The task stops when no caller waits for its result.
+    /// Spawns a task that connects to a gateway. The task stops once no caller is waiting for its
+    /// result.
     fn connect(self: &Arc<Self>, shared_link: &mut SharedLink) -> PendingConnect {
         let (sender, result) = watch::channel(Err(Error::Broken));
         let pending_connect = PendingConnect {
@@ -154,9 +159,9 @@ impl Inner {
                 () = sender.closed() => return,
             };
             if let Some(inner) = inner.upgrade() {
-                inner.shared_link().record_result(&result);
+                inner.shared_link().record_connect_result(&result);
             }
-            // There may be no waiters left.
+            // Sending fails if no caller is waiting any more.
             let _ = sender.send(result.map(|(link, _)| link));
         });
         pending_connect
@@ -210,18 +215,19 @@ impl Client {
         self.route_with_timeout(FALLBACK_TIMEOUT.scaled()).await
     }
 
-    /// Like `route`. If there is a fallback, waits at most `max_wait` for a connect in progress.
+    /// Like `route`, but a call that has a fallback waits at most `max_wait` for a connection
+    /// attempt.
     pub(super) async fn route_with_timeout(
         &self,
         max_wait: Duration,
     ) -> Result<Route<'_>, Failure> {
-        let Inner { config, http, .. } = &*self.inner;
+        let ClientInner { config, http, .. } = &*self.inner;
         let (connect_attempt, fallback, max_wait) = {
             let mut shared_link = self.inner.shared_link();
             drop(shared_link.link.take_if(|link| !link.is_usable()));
             shared_link.fail_over_if_unhealthy(config.endpoints.len());
             let is_due_for_replacement = shared_link
-                .replace_at
+                .replacement_time
                 .is_some_and(|time| time <= Instant::now());
             let fallback = match shared_link.link.clone() {
                 Some(link) if !is_due_for_replacement => return Ok(Route::Rdma(link)),
@@ -229,19 +235,20 @@ impl Client {
                 None => http.as_ref().map(Route::Http),
             };
             let is_reconnect_throttled = shared_link
-                .last_connect_failure
+                .last_connect_failure_time
                 .is_some_and(|time| time.elapsed() < RECONNECT_INTERVAL);
-            // Ignore a connect whose runtime has shut down; it will never finish.
+            // Ignore a connection attempt whose runtime has shut down, because it will never
+            // finish.
             let pending_connect = shared_link
                 .pending_connect
                 .clone()
-                .filter(|pending| pending.result.has_changed().is_ok());
+                .filter(|attempt| attempt.result.has_changed().is_ok());
             match (pending_connect, fallback) {
                 (None, Some(fallback)) if is_reconnect_throttled || config.endpoints.is_empty() => {
                     return Ok(fallback);
                 }
                 (pending_connect, fallback) => {
-                    let max_wait = if shared_link.last_connect_failure.is_some() {
+                    let max_wait = if shared_link.last_connect_failure_time.is_some() {
                         Duration::ZERO
                     } else {
                         max_wait
@@ -276,7 +283,8 @@ async fn connect_first(
     config: &ClientConfig,
     endpoints: Vec<(usize, Endpoint)>,
 ) -> Result<(Arc<Link>, usize), Error> {
-    let mut last_error = Error::Config("specify at least one endpoint".to_owned());
+    let mut last_error =
+        Error::Config("no gateway is configured: specify at least one endpoint".to_owned());
     for (index, endpoint) in endpoints {
         match Link::connect(domain, &endpoint, config)
             .await
@@ -284,8 +292,9 @@ async fn connect_first(
         {
             Ok(link) => return Ok((link, index)),
             Err(error) if is_fatal(&error) => return Err(error),
-            // Prefer a retryable error: an unreachable gateway may come back, but a missing local
-            // device will not.
+            // Report a retryable error in preference to a permanent one, so that the call is
+            // retried. An unreachable gateway may come back, but a missing local RDMA device will
+            // not.
             Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
             Err(_) => {}
         }
@@ -293,9 +302,9 @@ async fn connect_first(
     Err(last_error)
 }
 
-/// Whether a connect error rules out other endpoints and the HTTP fallback. Rejected credentials
-/// would be rejected everywhere, and an untrusted peer must not be able to force a silent downgrade
-/// to HTTP.
+/// Returns whether a connect error must fail the call, without trying other endpoints or HTTP.
+/// There are two cases. Rejected credentials would be rejected everywhere. An untrusted peer must
+/// not be able to force a silent downgrade to HTTP.
 fn is_fatal(error: &Error) -> bool {
     matches!(error, Error::Refused(_) | Error::Untrusted(_)) && !error.is_retryable()
 }

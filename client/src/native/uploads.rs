@@ -1,12 +1,12 @@
 //! Multipart uploads.
 
-use super::config::{CompleteOptions, PutOptions, PutTarget};
+use super::config::{CompleteOptions, PutDestination, PutOptions};
 use super::error::{Error, Failure, unexpected_response};
 use super::link::RequestGrants;
 use super::objects::object_request;
 use super::put::PutCall;
 use super::results::{Completed, Served, Stored};
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::{Client, Route};
 use tenfour_rdma::Frozen;
 use tenfour_types::native::{NamedPart, Operation, PARTS_PER_MESSAGE_MAX, Response, ToGateway};
@@ -14,7 +14,7 @@ use tenfour_types::{ChecksumKind, Headers};
 
 impl Client {
     /// Starts a multipart upload and returns its id. `checksum` gives the object's checksum
-    /// algorithm, and whether it is a full-object checksum.
+    /// algorithm, and whether the checksum is full-object (`true`) or composite (`false`).
     pub async fn create_upload(
         &self,
         bucket: &str,
@@ -22,8 +22,8 @@ impl Client {
         headers: &Headers,
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<String, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let attempt = |route| async move {
+        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => http.create_upload(bucket, key, headers, checksum).await,
                 Route::Rdma(link) => {
@@ -32,7 +32,7 @@ impl Client {
                         checksum,
                     };
                     match self
-                        .simple_request(&link, object_request(bucket, key, operation), true)
+                        .send_simple_request(&link, object_request(bucket, key, operation), true)
                         .await?
                         .0
                     {
@@ -42,7 +42,7 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, attempt).await
+        self.with_retries(&mut attempts, attempt_once).await
     }
 
     /// Stores `body` as part `number` (1 to 10,000) of an upload.
@@ -55,9 +55,9 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Safe);
+        let mut attempts = RetryState::new(self, RetrySafety::Safe);
         let put_call = PutCall {
-            target: PutTarget::Part(upload_id, number),
+            target: PutDestination::Part(upload_id, number),
             bucket,
             key,
             options,
@@ -65,7 +65,7 @@ impl Client {
         Ok(self.put(&mut attempts, put_call, body).await?.0)
     }
 
-    /// Completes an upload from `parts`, which must be in ascending order.
+    /// Completes an upload from `parts`, which must be in ascending order of part number.
     pub async fn complete_upload(
         &self,
         bucket: &str,
@@ -80,7 +80,7 @@ impl Client {
             .0)
     }
 
-    /// Like `complete_upload`, but `bucket` may carry a version selector.
+    /// Like `complete_upload`, but `bucket` may have a version selector appended.
     pub(super) async fn complete_resource(
         &self,
         bucket: &str,
@@ -89,8 +89,8 @@ impl Client {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let attempt = |route| async move {
+        let mut attempts = RetryState::new(self, RetrySafety::Safe);
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => {
                     http.complete_upload(bucket, key, upload_id, parts, options)
@@ -109,10 +109,10 @@ impl Client {
                     };
                     let mut call = link.register_call(RequestGrants::default()).await?;
                     call.send(object_request(bucket, key, operation)).await?;
-                    for parts in batches {
+                    for batch in batches {
                         let message = ToGateway::MoreParts {
                             id: call.id,
-                            parts: parts.to_vec(),
+                            parts: batch.to_vec(),
                         };
                         call.send_followup(&message)
                             .await
@@ -150,7 +150,7 @@ impl Client {
                 }
             }
         };
-        self.with_retries(&mut attempts, attempt).await
+        self.with_retries(&mut attempts, attempt_once).await
     }
 
     /// Aborts an upload and deletes its parts.
@@ -160,7 +160,7 @@ impl Client {
         key: &str,
         upload_id: &str,
     ) -> Result<(), Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Safe);
+        let mut attempts = RetryState::new(self, RetrySafety::Safe);
         loop {
             let abort_result = match self.route().await {
                 Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload_id).await,
@@ -168,7 +168,7 @@ impl Client {
                     let operation = Operation::AbortUpload {
                         upload: upload_id.to_owned(),
                     };
-                    self.simple_request(&link, object_request(bucket, key, operation), true)
+                    self.send_simple_request(&link, object_request(bucket, key, operation), true)
                         .await
                         .map(drop)
                 }
@@ -178,7 +178,9 @@ impl Client {
                 return Ok(());
             };
             match attempts.wait_for_retry(failure).await {
-                Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchUpload") => {
+                Err(Error::OutcomeUnknown)
+                    if attempts.unknown_outcome_then_rejected_with("NoSuchUpload") =>
+                {
                     return Ok(());
                 }
                 result => result?,

@@ -8,13 +8,14 @@ use super::config::{CompleteOptions, GetOptions, ListOptions, PutOptions};
 use super::error::Error;
 use super::link::Event;
 use super::results::{Completed, Deleted, Got, Head, ListedVersions, Stored};
-use super::retry::{Attempts, RetrySafety};
+use super::retry::{RetrySafety, RetryState};
 use super::{Buffer, Client, Route};
 use tenfour_rdma::Frozen;
 use tenfour_types::BucketName;
 use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
-/// Whether an old gateway mistook the version selector for part of the bucket name.
+/// Returns whether `error` means that the gateway is too old to support versions. Such a gateway
+/// treats the version selector as part of the bucket name, and rejects that name as invalid.
 pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
     let (bucket, selector) = VersionSelector::split(resource);
     selector != VersionSelector::None
@@ -137,17 +138,17 @@ impl Client {
         }
     }
 
-    /// Lists versions and delete markers. The result is held in memory, so limit it with `most`.
-    /// Over HTTP, a page has at most 1,000 entries.
+    /// Lists versions and delete markers. The result is held in memory, so limit it with
+    /// `options.most`. Over HTTP, a page has at most 1,000 entries.
     pub async fn list_versions(
         &self,
         bucket: &str,
         options: &ListOptions,
     ) -> Result<ListedVersions, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
+        let mut attempts = RetryState::new(self, RetrySafety::ReadOnly);
         let resource = VersionSelector::ReportVersions.append_to(bucket);
         let resource = &*resource;
-        let attempt = |route| async move {
+        let attempt_once = |route| async move {
             match route {
                 Route::Http(http) => {
                     let (entries, next_token) = http.list_versions(bucket, options).await?;
@@ -158,16 +159,16 @@ impl Client {
                 }
                 Route::Rdma(link) => {
                     let mut entries = Vec::new();
-                    let on_entries = &mut |event| match event {
+                    let on_event = &mut |event| match event {
                         Event::Versions(batch) => {
-                            let count = batch.len();
+                            let entry_count = batch.len();
                             entries.extend(batch);
-                            Some(count)
+                            Some(entry_count)
                         }
                         _ => None,
                     };
                     let next_token = self
-                        .stream_over_rdma(&link, resource, options, on_entries)
+                        .stream_over_rdma(&link, resource, options, on_event)
                         .await?
                         .0;
                     Ok(ListedVersions {
@@ -177,7 +178,7 @@ impl Client {
                 }
             }
         };
-        let result = self.with_retries(&mut attempts, attempt).await;
+        let result = self.with_retries(&mut attempts, attempt_once).await;
         result.map_err(|error| translate_unsupported_error(resource, error))
     }
 }
@@ -187,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_gateway_is_distinguished_from_invalid_name() {
+    fn rejection_by_old_gateway_is_not_mistaken_for_invalid_name() {
         let rejection = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Error::Refused(Refusal {

@@ -1,9 +1,9 @@
-//! A connection that serves many requests. For each request, the gateway reads or writes the client
-//! memory that the request's token describes.
+//! The `s3rdma-rc` protocol, in which one RDMA connection serves many requests. For each request,
+//! the gateway reads or writes the client memory that the request's token describes.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
-    pair_address, pair_token, unquoted_header,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
+    queue_pair_address, queue_pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -16,28 +16,29 @@ use tenfour_types::rdma_token::{Psn, RcToken, SessionId};
 /// A queue pair connected to the gateway.
 pub struct TokenConnection<'a> {
     client: &'a TokenClient,
-    pair: ForeignPair,
+    queue_pair: ForeignPair,
     session: SessionId,
 }
 
 impl TokenClient {
-    /// Connects a queue pair.
+    /// Creates a queue pair and connects it to the gateway.
     pub async fn connect(&self) -> Result<TokenConnection<'_>, TokenCallError> {
-        let pair = self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?;
-        let local_address = pair.local_address();
+        let queue_pair = self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?;
+        let local_address = queue_pair.local_address();
         let request = Connect {
-            queue_pair: pair_token(&local_address),
+            queue_pair: queue_pair_token(&local_address),
             psn: Psn::new(local_address.psn),
         };
-        let response = self
-            .control_request(CONNECT_PATH, &request.to_headers())
+        let response_headers = self
+            .send_control_request(CONNECT_PATH, &request.to_headers())
             .await?;
-        let gateway_end = Connected::from_headers(&ResponseHeaders(&response))?;
-        pair.connect(pair_address(&gateway_end.queue_pair, gateway_end.psn))
+        let gateway_end = Connected::from_headers(&ResponseHeaders(&response_headers))?;
+        queue_pair
+            .connect(queue_pair_address(&gateway_end.queue_pair, gateway_end.psn))
             .await?;
         Ok(TokenConnection {
             client: self,
-            pair,
+            queue_pair,
             session: gateway_end.session,
         })
     }
@@ -46,7 +47,7 @@ impl TokenClient {
 impl TokenConnection<'_> {
     /// Returns the underlying queue pair.
     pub fn pair(&self) -> &ForeignPair {
-        &self.pair
+        &self.queue_pair
     }
 
     /// Builds the token that describes memory exposed to the gateway over this connection.
@@ -92,7 +93,7 @@ impl TokenConnection<'_> {
         body: &Frozen,
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
-        let grant = self.pair.expose_for_read(body.clone())?;
+        let grant = self.queue_pair.expose_for_read(body.clone())?;
         let requested_bytes = body.len() as u64;
         let mut request_headers: Vec<(&str, String)> = headers
             .iter()
@@ -108,8 +109,8 @@ impl TokenConnection<'_> {
             .send_request(Method::PUT, path, query, &request_headers)
             .await;
         grant.revoke();
-        let headers = check_rdma_reply(response?)?;
-        let transferred_bytes = bytes_transferred(&headers)?;
+        let headers = check_rdma_reply_header(response?)?;
+        let transferred_bytes = parse_bytes_transferred(&headers)?;
         if transferred_bytes != requested_bytes {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
@@ -122,8 +123,8 @@ impl TokenConnection<'_> {
         })
     }
 
-    /// Reads an object, or a range of it, into a buffer. On error the buffer is returned too,
-    /// unless the device failed to release it.
+    /// Reads an object, or a range of it, into a buffer. The buffer is also returned on error,
+    /// unless the RDMA device failed to release it.
     pub async fn get_object(
         &self,
         bucket: &str,
@@ -136,7 +137,7 @@ impl TokenConnection<'_> {
             Ok(path) => path,
             Err(error) => return Err((Some(destination), error.into())),
         };
-        let grant = match self.pair.expose_for_write(destination) {
+        let grant = match self.queue_pair.expose_for_write(destination) {
             Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
         };
@@ -154,12 +155,12 @@ impl TokenConnection<'_> {
             .client
             .send_request(Method::GET, path, Vec::new(), &request_headers)
             .await;
-        // The data is stable only after the gateway's access has been revoked, which makes later
-        // writes fail.
+        // Revoke the gateway's access before using the data. Any later write by the gateway then
+        // fails, so the data can no longer change.
         let buffer = grant.revoke();
         let result = response
-            .and_then(check_rdma_reply)
-            .and_then(|headers| Ok((bytes_transferred(&headers)?, headers)));
+            .and_then(check_rdma_reply_header)
+            .and_then(|headers| Ok((parse_bytes_transferred(&headers)?, headers)));
         match (result, buffer) {
             (Ok((transferred_bytes, headers)), Some(buffer)) if transferred_bytes <= capacity => {
                 let bytes = usize::try_from(transferred_bytes).unwrap_or(usize::MAX);
@@ -184,14 +185,14 @@ impl TokenConnection<'_> {
     pub async fn disconnect(self) -> Result<(), TokenCallError> {
         let request_headers = vec![(SESSION, self.session.to_string())];
         self.client
-            .control_request(DISCONNECT_PATH, &request_headers)
+            .send_control_request(DISCONNECT_PATH, &request_headers)
             .await
             .map(drop)
     }
 }
 
 /// Fails unless the response confirms that the body was transferred by RDMA.
-fn check_rdma_reply(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
+fn check_rdma_reply_header(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
     match headers.get(REPLY).and_then(|reply| reply.to_str().ok()) {
         Some("200" | "206") => Ok(headers),
         Some("501") => {

@@ -1,13 +1,14 @@
-//! Individually negotiated transfers (`hipobj-rc-v2`): prepare, connect, then transfer the data
-//! during the ready request.
+//! The `hipobj-rc-v2` protocol, which negotiates each transfer. The client sends a `prepare`
+//! request, connects a queue pair, and sends a `ready` request. The data moves while `ready` is
+//! outstanding.
 //!
-//! A PUT writes into memory that the gateway has exposed, and signals completion with the WRITE's
-//! immediate data. For a GET, the gateway writes into memory that the client has exposed, with
-//! immediate data on the last WRITE.
+//! For a PUT, the client writes into memory that the gateway has exposed, and signals completion
+//! with the WRITE's immediate data. For a GET, the gateway writes into memory that the client has
+//! exposed, with immediate data on the last WRITE.
 
 use super::{
-    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, bytes_transferred,
-    pair_address, pair_token, unquoted_header,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, parse_bytes_transferred,
+    queue_pair_address, queue_pair_token, unquoted_header,
 };
 use crate::signed::object_path;
 use http::HeaderMap;
@@ -19,11 +20,11 @@ use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::headers::{ETAG, PREPARE_PATH, READY_PATH};
 use tokio::time::{sleep, timeout};
 
-/// Time for the gateway to connect its queue pair after the ready request. Packets that arrive
-/// earlier are lost and retransmitted.
+/// How long the client waits after sending `ready` before it writes, so that the gateway can
+/// connect its queue pair. Packets that arrive earlier would be lost and have to be retransmitted.
 const CONNECT_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Maximum wait for the device's completion after the gateway reports that it has written
-/// everything.
+/// How long to wait for the local completion of the last WRITE, after the gateway reports that it
+/// has written everything.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TokenClient {
@@ -34,17 +35,21 @@ impl TokenClient {
         part: Option<(&str, u32)>,
         body: &Frozen,
     ) -> Result<TokenStored, TokenCallError> {
-        let mut target = object_path(bucket, key)?;
+        let mut request_target = object_path(bucket, key)?;
         if let Some((upload_id, number)) = part {
-            target.push_str(&format!("?partNumber={number}&uploadId={upload_id}"));
+            request_target.push_str(&format!("?partNumber={number}&uploadId={upload_id}"));
         }
-        let (pair, cookie) = (
+        let (queue_pair, cookie) = (
             self.domain.create_queue_pair(PeerAccess::ReadWrite, None)?,
             rand::random(),
         );
         let requested_bytes = body.len() as u64;
         let gateway_end = self
-            .prepare(&pair, (Op::Put, target, requested_bytes, 0), cookie)
+            .prepare(
+                &queue_pair,
+                (Op::Put, request_target, requested_bytes, 0),
+                cookie,
+            )
             .await?;
         let destination = RemoteAddress {
             address: gateway_end.queue_pair.address,
@@ -53,25 +58,25 @@ impl TokenClient {
         let ready_request = Ready {
             session: gateway_end.session,
             cookie,
-            queue_pair: Some(pair.local_address().number),
+            queue_pair: Some(queue_pair.local_address().number),
             address: 0,
             key: 0,
         };
         let write_future = async {
             sleep(CONNECT_GRACE_PERIOD.scaled()).await;
-            let mut posted_write = pair
+            let mut posted_write = queue_pair
                 .post_write(body.clone(), destination, Some(cookie))
                 .await?;
             posted_write.wait().await
         };
         let ready_headers = ready_request.to_headers();
         let (response, write_result) = tokio::join!(
-            self.control_request(READY_PATH, &ready_headers),
+            self.send_control_request(READY_PATH, &ready_headers),
             write_future
         );
         let headers = response?;
         write_result?;
-        let transferred_bytes = bytes_transferred(&headers)?;
+        let transferred_bytes = parse_bytes_transferred(&headers)?;
         if transferred_bytes != requested_bytes {
             return Err(TokenCallError::Length {
                 moved: transferred_bytes,
@@ -92,23 +97,23 @@ impl TokenClient {
         offset: u64,
     ) -> Result<TokenRead, (Option<Buffer>, TokenCallError)> {
         let requested_bytes = destination.len() as u64;
-        let target = match object_path(bucket, key) {
+        let request_target = match object_path(bucket, key) {
             Ok(target) => target,
             Err(error) => return Err((Some(destination), error.into())),
         };
-        let pair = match self.domain.create_queue_pair(PeerAccess::ReadWrite, None) {
-            Ok(pair) => pair,
+        let queue_pair = match self.domain.create_queue_pair(PeerAccess::ReadWrite, None) {
+            Ok(queue_pair) => queue_pair,
             Err(error) => return Err((Some(destination), error.into())),
         };
-        let grant = match pair.expose_for_write(destination) {
+        let grant = match queue_pair.expose_for_write(destination) {
             Ok(grant) => grant,
             Err(error) => return Err((None, error.into())),
         };
         let result = self
             .receive(
-                &pair,
+                &queue_pair,
                 grant.remote_address(),
-                (target, requested_bytes, offset),
+                (request_target, requested_bytes, offset),
             )
             .await;
         // The data is stable only once the gateway's access has been revoked.
@@ -132,28 +137,32 @@ impl TokenClient {
 
     async fn receive(
         &self,
-        pair: &ForeignPair,
-        remote: RemoteAddress,
-        (target, requested_bytes, offset): (String, u64, u64),
+        queue_pair: &ForeignPair,
+        buffer_address: RemoteAddress,
+        (request_target, requested_bytes, offset): (String, u64, u64),
     ) -> Result<HeaderMap, TokenCallError> {
         let cookie = rand::random();
-        pair.post_receive()?;
+        queue_pair.post_receive()?;
         let gateway_end = self
-            .prepare(pair, (Op::Get, target, requested_bytes, offset), cookie)
+            .prepare(
+                queue_pair,
+                (Op::Get, request_target, requested_bytes, offset),
+                cookie,
+            )
             .await?;
-        let RemoteAddress { address, key } = remote;
+        let RemoteAddress { address, key } = buffer_address;
         let ready_request = Ready {
             session: gateway_end.session,
             cookie,
-            queue_pair: Some(pair.local_address().number),
+            queue_pair: Some(queue_pair.local_address().number),
             address,
             key,
         };
         let headers = self
-            .control_request(READY_PATH, &ready_request.to_headers())
+            .send_control_request(READY_PATH, &ready_request.to_headers())
             .await?;
-        let transferred_bytes = bytes_transferred(&headers)?;
-        let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), pair.next_arrival()).await;
+        let transferred_bytes = parse_bytes_transferred(&headers)?;
+        let wait_result = timeout(COMPLETION_TIMEOUT.scaled(), queue_pair.next_arrival()).await;
         let completion = wait_result.map_err(|_| tenfour_rdma::OperationError::RetryExceeded)??;
         if transferred_bytes != requested_bytes || completion.value != cookie {
             return Err(TokenCallError::Length {
@@ -164,29 +173,34 @@ impl TokenClient {
         Ok(headers)
     }
 
-    /// Announces a transfer to the gateway, and connects the local queue pair.
+    /// Sends the `prepare` request, which announces a transfer, and connects the local queue pair
+    /// to the gateway's.
     async fn prepare(
         &self,
-        pair: &ForeignPair,
-        (op, target, bytes, offset): (Op, String, u64, u64),
+        queue_pair: &ForeignPair,
+        (op, target, transfer_bytes, offset): (Op, String, u64, u64),
         cookie: u32,
     ) -> Result<Connected, TokenCallError> {
-        let local_address = pair.local_address();
-        let (token, psn) = (pair_token(&local_address), Psn::new(local_address.psn));
+        let local_address = queue_pair.local_address();
+        let (token, psn) = (
+            queue_pair_token(&local_address),
+            Psn::new(local_address.psn),
+        );
         let prepare_request = Prepare {
             queue_pair: token,
             psn,
             cookie,
             op,
             target,
-            bytes,
+            bytes: transfer_bytes,
             offset,
         };
-        let response = self
-            .control_request(PREPARE_PATH, &prepare_request.to_headers())
+        let response_headers = self
+            .send_control_request(PREPARE_PATH, &prepare_request.to_headers())
             .await?;
-        let gateway_end = Connected::from_headers(&ResponseHeaders(&response))?;
-        pair.connect(pair_address(&gateway_end.queue_pair, gateway_end.psn))
+        let gateway_end = Connected::from_headers(&ResponseHeaders(&response_headers))?;
+        queue_pair
+            .connect(queue_pair_address(&gateway_end.queue_pair, gateway_end.psn))
             .await?;
         Ok(gateway_end)
     }

@@ -1,5 +1,6 @@
-//! A client for S3 over RDMA with tokens in HTTP headers. Requests are sent over HTTP, and the
-//! gateway reads or writes bodies in the client's registered memory over a reliable connection.
+//! A client for S3 over RDMA with tokens (descriptors of client memory) in HTTP headers. Requests
+//! are sent over HTTP. Bodies move between the gateway and the client's registered memory over an
+//! RDMA reliable connection.
 //!
 //! There are two protocols: a [`TokenConnection`] for many requests (`/.s3rdma-rc/connect`), and
 //! individually negotiated transfers (`hipobj-rc-v2`, [`TokenClient::put_agreed`],
@@ -67,8 +68,9 @@ impl TokenClientConfig {
 
 impl std::fmt::Debug for TokenClientConfig {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut out = f.debug_struct("TokenClientConfig");
-        out.field("endpoint", &self.endpoint)
+        let mut debug_struct = f.debug_struct("TokenClientConfig");
+        debug_struct
+            .field("endpoint", &self.endpoint)
             .field("access_key", &self.access_key)
             .finish_non_exhaustive()
     }
@@ -93,10 +95,10 @@ pub enum TokenCallError {
     #[error("the gateway declined the RDMA transfer: {0}")]
     Declined(String),
     /// The gateway's response was malformed.
-    #[error("malformed response: {0}")]
+    #[error("malformed response from the gateway: {0}")]
     Malformed(String),
     /// The RDMA transfer failed.
-    #[error("the transfer failed: {0}")]
+    #[error("the RDMA transfer failed: {0}")]
     Transfer(#[from] OperationError),
     /// The number of bytes transferred differs from the number requested.
     #[error("transferred {moved} bytes, expected {wanted}")]
@@ -201,7 +203,7 @@ impl TokenClient {
         Ok(self.domain.pool().lease(bytes).await?)
     }
 
-    /// Returns the amount of free registered memory.
+    /// Returns the number of free bytes in the registered pool.
     pub fn free_bytes(&self) -> usize {
         self.domain.pool().free_bytes()
     }
@@ -236,7 +238,7 @@ impl TokenClient {
         }
     }
 
-    async fn control_request(
+    async fn send_control_request(
         &self,
         path: &str,
         extra_headers: &HeaderList,
@@ -254,7 +256,7 @@ impl HeaderLookup for ResponseHeaders<'_> {
     }
 }
 
-fn pair_token(local_address: &QueuePairAddress) -> QueuePairToken {
+fn queue_pair_token(local_address: &QueuePairAddress) -> QueuePairToken {
     QueuePairToken::new(
         local_address.number,
         local_address.gid,
@@ -263,7 +265,7 @@ fn pair_token(local_address: &QueuePairAddress) -> QueuePairToken {
     )
 }
 
-fn pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
+fn queue_pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
     QueuePairAddress {
         number: token.number,
         gid: token.gid,
@@ -274,12 +276,12 @@ fn pair_address(token: &QueuePairToken, psn: Psn) -> QueuePairAddress {
 }
 
 /// Returns the number of bytes transferred, as reported by the gateway.
-fn bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
-    let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
+fn parse_bytes_transferred(headers: &HeaderMap) -> Result<u64, TokenCallError> {
+    let header_name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
     let byte_count = ResponseHeaders(headers)
-        .header(name)
+        .header(header_name)
         .and_then(|text| text.parse().ok());
-    byte_count.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
+    byte_count.ok_or_else(|| TokenCallError::Malformed(format!("missing header {header_name}")))
 }
 
 fn unquoted_header(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {

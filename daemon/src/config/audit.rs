@@ -24,20 +24,21 @@ pub struct AuditSection {
     /// The syslog server: `/dev/log`, `udp://HOST:PORT` or `tcp://HOST:PORT`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syslog: Option<String>,
-    /// URL to post log lines to.
+    /// URL of the webhook to which log lines are posted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub webhook: Option<String>,
     /// File with the token to send to the webhook.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
-    /// `drop` or `refuse`: what happens to requests while the log cannot be written.
+    /// What the gateway does while the log cannot be written. With `drop`, it serves requests and
+    /// discards their log entries. With `refuse`, it rejects the requests.
     #[serde(default = "defaults::audit_on_failure")]
     pub on_failure: String,
 }
 
 impl AuditSection {
     /// Returns a section that logs to `file`, with default settings.
-    pub fn to_file(file: PathBuf) -> Self {
+    pub fn for_file(file: PathBuf) -> Self {
         Self {
             file: Some(file),
             rotate_size: defaults::audit_rotate_size(),
@@ -60,14 +61,16 @@ impl AuditSection {
                     max_rotated_files: self.keep,
                 })
             }
-            (None, Some(address), None) => {
-                AuditTarget::Syslog(address.parse().context("audit.syslog")?)
-            }
+            (None, Some(address), None) => AuditTarget::Syslog(
+                address
+                    .parse()
+                    .context("audit.syslog is not a valid syslog address")?,
+            ),
             (None, None, Some(url)) => {
-                let read_token = |file: &PathBuf| {
-                    let text = std::fs::read_to_string(file);
+                let read_token = |path: &PathBuf| {
+                    let text = std::fs::read_to_string(path);
                     text.with_context(|| {
-                        format!("audit: failed to read the token file {}", file.display())
+                        format!("audit: failed to read the token file {}", path.display())
                     })
                 };
                 let token = self.token_file.as_ref().map(read_token).transpose()?;
@@ -77,7 +80,7 @@ impl AuditSection {
                         url: url.clone(),
                         token,
                     },
-                    on_failure: self.on_failure()?,
+                    on_failure: self.parse_on_failure()?,
                 });
             }
             _ => bail!("audit: set exactly one of `file`, `syslog` and `webhook`"),
@@ -87,11 +90,11 @@ impl AuditSection {
         }
         Ok(AuditConfig {
             target,
-            on_failure: self.on_failure()?,
+            on_failure: self.parse_on_failure()?,
         })
     }
 
-    fn on_failure(&self) -> Result<OnFailure> {
+    fn parse_on_failure(&self) -> Result<OnFailure> {
         match self.on_failure.as_str() {
             "drop" => Ok(OnFailure::Drop),
             "refuse" => Ok(OnFailure::Reject),

@@ -13,7 +13,7 @@ pub(crate) fn staging() -> ByteSize {
 pub(crate) fn token_memory() -> ByteSize {
     ByteSize::mib(64)
 }
-/// Segment size of a node's disks.
+/// Default segment size of a node's disks.
 pub fn segment() -> ByteSize {
     ByteSize(tenfour_node::config::SEGMENT_BYTES_DEFAULT.into())
 }
@@ -27,7 +27,7 @@ pub(crate) fn compact_bandwidth() -> ByteSize {
     ByteSize(tenfour_node::config::COMPACTION_BYTES_PER_SECOND_DEFAULT)
 }
 pub(crate) fn collect_rate() -> u64 {
-    tenfour_node::config::COLLECT_COPIES_PER_SECOND_DEFAULT
+    tenfour_node::config::GC_COPIES_PER_SECOND_DEFAULT
 }
 pub(crate) fn scrub_cycle() -> u64 {
     SCRUB_CYCLE_DEFAULT.as_secs() / 3600
@@ -53,7 +53,7 @@ pub(crate) fn backup_every() -> Period {
 pub(crate) fn backups_kept() -> Period {
     Period(Duration::from_hours(24))
 }
-/// Length of a day in lifecycle rules.
+/// Default length of a day in lifecycle rules.
 pub fn lifecycle_day() -> Period {
     Period(Duration::from_hours(24))
 }
@@ -67,7 +67,7 @@ pub(crate) fn down_after() -> u64 {
     tenfour_types::limits::NODE_DOWN_AFTER_MS
 }
 pub(crate) fn connections() -> usize {
-    tenfour_s3::CONNECTIONS_DEFAULT
+    tenfour_s3::DEFAULT_MAX_CONNECTIONS
 }
 pub(crate) fn region() -> String {
     "us-east-1".to_owned()
@@ -81,7 +81,7 @@ pub(crate) fn pool() -> ByteSize {
 pub(crate) fn rdma_memory() -> ByteSize {
     ByteSize(tenfour_api_rdma::CLIENT_MEMORY_BYTES_DEFAULT as u64)
 }
-/// Size of a gateway's cache.
+/// Default size of a gateway's read cache.
 pub fn cache() -> ByteSize {
     ByteSize(tenfour_gateway::CACHE_BYTES_DEFAULT as u64)
 }

@@ -27,7 +27,7 @@ pub struct EventsSection {
     pub nats: Option<String>,
     /// The NATS subject.
     pub subject: Option<String>,
-    /// Require a JetStream acknowledgement for each event.
+    /// Whether each event must be acknowledged by NATS JetStream.
     #[serde(default)]
     pub jetstream: bool,
     /// Kafka bootstrap brokers, as `HOST:PORT`.
@@ -49,10 +49,10 @@ impl EventsSection {
                 jetstream: false,
                 ..
             } if self.kafka.is_empty() => {
-                let read_token = |file: &PathBuf| {
-                    let text = std::fs::read_to_string(file);
+                let read_token = |path: &PathBuf| {
+                    let text = std::fs::read_to_string(path);
                     text.with_context(|| {
-                        format!("events: failed to read the token file {}", file.display())
+                        format!("events: failed to read the token file {}", path.display())
                     })
                 };
                 let token = self.token_file.as_ref().map(read_token).transpose()?;
@@ -99,8 +99,8 @@ mod tests {
     use super::*;
 
     fn parse_target(text: &str) -> Result<EventTarget> {
-        let file: EventsFile = toml::from_str(&format!("[[events]]\nname = \"a\"\n{text}"))?;
-        Ok(file
+        let events_file: EventsFile = toml::from_str(&format!("[[events]]\nname = \"a\"\n{text}"))?;
+        Ok(events_file
             .events
             .into_iter()
             .next()

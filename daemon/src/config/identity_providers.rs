@@ -11,10 +11,11 @@ use tenfour_admin::IdentityProviderConfig;
 pub struct IdentityProviderSection {
     /// The issuer's URL, as registered with IAM.
     pub url: String,
-    /// PEM certificates that replace the system's roots for this provider.
+    /// PEM file with the CA certificates to trust for this provider, instead of the system's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_file: Option<PathBuf>,
-    /// A file with a bearer token for the discovery document and the signing keys.
+    /// File with a bearer token to send when fetching the provider's discovery document and signing
+    /// keys.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
     /// URL from which to fetch the signing keys, bypassing discovery.
@@ -22,7 +23,8 @@ pub struct IdentityProviderSection {
     pub jwks_url: Option<String>,
 }
 
-/// Validates the sections and the files that they name.
+/// Builds the identity provider configurations, validating the sections and the files that they
+/// name.
 pub fn identity_provider_configs(
     sections: &[IdentityProviderSection],
 ) -> Result<Vec<IdentityProviderConfig>> {

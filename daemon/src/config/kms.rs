@@ -1,4 +1,5 @@
-//! The `[[kms]]` sections of a gateway's configuration file, which define key services.
+//! The `[[kms]]` sections of a gateway's configuration file, which define external key management
+//! services.
 
 use super::defaults;
 use anyhow::{Result, bail};
@@ -130,9 +131,10 @@ impl KmsSection {
     }
 }
 
-/// Reads and validates a file of key services. Paths are made absolute for the gateway processes.
-pub fn read_services(file: &Path) -> Result<Vec<KmsSection>> {
-    let mut sections = super::read::<KmsFile>(file)?.kms;
+/// Reads and validates a file of `[[kms]]` sections. Makes the paths in it absolute, so that
+/// gateway processes can use them from any working directory.
+pub fn read_kms_file(config_path: &Path) -> Result<Vec<KmsSection>> {
+    let mut sections = super::read::<KmsFile>(config_path)?.kms;
     for path in sections.iter_mut().flat_map(KmsSection::paths_mut) {
         *path = std::path::absolute(&*path)?;
     }
@@ -160,11 +162,14 @@ mod tests {
 
     #[test]
     fn service_must_be_one_kind_with_distinct_keys() {
-        let vault = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \
+        let vault_section = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \
              \"b\"]\n";
-        let aws = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \
+        let aws_section = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \
              \"c\"\nkeys = [\"*\"]\n";
-        let configs = parse_services(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
+        let configs = parse_services(&format!(
+            "{vault_section}default_key = \"a\"\n{aws_section}"
+        ))
+        .unwrap();
         assert_eq!(
             (configs[0].timeout.as_secs(), configs[0].cache_ttl.as_secs()),
             (5, 300)
@@ -172,33 +177,36 @@ mod tests {
         assert!(
             matches!(&configs[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit")
         );
-        for (invalid_text, reason) in [
+        for (invalid_text, expected_message) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
-            (format!("{vault}region = \"r\"\n"), "either `vault`"),
-            (format!("{aws}mount = \"m\"\n"), "either `vault`"),
-            (vault.replace("http:", "ftp:"), "invalid URL"),
-            (vault.replace("[\"a\", \"b\"]", "[]"), "list the `keys`"),
+            (format!("{vault_section}region = \"r\"\n"), "either `vault`"),
+            (format!("{aws_section}mount = \"m\"\n"), "either `vault`"),
+            (vault_section.replace("http:", "ftp:"), "invalid URL"),
             (
-                format!("{vault}{vault}"),
+                vault_section.replace("[\"a\", \"b\"]", "[]"),
+                "list the `keys`",
+            ),
+            (
+                format!("{vault_section}{vault_section}"),
                 "the key \"a\" is listed by two services",
             ),
             (
-                format!("{vault}default_key = \"c\"\n"),
+                format!("{vault_section}default_key = \"c\"\n"),
                 "not among the `keys`",
             ),
             (
-                format!("{vault}default_key = \"a\"\n{aws}default_key = \"d\"\n"),
+                format!("{vault_section}default_key = \"a\"\n{aws_section}default_key = \"d\"\n"),
                 "only one service",
             ),
-            (format!("{vault}mount = \"a b\"\n"), "`mount`"),
+            (format!("{vault_section}mount = \"a b\"\n"), "`mount`"),
             (
-                format!("{vault}ca_file = \"/nowhere/ca.pem\"\n"),
+                format!("{vault_section}ca_file = \"/nowhere/ca.pem\"\n"),
                 "/nowhere/ca.pem",
             ),
         ] {
             let error = parse_services(&invalid_text).unwrap_err().to_string();
             assert!(
-                error.starts_with("kms: ") && error.contains(reason),
+                error.starts_with("kms: ") && error.contains(expected_message),
                 "{invalid_text}: {error}"
             );
         }

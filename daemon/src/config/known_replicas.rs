@@ -1,9 +1,9 @@
 //! Caches the last known addresses of the metadata replicas in a file next to the configuration
 //! file.
 //!
-//! The configured addresses are only seeds. Replacement replicas have addresses that no
-//! configuration names, so a process that starts after all configured replicas have been replaced
-//! needs this cache to find them. All processes and commands on a host share it.
+//! The configured addresses are only seeds: a replacement replica may have an address that is in no
+//! configuration file. Once all configured replicas have been replaced, a starting process can find
+//! the new ones only through this cache. All processes and commands on a host share the cache.
 
 use super::ClusterSection;
 use crate::files::replace_private_text;
@@ -18,18 +18,22 @@ fn cache_path(config_path: &Path) -> PathBuf {
 }
 
 /// Formats the cache file: the cluster id, then one address per line.
-fn format_cache(cluster: &str, replicas: &[HostPort]) -> String {
-    let lines = [cluster.to_owned()]
+fn format_cache(cluster_id: &str, replicas: &[HostPort]) -> String {
+    let lines = [cluster_id.to_owned()]
         .into_iter()
         .chain(replicas.iter().map(ToString::to_string));
     lines.map(|line| line + "\n").collect()
 }
 
-/// Writes the cache if it has changed. Fails if the directory is read-only, as in a container; only
-/// the configured addresses are then used.
-pub fn save_replicas(config_path: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
-    let (path, text) = (cache_path(config_path), format_cache(cluster, replicas));
-    if std::fs::read_to_string(&path).is_ok_and(|existing| existing == text) {
+/// Writes the cache file if its contents have changed. Fails if the directory is read-only, as in a
+/// container; the next start can then use only the configured addresses.
+pub fn save_known_replicas(
+    config_path: &Path,
+    cluster_id: &str,
+    replicas: &[HostPort],
+) -> Result<()> {
+    let (path, text) = (cache_path(config_path), format_cache(cluster_id, replicas));
+    if std::fs::read_to_string(&path).is_ok_and(|existing_text| existing_text == text) {
         return Ok(());
     }
     replace_private_text(&path, &text)
@@ -37,10 +41,10 @@ pub fn save_replicas(config_path: &Path, cluster: &str, replicas: &[HostPort]) -
 
 /// Returns the addresses cached next to `config_path`, or none if the cache belongs to another
 /// cluster.
-pub fn known_replicas(config_path: &Path, cluster: &str) -> Vec<HostPort> {
+pub fn load_known_replicas(config_path: &Path, cluster_id: &str) -> Vec<HostPort> {
     let text = std::fs::read_to_string(cache_path(config_path)).unwrap_or_default();
     let mut lines = text.lines();
-    let is_same_cluster = lines.next() == Some(cluster);
+    let is_same_cluster = lines.next() == Some(cluster_id);
     lines
         .filter(|_| is_same_cluster)
         .filter_map(|line| line.parse().ok())
@@ -50,7 +54,7 @@ pub fn known_replicas(config_path: &Path, cluster: &str) -> Vec<HostPort> {
 impl ClusterSection {
     /// Prepends the addresses cached next to `config_path` to the configured addresses.
     pub fn add_known_replicas(&mut self, config_path: &Path) {
-        let mut replicas = known_replicas(config_path, &self.id);
+        let mut replicas = load_known_replicas(config_path, &self.id);
         let configured_replicas = self
             .metadata
             .iter()
@@ -69,13 +73,14 @@ mod tests {
     fn cached_replicas_precede_configured_ones() {
         let dir = tempfile::tempdir().unwrap();
         let config_path = dir.path().join("node.toml");
-        let section = |id: &str| -> ClusterSection {
-            let text =
-                format!("id = '{id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']");
+        let make_section = |cluster_id: &str| -> ClusterSection {
+            let text = format!(
+                "id = '{cluster_id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']"
+            );
             toml::from_str(&text).unwrap()
         };
-        let replicas_for = |id| {
-            let mut section = section(id);
+        let replicas_for = |cluster_id| {
+            let mut section = make_section(cluster_id);
             section.add_known_replicas(&config_path);
             section
                 .metadata
@@ -86,7 +91,7 @@ mod tests {
         assert_eq!(replicas_for("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
         let discovered_replicas =
             ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
-        save_replicas(&config_path, "5f", &discovered_replicas).unwrap();
+        save_known_replicas(&config_path, "5f", &discovered_replicas).unwrap();
         assert_eq!(
             replicas_for("5f"),
             ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]
@@ -96,7 +101,7 @@ mod tests {
             ["10.0.0.1:9101", "meta-2:9101"],
             "another cluster's cache must be ignored"
         );
-        save_replicas(&config_path, "5f", &discovered_replicas[..1]).unwrap();
+        save_known_replicas(&config_path, "5f", &discovered_replicas[..1]).unwrap();
         assert_eq!(replicas_for("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }

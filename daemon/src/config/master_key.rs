@@ -16,11 +16,10 @@ use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
 use zeroize::Zeroizing;
 
-/// The name of the credential, for `LoadCredential=` and `LoadCredentialEncrypted=`.
+/// Name of the systemd credential, as used in `LoadCredential=` and `LoadCredentialEncrypted=`.
 const CREDENTIAL_NAME: &str = "tenfour-master-key";
-const ENV_VAR: &str = "TENFOUR_MASTER_KEY";
-/// Maximum number of bytes read from a key file.
-const FILE_BYTES_MAX: u64 = 64 << 10;
+const MASTER_KEY_ENV_VAR: &str = "TENFOUR_MASTER_KEY";
+const KEY_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Loads the master keys from `file` if given, otherwise from the systemd credential or the
 /// environment variable. Returns an empty set if there is no source.
@@ -31,13 +30,16 @@ pub fn load_master_keys(file: Option<&Path>) -> Result<MasterKeys> {
     if let Some(path) = credential_path()? {
         return read_key_file(&path);
     }
-    match env::var_os(ENV_VAR).map(|text| Zeroizing::new(text.into_encoded_bytes())) {
-        Some(text) => MasterKeys::parse(&String::from_utf8_lossy(&text)).context(ENV_VAR),
+    match env::var_os(MASTER_KEY_ENV_VAR).map(|text| Zeroizing::new(text.into_encoded_bytes())) {
+        Some(text) => {
+            MasterKeys::parse(&String::from_utf8_lossy(&text)).context(MASTER_KEY_ENV_VAR)
+        }
         None => Ok(MasterKeys::default()),
     }
 }
 
-/// The key settings in a gateway's configuration file. They are empty for other roles.
+/// The encryption key settings in a gateway's configuration file. They are empty in the files of
+/// other roles.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct GatewayKeys {
@@ -49,18 +51,18 @@ impl ProcessFile for GatewayKeys {
     const ROLE: &'static str = "gateway";
 }
 
-/// Reads the key settings from any process's file, or from this host's gateway section in a shared
-/// file.
-pub fn read_gateway_keys(file: &Path) -> Result<GatewayKeys> {
-    match read_process_config(file, None) {
+/// Reads the encryption key settings from one process's configuration file, or from this host's
+/// gateway section in the `cluster.toml` that all hosts share.
+pub fn read_gateway_keys(config_path: &Path) -> Result<GatewayKeys> {
+    match read_process_config(config_path, None) {
         // This host has no gateway, but the environment may still supply master keys.
-        Err(_) if SharedConfig::is_shared(&read_table(file)?) => Ok(GatewayKeys::default()),
+        Err(_) if SharedConfig::is_shared(&read_table(config_path)?) => Ok(GatewayKeys::default()),
         result => result,
     }
 }
 
 impl GatewayKeys {
-    /// Loads the master keys that the gateway would have with this process's environment.
+    /// Loads the master keys as the gateway would, but using this process's environment.
     pub fn load_master_keys(&self) -> Result<MasterKeys> {
         load_master_keys(self.master_key_file.as_deref())
     }
@@ -75,9 +77,10 @@ impl GatewayKeys {
     }
 }
 
-/// Whether child processes inherit master keys through the environment or a systemd credential.
-pub fn master_keys_in_environment() -> Result<bool> {
-    Ok(env::var_os(ENV_VAR).is_some() || credential_path()?.is_some())
+/// Returns whether the environment variable or the systemd credential supplies master keys. Child
+/// processes inherit keys from both sources.
+pub fn has_master_keys_in_environment() -> Result<bool> {
+    Ok(env::var_os(MASTER_KEY_ENV_VAR).is_some() || credential_path()?.is_some())
 }
 
 fn credential_path() -> Result<Option<PathBuf>> {
@@ -93,21 +96,21 @@ fn credential_path() -> Result<Option<PathBuf>> {
 }
 
 fn read_key_file(path: &Path) -> Result<MasterKeys> {
-    let context = || format!("failed to read the master key {}", path.display());
-    let mut file = File::open(path).with_context(context)?;
-    if file.metadata().with_context(context)?.mode() & 0o007 != 0 {
+    let error_context = || format!("failed to read the master key file {}", path.display());
+    let mut file = File::open(path).with_context(error_context)?;
+    if file.metadata().with_context(error_context)?.mode() & 0o007 != 0 {
         tracing::warn!(
             file = %path.display(),
             "the master key file is world-readable: run chmod 600 on it"
         );
     }
     // Preallocate the full size, because reallocating would leave copies of the keys in memory.
-    let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX as usize));
+    let mut text = Zeroizing::new(String::with_capacity(KEY_FILE_BYTES_MAX as usize));
     file.by_ref()
-        .take(FILE_BYTES_MAX)
+        .take(KEY_FILE_BYTES_MAX)
         .read_to_string(&mut text)
-        .with_context(context)?;
-    MasterKeys::parse(&text).with_context(|| format!("invalid master key {}", path.display()))
+        .with_context(error_context)?;
+    MasterKeys::parse(&text).with_context(|| format!("invalid master key in {}", path.display()))
 }
 
 #[cfg(test)]

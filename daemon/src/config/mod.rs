@@ -1,4 +1,5 @@
-//! TOML configuration files: per-process files, and the plan of a single-machine cluster.
+//! TOML configuration files: the files of individual processes, and the plan (list of processes and
+//! settings) of a single-machine cluster.
 //!
 //! Every process option is documented in docs/operations/configuration.md. Unknown options are
 //! errors.
@@ -23,18 +24,19 @@ pub use audit::AuditSection;
 pub use events::{EventsFile, EventsSection};
 pub use hints::with_hints;
 pub use identity_providers::{IdentityProviderSection, identity_provider_configs};
-pub use kms::{KmsSection, read_services, service_configs};
-pub use known_replicas::{known_replicas, save_replicas};
+pub use kms::{KmsSection, read_kms_file, service_configs};
+pub use known_replicas::{load_known_replicas, save_known_replicas};
 pub use master_key::{
-    GatewayKeys, load_master_keys, master_keys_in_environment, read_gateway_keys,
+    GatewayKeys, has_master_keys_in_environment, load_master_keys, read_gateway_keys,
 };
 pub use memory::parse_cache_size;
 pub use plan::Plan;
 pub use process::{DiskSection, GatewayFile, LogOptions, MetaFile, NodeFile, parse_capacity};
 pub use proxies::ProxiesSection;
 pub use shared::{
-    Host, NoConfigFile, ProcessFile, RoleNotOnHost, SHARED_FILE, SharedConfig, default_config_path,
-    expand_ranges, hostname, read_cluster_section, read_process_config, read_table,
+    Host, NoConfigFileError, ProcessFile, RoleNotOnHostError, SHARED_FILE, SharedConfig,
+    default_config_path, expand_ranges, hostname, read_cluster_section, read_process_config,
+    read_table,
 };
 pub use sign_in::SignInSection;
 pub use traces::TracingSection;
@@ -63,8 +65,8 @@ pub struct ClusterSection {
     /// machines; it must be the same across the cluster.
     #[serde(default)]
     pub timeout_scale: TimeScale,
-    /// Highest cluster feature level that the process advertises, which pins the cluster to that
-    /// level during an upgrade. Defaults to the newest.
+    /// Highest feature level that the process advertises; defaults to the newest that it supports.
+    /// Set this option to keep the cluster at that level during an upgrade.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<Level>,
     /// `auto`, `always` or `never`: whether to encrypt TCP connections within the cluster.
@@ -86,8 +88,8 @@ pub struct ClusterSection {
     pub busy_poll_us: u16,
 }
 
-/// Used to omit options with default values when serializing, since older versions may not know
-/// them.
+/// Returns whether an option has its default value. Such options are omitted when writing a file,
+/// because older releases reject options that they do not know.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -95,15 +97,15 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 fn deserialize_service_level<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<u8>, D::Error> {
-    let level = u8::deserialize(deserializer)?;
-    let message = format!(
-        "invalid rdma_service_level = {level}: must be between 0 and {}",
+    let service_level = u8::deserialize(deserializer)?;
+    let error_message = format!(
+        "invalid rdma_service_level = {service_level}: must be between 0 and {}",
         SERVICE_LEVELS - 1
     );
-    if level < SERVICE_LEVELS {
-        Ok(Some(level))
+    if service_level < SERVICE_LEVELS {
+        Ok(Some(service_level))
     } else {
-        Err(D::Error::custom(message))
+        Err(D::Error::custom(error_message))
     }
 }
 
@@ -169,7 +171,7 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Reads a TOML file; errors name its path and line.
+/// Reads a TOML file. Errors include the file's path and the line number.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("failed to read {}", path.display()))?;

@@ -1,4 +1,5 @@
-//! `cluster.toml`: the plan of a single-machine cluster.
+//! The plan (`cluster.toml`) of a single-machine cluster: which processes it has, and their
+//! settings.
 
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -29,7 +30,7 @@ impl Plan {
     /// Returns the ids of the current nodes, in ascending order.
     pub fn node_ids(&self) -> Vec<u32> {
         (1..=self.nodes)
-            .filter(|number| !self.removed.contains(number))
+            .filter(|node_id| !self.removed.contains(node_id))
             .collect()
     }
 }

@@ -44,7 +44,8 @@ pub struct NodeFile {
     /// Limit on repair reads from other nodes, in bytes per second; 0 for unlimited.
     #[serde(default = "defaults::repair_bandwidth")]
     pub repair_bandwidth: ByteSize,
-    /// Limit on shard copies checked by garbage collection per second; 0 for unlimited.
+    /// Limit on the number of stored shards that garbage collection checks per second; 0 for
+    /// unlimited.
     #[serde(default = "defaults::collect_rate")]
     pub collect_rate: u64,
     /// Limit on compaction per disk, in bytes per second; 0 for unlimited.
@@ -92,9 +93,9 @@ pub struct DiskSection {
         deserialize_with = "deserialize_capacity"
     )]
     pub capacity: Option<ByteSize>,
-    /// Treat an empty directory as a lost disk, and immediately reinitialize it as a new disk with
-    /// an id assigned by the metadata service. Unsafe if the directory could be an unmounted mount
-    /// point.
+    /// Whether an empty directory means that the disk was lost. If set, the node immediately
+    /// reinitializes such a directory as a new disk, with an id assigned by the metadata service.
+    /// Unsafe if the directory could be an unmounted mount point.
     #[serde(default)]
     pub replace_lost: bool,
 }
@@ -159,17 +160,17 @@ pub struct MetaFile {
     /// (group 0).
     #[serde(default = "defaults::index_groups")]
     pub index_groups: u16,
-    /// Whether this replica may bootstrap the cluster. Set it on exactly one replica; bootstrapping
-    /// is rejected once a cluster exists.
+    /// Whether this replica may bootstrap the cluster. Set it on exactly one replica. Once a
+    /// cluster exists, bootstrapping is rejected.
     #[serde(default)]
     pub bootstrap: bool,
-    /// If the replica's store is lost or damaged, rejoin automatically under a new id.
+    /// Whether the replica rejoins automatically under a new id if its data is lost or damaged.
     #[serde(default)]
     pub replace_lost: bool,
-    /// Id of a permanently lost replica that this replica replaces as a voter on startup.
+    /// Id of a permanently lost replica. On startup, this replica takes its place as a Raft voter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u64>,
-    /// Milliseconds without a heartbeat after which a node is suspected; half of
+    /// Milliseconds without a heartbeat after which a node is marked suspect; half of
     /// `node_down_after_ms` by default.
     pub node_suspect_after_ms: Option<u64>,
     /// Milliseconds without a heartbeat after which a node is marked down.
@@ -183,8 +184,8 @@ pub struct MetaFile {
     /// 0 for never.
     #[serde(default = "defaults::gateway_out_after")]
     pub gateway_out_after_ms: u64,
-    /// Size of the log archive from which lagging replicas catch up, if disk space permits; 0
-    /// disables it.
+    /// Size of the archive of Raft log entries, from which lagging replicas catch up; 0 disables
+    /// it. The archive reaches this size only if disk space permits.
     #[serde(default = "defaults::log_archive")]
     pub log_archive: ByteSize,
     /// File with the root user's keys (`access_key`, `secret_key`), used at bootstrap.
@@ -213,8 +214,8 @@ pub struct GatewayFile {
     /// Listen address for the console; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<HostPort>,
-    /// How long after SIGTERM the gateway keeps serving while `/-/ready` reports not ready, so that
-    /// load balancers can take it out of rotation.
+    /// How long the gateway keeps serving after SIGTERM. During that time `/-/ready` reports not
+    /// ready, so that load balancers can take the gateway out of rotation.
     #[serde(default = "defaults::drain")]
     pub drain: Period,
     /// Listeners for S3 over RDMA: addresses with a port (9100 by convention), absolute socket
@@ -224,17 +225,19 @@ pub struct GatewayFile {
     /// Registered memory for RDMA clients, in addition to `pool`.
     #[serde(default = "defaults::rdma_memory")]
     pub rdma_memory: ByteSize,
-    /// The part of `rdma_memory` for HTTP requests whose bodies are transferred by RDMA
-    /// (`x-amz-rdma-token`); 0 disables such requests.
+    /// The part of `rdma_memory` that is set aside for HTTP requests whose bodies are transferred
+    /// by RDMA (`x-amz-rdma-token`); 0 disables such requests.
     #[serde(default = "defaults::token_memory")]
     pub rdma_token_memory: ByteSize,
-    /// Address of the RDMA device for token transfers. Defaults to the first device address in
-    /// `rdma_listen`, or else the first device.
+    /// Address of the RDMA device that transfers the bodies of HTTP requests with
+    /// `x-amz-rdma-token`. Defaults to the first device address in `rdma_listen`, or else the first
+    /// device.
     pub rdma_address: Option<String>,
     /// Dynamically Connected (DC) transport key for cuObject clients. Must match the clients'
     /// `rdma_dc_key`, and has the same default.
     pub rdma_dc_key: Option<u64>,
-    /// `auto`, `always` or `never`: whether to encrypt RDMA client connections that use `tcp`.
+    /// `auto`, `always` or `never`: whether to encrypt client connections to `rdma_listen` that use
+    /// the `tcp` transport.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rdma_encryption: WireEncryption,
     /// Let RDMA clients on other hosts protect data with a CRC in place of BLAKE3. That costs less
@@ -272,7 +275,8 @@ pub struct GatewayFile {
     /// Milliseconds after which the gateway stops sending requests to an unresponsive node.
     #[serde(default = "defaults::down_after")]
     pub node_down_after_ms: u64,
-    /// Unix socket that exposes the gateway's counters to the socket's owner; disabled by default.
+    /// Path of a Unix socket that serves the gateway's counters; disabled by default. Only the user
+    /// that owns the socket can read them.
     pub counters: Option<PathBuf>,
     /// Address of the unauthenticated Prometheus endpoint, `/metrics`; disabled by default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -307,7 +311,7 @@ pub struct GatewayFile {
     /// tests, or behind a TLS-terminating proxy.
     #[serde(default)]
     pub sse_c_without_tls: bool,
-    /// `off`, `presigned` or `on`: where Signature Version 2 is accepted.
+    /// `off`, `presigned` or `on`: which requests may use Signature Version 2.
     #[serde(default = "defaults::sigv2")]
     pub sigv2: String,
     /// TLS certificate and key. Without them, S3 is served over plain HTTP.
@@ -315,7 +319,7 @@ pub struct GatewayFile {
     /// Allow the host names of identity providers to resolve to loopback and link-local addresses.
     #[serde(default, skip_serializing_if = "is_default")]
     pub local_identity_providers: bool,
-    /// Connection settings of identity providers with a private CA or a token.
+    /// Connection settings of identity providers that use a private CA or require a bearer token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub identity_providers: Vec<IdentityProviderSection>,
     /// Identity providers for console sign-in; none by default.
@@ -329,7 +333,7 @@ pub struct GatewayFile {
     /// from `TENFOUR_MASTER_KEY`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub master_key_file: Option<PathBuf>,
-    /// Interval at which buffered server access logs are delivered.
+    /// Interval at which buffered S3 server access logs are written to their target buckets.
     #[serde(default = "defaults::bucket_logs_every")]
     pub bucket_logs_every: Period,
     /// Targets for bucket notifications.
@@ -383,13 +387,16 @@ mod tests {
     fn omitted_options_get_defaults() {
         let text = "listen = \"127.0.0.1:9000\"\n[cluster]\nid = \"00\"\nkey_file = \"k\"\nmetadata = \
              []\n";
-        let file: GatewayFile = toml::from_str(text).expect("valid");
+        let file: GatewayFile = toml::from_str(text).expect("the configuration should parse");
         assert_eq!(
             (file.pool, file.codec.as_str()),
             (ByteSize::mib(256), "auto")
         );
         assert_eq!(file.connections_max, 1024);
-        assert!(file.cluster.cluster_id().is_err(), "an id has 16 bytes");
+        assert!(
+            file.cluster.cluster_id().is_err(),
+            "a cluster id shorter than 16 bytes must be rejected"
+        );
         assert_eq!(
             (file.fabric.as_str(), file.cluster.timeout_scale),
             ("auto", TimeScale::default())
@@ -397,7 +404,7 @@ mod tests {
         let scaled_text = text.replace("[cluster]\n", "[cluster]\ntimeout_scale = 20.0\n");
         assert_eq!(
             toml::from_str::<GatewayFile>(&scaled_text)
-                .expect("valid")
+                .expect("the configuration should parse")
                 .cluster
                 .timeout_scale
                 .to_string(),
@@ -406,10 +413,11 @@ mod tests {
         let error = toml::from_str::<GatewayFile>(&scaled_text.replace("20.0", "0.0"))
             .expect_err("a timeout scale of 0 is invalid");
         assert!(error.to_string().contains("timeout scale 0"), "{error}");
-        let with_service_level =
-            |level: u8| format!("{text}rdma_traffic_class = 96\nrdma_service_level = {level}\n");
+        let with_service_level = |service_level: u8| {
+            format!("{text}rdma_traffic_class = 96\nrdma_service_level = {service_level}\n")
+        };
         let cluster = toml::from_str::<GatewayFile>(&with_service_level(3))
-            .expect("valid")
+            .expect("the configuration should parse")
             .cluster;
         assert_eq!(
             (cluster.rdma_traffic_class, cluster.rdma_service_level),
@@ -420,14 +428,17 @@ mod tests {
         assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);
         assert!(
-            !toml::to_string(&file).expect("text").contains("encryption"),
+            !toml::to_string(&file)
+                .expect("the configuration should serialize")
+                .contains("encryption"),
             "defaults must be omitted so that older versions can read the file"
         );
         let encrypted_text = text.replace(
             "[cluster]\n",
             "rdma_encryption = \"never\"\n[cluster]\nwire_encryption = \"always\"\n",
         );
-        let encrypted_file: GatewayFile = toml::from_str(&encrypted_text).expect("valid");
+        let encrypted_file: GatewayFile =
+            toml::from_str(&encrypted_text).expect("the configuration should parse");
         let encryption_modes = (
             encrypted_file.rdma_encryption,
             encrypted_file.cluster.wire_encryption,
@@ -440,7 +451,8 @@ mod tests {
             "log_format = \"json\"\nmetrics = \"127.0.0.1:9015\"\n{text}[tracing]\nendpoint = \
              \"http://c:4318\"\n"
         );
-        let traced_file: GatewayFile = toml::from_str(&traced_text).expect("valid");
+        let traced_file: GatewayFile =
+            toml::from_str(&traced_text).expect("the configuration should parse");
         assert_eq!(
             (traced_file.log_format(), traced_file.log_level()),
             (Some(LogFormat::Json), None)
@@ -454,7 +466,7 @@ mod tests {
         let no_backups_text = format!("metadata_backup_every = 0\n{text}");
         assert!(
             toml::from_str::<GatewayFile>(&no_backups_text)
-                .expect("valid")
+                .expect("the configuration should parse")
                 .metadata_backup_every
                 .0
                 .is_zero()

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
-use tenfour_s3::Proxies;
+use tenfour_s3::TrustedProxies;
 
 /// The load balancers in front of a gateway.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -11,14 +11,16 @@ pub struct ProxiesSection {
     /// Addresses of the proxies, or networks that contain only proxies. Their `X-Forwarded-For`
     /// headers are trusted.
     pub trusted: Vec<String>,
-    /// The proxies terminate TLS, so requests count as secure unless `X-Forwarded-Proto` is `http`.
+    /// Whether the proxies terminate TLS. If so, their requests count as secure unless
+    /// `X-Forwarded-Proto` is `http`.
     #[serde(default)]
     pub end_tls: bool,
 }
 
 impl ProxiesSection {
-    pub fn to_proxies(&self) -> Result<Proxies> {
-        Proxies::new(&self.trusted, self.end_tls).context("proxies.trusted")
+    pub fn to_proxies(&self) -> Result<TrustedProxies> {
+        TrustedProxies::new(&self.trusted, self.end_tls)
+            .context("invalid address or network in proxies.trusted")
     }
 }
 
@@ -32,7 +34,7 @@ mod tests {
             |text: &str| toml::from_str::<ProxiesSection>(text).unwrap().to_proxies();
         assert_eq!(
             parse_proxies("trusted = [\"10.0.0.2\"]").unwrap(),
-            Proxies::new(&["10.0.0.2"], false).unwrap()
+            TrustedProxies::new(&["10.0.0.2"], false).unwrap()
         );
         let error = format!(
             "{:#}",

@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use tenfour_admin::console::{OAuthClient, SignInConfig};
 use tenfour_outbound::events::Token;
 
-/// One provider. It must also be registered in IAM, and trusted by the role.
+/// One identity provider. The provider must also be registered in IAM, and trusted by the role in
+/// `role_arn`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SignInSection {
@@ -36,7 +37,7 @@ impl SignInSection {
         } = self;
         if name.is_empty() || !(url.starts_with("https://") || url.starts_with("http://")) {
             bail!(
-                "[[sign_in]] {name:?}: a name is required, and a url such as \
+                "[[sign_in]] {name:?}: `name` must not be empty, and `url` must be an HTTP(S) URL such as \
                  https://id.example/realms/people"
             );
         }
@@ -46,12 +47,12 @@ impl SignInSection {
                  arn:aws:iam::000000000000:role/console"
             );
         }
-        let read_secret = |file: &PathBuf| {
-            let text = std::fs::read_to_string(file);
+        let read_secret = |path: &PathBuf| {
+            let text = std::fs::read_to_string(path);
             text.with_context(|| {
                 format!(
                     "[[sign_in]] {name:?}: failed to read the secret file {}",
-                    file.display()
+                    path.display()
                 )
             })
         };
@@ -82,9 +83,9 @@ mod tests {
             client_secret_file: None,
             role_arn: role_arn.into(),
         };
-        let role = "arn:aws:iam::000000000000:role/console";
+        let role_arn = "arn:aws:iam::000000000000:role/console";
         assert_eq!(
-            section("https://id.example", role)
+            section("https://id.example", role_arn)
                 .config()
                 .unwrap()
                 .client
@@ -92,11 +93,11 @@ mod tests {
             "tenfour"
         );
         let error_text = |section: SignInSection| section.config().unwrap_err().to_string();
-        assert!(error_text(section("id.example", role)).contains("https://id.example"));
+        assert!(error_text(section("id.example", role_arn)).contains("https://id.example"));
         assert!(error_text(section("https://id.example", "console")).contains("is not a role ARN"));
         let missing_secret_section = SignInSection {
             client_secret_file: Some("/none/secret".into()),
-            ..section("https://id.example", role)
+            ..section("https://id.example", role_arn)
         };
         assert!(error_text(missing_secret_section).contains("/none/secret"));
     }

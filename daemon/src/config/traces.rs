@@ -21,12 +21,12 @@ fn default_sample_rate() -> f64 {
 
 impl TracingSection {
     /// Builds the tracing configuration for the named gateway.
-    pub fn config(&self, gateway: &str) -> TracingConfig {
+    pub fn config(&self, gateway_name: &str) -> TracingConfig {
         let Self { endpoint, sample } = self.clone();
         TracingConfig {
             endpoint,
             sample_rate: sample,
-            gateway_name: gateway.to_owned(),
+            gateway_name: gateway_name.to_owned(),
         }
     }
 }

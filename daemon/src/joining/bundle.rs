@@ -14,7 +14,8 @@ use tenfour_report::units::now_ms;
 use toml::{Table, Value};
 use zeroize::Zeroize;
 
-/// Options that apply to one replica only, and are left out of a generated shared file.
+/// Options that apply to one replica only. They are left out when a shared configuration file is
+/// generated.
 const PER_REPLICA_OPTIONS: [&str; 7] = [
     "id",
     "listen",
@@ -30,7 +31,8 @@ const PER_REPLICA_OPTIONS: [&str; 7] = [
 pub struct BundleRequest {
     /// The machine's host name.
     pub name: String,
-    /// The roles to run. If empty, the host's roles in the shared file, or else `node`.
+    /// The roles to run. If the list is empty, the machine gets the roles of its host in the shared
+    /// file, or only `node` if the file does not list that host.
     pub roles: Vec<String>,
 }
 
@@ -39,8 +41,8 @@ pub struct BundleRequest {
 pub struct JoinBundle {
     /// The text of `cluster.toml`.
     pub file: String,
-    /// The directory of `cluster.toml` on the replica's host, which is the prefix of paths in the
-    /// text.
+    /// The directory of `cluster.toml` on the replica's host. Paths in `file` that start with it
+    /// must be adjusted on the joining machine.
     pub folder: PathBuf,
     /// Contents of the cluster key file.
     pub cluster_key: String,
@@ -56,25 +58,31 @@ impl Drop for JoinBundle {
     }
 }
 
-/// Returns the join handler for a replica whose configuration `file` was read from `path`.
-pub fn join_handler(path: PathBuf, file: MetaFile) -> JoinHandler {
+/// Returns the handler for join requests. `meta_file` is the replica's configuration, which was
+/// read from `config_path`.
+pub fn join_handler(config_path: PathBuf, meta_file: MetaFile) -> JoinHandler {
     Arc::new(move |join_request| {
-        build_bundle(&path, &file, join_request).map_err(|error| format!("{error:#}").into())
+        build_bundle(&config_path, &meta_file, join_request)
+            .map_err(|error| format!("{error:#}").into())
     })
 }
 
-fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Result<Vec<u8>> {
+fn build_bundle(
+    config_path: &Path,
+    meta_file: &MetaFile,
+    join_request: &JoinRequest,
+) -> Result<Vec<u8>> {
     let mut request: BundleRequest = serde_json::from_slice(&join_request.body).context(
         "failed to parse the join request: the joining machine may run a different version",
     )?;
-    let table = config::read_table(path)?;
-    let shared_file = SharedConfig::is_shared(&table)
+    let table = config::read_table(config_path)?;
+    let shared_config = SharedConfig::is_shared(&table)
         .then(|| SharedConfig::from_table(table))
         .transpose();
-    let shared_file = shared_file.with_context(|| path.display().to_string())?;
-    let listed_host = shared_file
+    let shared_config = shared_config.with_context(|| config_path.display().to_string())?;
+    let listed_host = shared_config
         .as_ref()
-        .and_then(|shared_file| shared_file.find_host(&request.name).ok());
+        .and_then(|shared_config| shared_config.find_host(&request.name).ok());
     if let Some(host) = listed_host.filter(|_| request.roles.is_empty()) {
         request.roles.extend(host.roles().map(str::to_owned));
     }
@@ -88,45 +96,50 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
         now_ms(),
     )?;
     let runs_gateway = request.roles.iter().any(|role| role == "gateway");
-    let master_key_path = shared_file
+    let master_key_path = shared_config
         .as_ref()
         .and_then(SharedConfig::master_key_file)
         .filter(|_| runs_gateway);
-    let text = if shared_file.is_some() {
-        fs::read_to_string(path).with_path(path)?
+    let config_text = if shared_config.is_some() {
+        fs::read_to_string(config_path).with_path(config_path)?
     } else {
-        generate_shared_config(file)?
+        generate_shared_config(meta_file)?
     };
-    let key_file = &file.cluster.key_file;
+    let key_file = &meta_file.cluster.key_file;
     let bundle = JoinBundle {
-        file: text,
-        folder: std::path::absolute(parent_dir(path)).with_path(path)?,
+        file: config_text,
+        folder: std::path::absolute(parent_dir(config_path)).with_path(config_path)?,
         cluster_key: fs::read_to_string(key_file).with_path(key_file)?,
-        // Operators may keep the master key off the replicas' hosts.
+        // A missing master key file is not an error, because operators may choose not to store the
+        // key on the replicas' hosts.
         master_key: master_key_path.and_then(|path| fs::read_to_string(path).ok()),
     };
     Ok(serde_json::to_vec(&bundle)?)
 }
 
-/// Generates a shared file, to which hosts can be added, for a cluster that uses per-process files.
-fn generate_shared_config(file: &MetaFile) -> Result<String> {
-    let mut meta = Table::try_from(file)?;
-    let mut cluster = meta
+/// Generates a shared configuration file without hosts, for a cluster that uses per-process files.
+/// Joining machines add their hosts to it.
+fn generate_shared_config(meta_file: &MetaFile) -> Result<String> {
+    let mut meta_options = Table::try_from(meta_file)?;
+    let mut cluster = meta_options
         .remove("cluster")
         .context("missing [cluster] section")?;
     if let Some(cluster) = cluster.as_table_mut() {
-        let replicas = file
+        let replica_addresses = meta_file
             .peers
             .values()
             .map(|address| Value::String(address.to_string()));
-        cluster.insert("metadata".to_owned(), Value::Array(replicas.collect()));
+        cluster.insert(
+            "metadata".to_owned(),
+            Value::Array(replica_addresses.collect()),
+        );
     }
     PER_REPLICA_OPTIONS
         .iter()
-        .for_each(|option| drop(meta.remove(*option)));
+        .for_each(|option| drop(meta_options.remove(*option)));
     // The first host in the new file must not bootstrap, since the cluster already exists.
-    meta.insert("bootstrap".to_owned(), Value::Boolean(false));
-    let sections = [("cluster", cluster), ("meta", Value::Table(meta))];
+    meta_options.insert("bootstrap".to_owned(), Value::Boolean(false));
+    let sections = [("cluster", cluster), ("meta", Value::Table(meta_options))];
     Ok(Table::from_iter(sections.map(|(name, value)| (name.to_owned(), value))).to_string())
 }
 
@@ -141,11 +154,11 @@ mod tests {
              '5f'\nkey_file = '/etc/tenfour/cluster.key'\nmetadata = []\n";
         let generated_text = generate_shared_config(&toml::from_str(text).unwrap()).unwrap();
         let host_section = "[[host]]\nname = 'new'\nid = 9\naddress = '10.0.0.9'\nmeta = true\n";
-        let shared_file =
+        let shared_config =
             SharedConfig::from_table(format!("{generated_text}\n{host_section}").parse().unwrap())
                 .unwrap();
-        let replica_config = shared_file
-            .process_config(shared_file.find_host("new").unwrap(), "meta")
+        let replica_config = shared_config
+            .process_config(shared_config.find_host("new").unwrap(), "meta")
             .unwrap();
         let replica: MetaFile = replica_config.try_into().unwrap();
         assert_eq!(

@@ -1,9 +1,10 @@
-//! Joins machines to a running cluster: join tokens, host records, and the bundle that a replica
-//! sends.
+//! Joins machines to a running cluster: join tokens, host records, and the bundle of configuration
+//! and keys that a replica sends to a joining machine.
 //!
-//! Tokens and host records are documents in group 0 (the cluster configuration group), stored with
-//! the IAM documents and opaque to the metadata service. A host record is the host's section of
-//! `cluster.toml`, so that each joining host learns about all hosts that joined earlier.
+//! Tokens and host records are stored as documents in group 0 (the cluster configuration group),
+//! alongside the IAM documents. The metadata service does not interpret them. A host record is the
+//! host's section of `cluster.toml`. From these records, a joining host learns about all hosts that
+//! joined earlier.
 
 mod bundle;
 pub mod tokens;
@@ -16,10 +17,10 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 
-/// Prefix of the names of host documents; the host id follows.
+/// Prefix of a host record's document name, which ends with the host id.
 const HOST_PREFIX: &str = "host/";
 /// Maximum number of attempts when an update conflicts with concurrent ones.
-pub const ATTEMPTS_MAX: usize = 10;
+pub const UPDATE_ATTEMPTS_MAX: usize = 10;
 
 /// Document updates by name; `None` deletes a document.
 pub type DocumentUpdates = Vec<(String, Option<String>)>;
@@ -30,7 +31,7 @@ fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&
     entries.map_while(move |(name, text)| Some((name.strip_prefix(prefix)?, text.as_str())))
 }
 
-/// Returns the sections of the joined hosts, by host id.
+/// Returns the `cluster.toml` sections of the hosts that have joined, by host id.
 pub fn host_sections(config: &Config) -> BTreeMap<u32, String> {
     let host_documents = documents(config, HOST_PREFIX);
     host_documents
@@ -39,19 +40,19 @@ pub fn host_sections(config: &Config) -> BTreeMap<u32, String> {
 }
 
 /// Returns the update that stores a host's section.
-pub fn host_document(id: u32, section: &str) -> (String, Option<String>) {
-    (format!("{HOST_PREFIX}{id}"), Some(section.to_owned()))
+pub fn host_document_update(host_id: u32, section: &str) -> (String, Option<String>) {
+    (format!("{HOST_PREFIX}{host_id}"), Some(section.to_owned()))
 }
 
 /// Applies the update, or returns `false` if any document has changed since `snapshot` was read.
 pub async fn try_update_documents(
     metadata: &Metadata,
     snapshot: &Config,
-    documents: DocumentUpdates,
+    updates: DocumentUpdates,
 ) -> Result<bool> {
     let change = IdentityChange {
         revision: snapshot.identities.revision,
-        documents,
+        documents: updates,
         ..IdentityChange::default()
     };
     match metadata
@@ -60,21 +61,25 @@ pub async fn try_update_documents(
     {
         Ok(_) => Ok(true),
         Err(ClusterRejection::IdentitiesChanged) => Ok(false),
-        Err(error) => bail!("the metadata service rejected the update: {error}"),
+        Err(error) => bail!(
+            "the metadata service rejected the update of the join tokens or host records: {error}"
+        ),
     }
 }
 
-/// Applies the update that `build_change` computes from the current configuration, retrying on
+/// Applies the updates that `build_updates` computes from the current configuration, retrying on
 /// conflicts.
 pub async fn update_documents(
     metadata: &Metadata,
-    build_change: impl Fn(&Config) -> Result<DocumentUpdates>,
+    build_updates: impl Fn(&Config) -> Result<DocumentUpdates>,
 ) -> Result<()> {
-    for _ in 0..ATTEMPTS_MAX {
+    for _ in 0..UPDATE_ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        if try_update_documents(metadata, &config, build_change(&config)?).await? {
+        if try_update_documents(metadata, &config, build_updates(&config)?).await? {
             return Ok(());
         }
     }
-    bail!("too many concurrent changes to users, keys or tokens: try again")
+    bail!(
+        "failed to update the join tokens or host records: too many concurrent changes to users, keys or tokens; try again"
+    )
 }

@@ -1,5 +1,5 @@
-//! Records of valid join tokens. They hold no secrets: a token is derived from the cluster key and
-//! its id.
+//! Stores the records of valid join tokens. The records hold no secrets, because a token is derived
+//! from the cluster key and the token's id.
 
 use super::documents;
 use anyhow::Result;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tenfour_metadata_client::api::Config;
 use tenfour_report::units::format_age_since;
 
-/// Prefix of the names of token documents; the token id follows.
+/// Prefix of a token record's document name, which ends with the token id.
 const TOKEN_PREFIX: &str = "join-token/";
 
 /// The roles that a host can run.
@@ -39,9 +39,9 @@ pub fn list(config: &Config) -> BTreeMap<u64, Token> {
 }
 
 /// Returns the update that stores a token, or deletes it if `token` is `None`.
-pub fn document_update(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
+pub fn document_update(token_id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
     Ok((
-        format!("{TOKEN_PREFIX}{id:016x}"),
+        format!("{TOKEN_PREFIX}{token_id:016x}"),
         token.map(serde_json::to_string).transpose()?,
     ))
 }
@@ -50,28 +50,33 @@ const REMEDY: &str = "create a new one with `tenfour admin token create`";
 
 /// The reason for which a join token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InvalidToken {
+pub enum InvalidTokenError {
     /// The cluster has no such token.
-    #[error("the token was revoked, or expired long ago: {}", REMEDY)]
+    #[error("the join token was revoked, or expired long ago: {}", REMEDY)]
     Unknown,
     /// The token expired at this time, in milliseconds since the Unix epoch.
-    #[error("the token expired {} ago: {}", format_age_since(*.0), REMEDY)]
+    #[error("the join token expired {} ago: {}", format_age_since(*.0), REMEDY)]
     Expired(u64),
     /// The requested role is not among the token's roles.
-    #[error("the token is valid for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
+    #[error("the join token is valid for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
     RoleNotAllowed(String, Vec<String>),
 }
 
-/// Checks that token `id` is valid and permits `roles`.
-pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), InvalidToken> {
-    let Some(token) = list(config).remove(&id) else {
-        return Err(InvalidToken::Unknown);
+/// Checks that the token `token_id` exists, has not expired, and permits all of `roles`.
+pub fn check(
+    config: &Config,
+    token_id: u64,
+    roles: &[String],
+    now_ms: u64,
+) -> Result<(), InvalidTokenError> {
+    let Some(token) = list(config).remove(&token_id) else {
+        return Err(InvalidTokenError::Unknown);
     };
     if token.until_ms <= now_ms {
-        return Err(InvalidToken::Expired(token.until_ms));
+        return Err(InvalidTokenError::Expired(token.until_ms));
     }
     match roles.iter().find(|role| !token.roles.contains(role)) {
-        Some(role) => Err(InvalidToken::RoleNotAllowed(role.clone(), token.roles)),
+        Some(role) => Err(InvalidTokenError::RoleNotAllowed(role.clone(), token.roles)),
         None => Ok(()),
     }
 }
@@ -100,19 +105,19 @@ mod tests {
             ..Config::default()
         };
         assert_eq!(list(&config), BTreeMap::from([(7, token)]));
-        let check_token = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
+        let check_token = |id, role: &str, now_ms| check(&config, id, &[role.to_owned()], now_ms);
         assert_eq!(check_token(7, "node", 999), Ok(()));
-        for (id, role, now, reason) in [
+        for (id, role, now_ms, expected_message) in [
             (8, "node", 0, "revoked"),
             (7, "node", 1000, "expired"),
             (7, "gateway", 0, "not for gateway"),
         ] {
             assert!(
-                check_token(id, role, now)
+                check_token(id, role, now_ms)
                     .unwrap_err()
                     .to_string()
-                    .contains(reason),
-                "{reason}"
+                    .contains(expected_message),
+                "{expected_message}"
             );
         }
     }

@@ -7,21 +7,21 @@ use rand::RngExt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 
 /// Port range for internal listeners, below the ephemeral range.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// Ports tried for one listener.
+const PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
+/// Maximum number of ports to try for one listener.
 const ATTEMPTS_MAX: usize = 200;
 
 /// Returns `count` distinct free loopback addresses that are not in `reserved_addresses`.
 pub fn free_addresses(count: usize, reserved_addresses: &[SocketAddr]) -> Result<Vec<SocketAddr>> {
-    free_addresses_on(
+    find_free_addresses_on_hosts(
         &vec![IpAddr::from(Ipv4Addr::LOCALHOST); count],
         reserved_addresses,
     )
 }
 
-/// Assigns `count` addresses round-robin from `configured_hosts`, or the loopback address if it is
-/// empty.
-pub fn round_robin(configured_hosts: &[IpAddr], count: usize) -> Vec<IpAddr> {
+/// Returns `count` addresses, taken round-robin from `configured_hosts`. If that is empty, all of
+/// them are the loopback address.
+pub fn assign_hosts_round_robin(configured_hosts: &[IpAddr], count: usize) -> Vec<IpAddr> {
     let loopback = [IpAddr::from(Ipv4Addr::LOCALHOST)];
     let hosts = if configured_hosts.is_empty() {
         &loopback[..]
@@ -32,7 +32,7 @@ pub fn round_robin(configured_hosts: &[IpAddr], count: usize) -> Vec<IpAddr> {
 }
 
 /// Returns a distinct free address on each of `hosts`, avoiding `reserved_addresses`.
-pub fn free_addresses_on(
+pub fn find_free_addresses_on_hosts(
     hosts: &[IpAddr],
     reserved_addresses: &[SocketAddr],
 ) -> Result<Vec<SocketAddr>> {
@@ -41,10 +41,10 @@ pub fn free_addresses_on(
     let mut listeners = Vec::new();
     for host in hosts {
         let listener = (0..ATTEMPTS_MAX)
-            .map(|_| SocketAddr::new(*host, rng.random_range(PORTS)))
+            .map(|_| SocketAddr::new(*host, rng.random_range(PORT_RANGE)))
             .filter(|address| !reserved_addresses.contains(address))
             .find_map(|address| TcpListener::bind(address).ok());
-        let (first_port, last_port) = (PORTS.start, PORTS.end);
+        let (first_port, last_port) = (PORT_RANGE.start, PORT_RANGE.end);
         listeners.push(listener.with_context(|| {
             format!(
                 "{host} is not an address of this machine, or has no free TCP port between \

@@ -6,12 +6,13 @@ use std::path::Path;
 use tenfour_report::units::ByteSize;
 
 /// Fraction of the free space that all disks together may use.
-const CAPACITY_SHARE: f64 = 0.9;
+const USABLE_SPACE_FRACTION: f64 = 0.9;
 
 /// Returns the capacity of each of `node_count` nodes that share the file system of `root`.
 pub fn node_capacity(root: &Path, node_count: u32) -> Result<ByteSize> {
     let available_bytes = free_bytes(root)?;
-    let bytes_per_node = (available_bytes as f64 * CAPACITY_SHARE / f64::from(node_count)) as u64;
+    let bytes_per_node =
+        (available_bytes as f64 * USABLE_SPACE_FRACTION / f64::from(node_count)) as u64;
     if bytes_per_node < 128 << 20 {
         bail!(
             "{} has only {} free, not enough for {node_count} nodes (at least 128MiB each); free some \

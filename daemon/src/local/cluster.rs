@@ -22,10 +22,10 @@ use tenfour_report::shapes::Shapes;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Maximum wait for a node when an existing cluster restarts and can run without that node.
-const NODE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a restart of an existing cluster waits for a node before trying to continue without it.
+const NODE_START_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval at which the plan is polled for added or removed nodes.
+/// Interval at which the plan (`cluster.toml`) is polled for added or removed nodes.
 const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The processes of a cluster, all children of this one.
@@ -41,19 +41,19 @@ pub struct LocalCluster {
 
 impl LocalCluster {
     /// Starts the cluster in `root`, creating it if needed, and waits until S3 is served. A new
-    /// cluster needs all its nodes. An existing one starts without failed nodes as long as every
-    /// object is readable.
+    /// cluster needs all its nodes. An existing cluster starts even if some nodes fail to start, as
+    /// long as every object is readable.
     pub async fn start(
         root: &Path,
         options: ClusterOptions,
         restart_on_exit: bool,
     ) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
-        ensure_no_unfinished_restore(&layout.root, layout.meta_names().len())?;
-        // `--level` applies to the processes of the cluster, through their configurations, not to
-        // this supervisor.
+        ensure_no_unfinished_restore(&layout.root, layout.replica_names().len())?;
+        // `--level` limits the feature level of the cluster's processes, through their
+        // configuration files. The limit must not apply to this supervisor process.
         Level::NEWEST.set_process_max();
-        ensure_metadata_not_lost(&layout.root, &layout.meta_names(), &layout.node_names())?;
+        ensure_metadata_not_lost(&layout.root, &layout.replica_names(), &layout.node_names())?;
         let (s3_addresses, rdma_endpoints) =
             (layout.s3_addresses(), layout.gateway_rdma_endpoints()?);
         let rdma_addresses: Vec<_> = rdma_endpoints
@@ -96,8 +96,8 @@ impl LocalCluster {
                 .map(|name| spawn(layout, role, name, restart_on_exit))
                 .collect()
         };
-        let meta_replicas = spawn_all(&layout, "meta", layout.meta_names());
-        wait_for_all(&meta_replicas).await?;
+        let meta_replicas = spawn_all(&layout, "meta", layout.replica_names());
+        wait_until_all_ready(&meta_replicas).await?;
         let metadata = connect_within(&layout.cluster_section(), READY_TIMEOUT.scaled()).await?;
         apply_node_removals(&mut layout, &metadata).await?;
         let nodes = spawn_all(&layout, "node", layout.node_names());
@@ -110,7 +110,7 @@ impl LocalCluster {
             Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         let gateways = spawn_all(&layout, "gateway", layout.gateway_names());
-        wait_for_all(&gateways).await?;
+        wait_until_all_ready(&gateways).await?;
         layout.mark_bootstrapped()?;
         Ok(Self {
             layout,
@@ -122,8 +122,8 @@ impl LocalCluster {
         })
     }
 
-    /// Watches the plan, starting added nodes and stopping removed ones. Runs until the future is
-    /// dropped.
+    /// Watches the plan (`cluster.toml`), starting added nodes and stopping removed ones. Runs
+    /// until the future is dropped.
     pub async fn follow_plan(&mut self) {
         loop {
             sleep(PLAN_POLL_INTERVAL).await;
@@ -131,16 +131,16 @@ impl LocalCluster {
                 tracing::warn!("failed to apply the changes in cluster.toml: {error:#}");
                 continue;
             }
-            let planned_nodes = self.layout.node_names();
+            let planned_node_names = self.layout.node_names();
             while let Some(index) = self
                 .nodes
                 .iter()
-                .position(|process| !planned_nodes.contains(&process.name))
+                .position(|process| !planned_node_names.contains(&process.name))
             {
                 self.nodes[index].stop().await;
                 self.nodes.remove(index);
             }
-            for name in planned_nodes {
+            for name in planned_node_names {
                 if !self.nodes.iter().any(|process| process.name == name) {
                     self.nodes
                         .push(spawn(&self.layout, "node", name, self.restart_on_exit));
@@ -183,18 +183,19 @@ impl LocalCluster {
             .collect()
     }
 
-    /// Waits until every placement group has all 14 disks in service.
-    pub async fn wait_for_full_width(&self, max_wait: Duration) -> Result<()> {
+    /// Waits until all 14 disks of every placement group are in service.
+    pub async fn wait_for_all_disks_in_service(&self, max_wait: Duration) -> Result<()> {
         let deadline = Instant::now() + max_wait;
         loop {
             let map = self.metadata.refresh_map().await?;
-            let (full_groups, total_groups) = (map.groups_at_full_width(), map.groups.len());
-            if full_groups == total_groups {
+            let (complete_group_count, group_count) =
+                (map.groups_at_full_width(), map.groups.len());
+            if complete_group_count == group_count {
                 return Ok(());
             }
             if Instant::now() > deadline {
                 bail!(
-                    "only {full_groups} of {total_groups} placement groups are at full width \
+                    "only {complete_group_count} of {group_count} placement groups have all 14 disks in service \
                      after {} s",
                     max_wait.as_secs()
                 );
@@ -203,16 +204,17 @@ impl LocalCluster {
         }
     }
 
-    /// Stops everything in order: gateways finish their requests, nodes flush, metadata last.
+    /// Stops the processes in order: first the gateways, which finish their requests, then the
+    /// nodes, which flush, and last the metadata replicas.
     pub async fn stop(self) {
-        for tier in [&self.gateways, &self.nodes, &self.meta_replicas] {
-            join_all(tier.iter().map(Process::stop)).await;
+        for processes in [&self.gateways, &self.nodes, &self.meta_replicas] {
+            join_all(processes.iter().map(Process::stop)).await;
         }
     }
 }
 
-/// Updates the plan for nodes that were removed with `tenfour admin node remove --config`, since
-/// that command has no access to the plan.
+/// Updates the plan for nodes that were removed with `tenfour admin node remove --config`. That
+/// command has no access to the plan, so it cannot update the plan itself.
 async fn apply_node_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()> {
     let map = metadata.refresh_map().await?;
     for node_id in layout.plan.node_ids() {
@@ -235,8 +237,8 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
         ]
         .map(str::to_owned)
         .to_vec(),
-        // The initial configuration of meta-1 lets it bootstrap the cluster, which must not happen
-        // twice.
+        // Never recreate meta-1's configuration at a restart. Its initial contents would let it
+        // bootstrap the cluster a second time.
         config_file: (name != "meta-1").then_some(config_path),
         log_path: layout.log_file(&name),
         restart_on_exit,
@@ -244,50 +246,51 @@ fn spawn(layout: &Layout, role: &str, name: String, restart_on_exit: bool) -> Pr
     })
 }
 
-async fn wait_for_all(processes: &[Process]) -> Result<()> {
+async fn wait_until_all_ready(processes: &[Process]) -> Result<()> {
     for process in processes {
         process.wait_ready(READY_TIMEOUT.scaled()).await?;
     }
     Ok(())
 }
 
-/// Waits for the nodes to become ready. Once placement groups exist, nodes that are late or fail to
-/// start are logged and skipped if every group is readable without them. The supervisor keeps
-/// restarting them.
+/// Waits for the nodes to become ready. In an existing cluster, nodes that are late or fail to
+/// start are logged and skipped, provided that every placement group is readable without them. The
+/// supervisor keeps restarting those nodes.
 async fn wait_for_enough_nodes(
     nodes: &[Process],
     node_ids: &[u32],
     metadata: &Metadata,
 ) -> Result<()> {
     if metadata.refresh_map().await?.groups.is_empty() {
-        return wait_for_all(nodes).await;
+        return wait_until_all_ready(nodes).await;
     }
     let ready_results = join_all(
         nodes
             .iter()
-            .map(|node| node.wait_ready(NODE_TIMEOUT.scaled())),
+            .map(|node| node.wait_ready(NODE_START_TIMEOUT.scaled())),
     )
     .await;
     let mut map = (*metadata.refresh_map().await?).clone();
     for (node_id, ready_result) in node_ids.iter().zip(ready_results) {
-        let Err(reason) = ready_result else { continue };
-        tracing::warn!("starting the cluster without one of its nodes: {reason:#}");
+        let Err(error) = ready_result else { continue };
+        tracing::warn!("starting the cluster without one of its nodes: {error:#}");
         if let Some(node) = map.nodes.get_mut(&NodeId(*node_id)) {
             node.state = NodeState::Down;
         }
     }
     if is_unreadable(&map, Shapes::fetch(metadata, &map).await.widest) {
-        wait_for_all(nodes).await
+        wait_until_all_ready(nodes).await
     } else {
         Ok(())
     }
 }
 
-/// Detects ports in use before any of the cluster's processes is started.
-fn ensure_ports_free(addresses: &[SocketAddr], problem: &str, hint: &str) -> Result<()> {
+/// Fails if one of `addresses` is in use, so that the conflict is reported before any of the
+/// cluster's processes starts.
+fn ensure_ports_free(addresses: &[SocketAddr], failure_text: &str, hint: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address).with_context(|| {
-            format!("{problem} on {address}; stop the process that uses it, or {hint}")
+            format!("{failure_text} on {address}; stop the process that uses it, or {hint}")
         })?;
     }
     Ok(())

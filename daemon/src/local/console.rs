@@ -32,14 +32,14 @@ impl FromStr for ConsoleListen {
     }
 }
 
-/// While held, keeps other starting clusters from choosing the same port. Covers the gap between
-/// the check that the port is free and the gateway's bind.
+/// Keeps other clusters that are starting on this machine from choosing the same port, until
+/// dropped. This covers the time between checking that the port is free and the gateway binding it.
 #[derive(Debug)]
-pub struct PortClaim {
+pub struct PortReservation {
     _socket: UnixListener,
 }
 
-impl PortClaim {
+impl PortReservation {
     fn try_acquire(port: u16) -> Option<Self> {
         let name = UnixAddress::from_abstract_name(format!("tenfour-console-{port}")).ok()?;
         Some(Self {
@@ -49,24 +49,24 @@ impl PortClaim {
 }
 
 impl ConsoleListen {
-    /// Returns the console's address, with a claim if the port was chosen automatically. Returns
-    /// `None` if the console is disabled or no port is free. `reserved_addresses` lists the
-    /// cluster's other listen addresses.
+    /// Returns the console's address, with a `PortReservation` if the port was chosen
+    /// automatically. Returns `None` if the console is disabled or no port is free.
+    /// `reserved_addresses` lists the cluster's other listen addresses.
     pub fn choose_address(
         self,
         reserved_addresses: &[SocketAddr],
-    ) -> Option<(SocketAddr, Option<PortClaim>)> {
+    ) -> Option<(SocketAddr, Option<PortReservation>)> {
         match self {
             Self::Disabled => None,
             Self::Address(address) => Some((address, None)),
             Self::Auto => (DEFAULT_PORT..DEFAULT_PORT + PORTS_TO_TRY).find_map(|port| {
                 let socket_address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-                let claim = PortClaim::try_acquire(port)?;
+                let reservation = PortReservation::try_acquire(port)?;
                 let is_free = !reserved_addresses
                     .iter()
                     .any(|address| address.port() == port)
                     && TcpListener::bind(socket_address).is_ok();
-                is_free.then_some((socket_address, Some(claim)))
+                is_free.then_some((socket_address, Some(reservation)))
             }),
         }
     }
@@ -104,17 +104,17 @@ mod tests {
 
     #[test]
     fn concurrent_clusters_choose_different_ports() {
-        let claims: Vec<_> = (0..4)
+        let reservations: Vec<_> = (0..4)
             .filter_map(|_| ConsoleListen::Auto.choose_address(&[]))
             .collect();
-        let mut ports: Vec<u16> = claims
+        let mut ports: Vec<u16> = reservations
             .iter()
             .map(|(socket_address, _)| socket_address.port())
             .collect();
         ports.dedup();
         assert!(
-            !claims.is_empty() && ports.len() == claims.len(),
-            "{claims:?}"
+            !reservations.is_empty() && ports.len() == reservations.len(),
+            "{reservations:?}"
         );
     }
 }

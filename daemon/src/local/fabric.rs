@@ -12,8 +12,8 @@ pub struct FabricArguments {
     /// Transport for shards between processes: auto, verbs, shm or tcp.
     #[arg(long, value_name = "FABRIC", default_value_t = Fabric::Auto)]
     pub fabric: Fabric,
-    /// Local addresses for the nodes to listen on, assigned round-robin [default: 127.0.0.1]. verbs
-    /// requires addresses of an RDMA device.
+    /// Local addresses for the nodes to listen on, assigned round-robin [default: 127.0.0.1]. With
+    /// --fabric verbs, they must be addresses of an RDMA device.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "TENFOUR_NODE_ADDRESSES", value_parser = parse_ip)]
     pub node_addresses: Vec<IpAddr>,
     /// Addresses for the metadata replicas of a new cluster to listen on, assigned round-robin

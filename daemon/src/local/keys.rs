@@ -1,8 +1,8 @@
 //! Generates and validates user credentials, and locates or creates the cluster's master key.
 
 use crate::config::{
-    Credentials, GatewayKeys, load_master_keys, master_keys_in_environment, read_cluster_section,
-    read_gateway_keys,
+    Credentials, GatewayKeys, has_master_keys_in_environment, load_master_keys,
+    read_cluster_section, read_gateway_keys,
 };
 use crate::files::{PathContext, parent_dir, write_private_text};
 use crate::log::notice;
@@ -35,15 +35,16 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
         .collect()
 }
 
-/// Returns the master key file for the cluster in `root`, in order of precedence: the explicit
-/// file, the file used at the last start, or the cluster's own file, which is created if missing.
-/// Returns `None` if the gateways get the keys from their environment.
+/// Returns the master key file for the cluster in `root`. Uses the first that applies:
+/// `explicit_file`, the file used at the last start, or an existing `master.key` in `root`. If none
+/// applies but the environment supplies master keys, returns `None`. Otherwise creates
+/// `master.key`.
 pub fn resolve_master_key_file(
     root: &Path,
     explicit_file: Option<&Path>,
 ) -> Result<Option<PathBuf>> {
     let default_path = root.join("master.key");
-    let last_key_file = last_gateway_keys(root)
+    let last_key_file = read_last_key_settings(root)
         .ok()
         .and_then(|keys| keys.master_key_file);
     let external_file = explicit_file
@@ -53,10 +54,10 @@ pub fn resolve_master_key_file(
                 .clone()
                 .filter(|last_key_file| *last_key_file != default_path)
         });
-    let file = match external_file {
-        Some(file) => file,
+    let key_file = match external_file {
+        Some(key_file) => key_file,
         None if default_path.try_exists().with_path(&default_path)? => default_path,
-        None if master_keys_in_environment()? => return load_master_keys(None).map(|_| None),
+        None if has_master_keys_in_environment()? => return load_master_keys(None).map(|_| None),
         None => {
             create_master_key(&default_path)?;
             if last_key_file.is_some() {
@@ -70,7 +71,7 @@ pub fn resolve_master_key_file(
         }
     };
     // Validate the key now, before the cluster's processes are started.
-    let result = load_master_keys(Some(&file)).map(|_| Some(file));
+    let result = load_master_keys(Some(&key_file)).map(|_| Some(key_file));
     match explicit_file {
         Some(_) => result,
         None => result.context(
@@ -80,22 +81,23 @@ pub fn resolve_master_key_file(
     }
 }
 
-/// Returns the key settings of the last start of the cluster in `root`. If the master key was
-/// inside the cluster's directory, its path follows that directory when it is moved or copied.
-pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
+/// Returns the encryption key settings from the last start of the cluster in `root`. The cluster's
+/// directory may have been moved or copied since. If the master key file was inside it, the
+/// returned path is adjusted to point into `root`.
+pub fn read_last_key_settings(root: &Path) -> Result<GatewayKeys> {
     let config_path = root.join("gateway-1/config.toml");
-    let mut keys = read_gateway_keys(&config_path)?;
-    // The cluster key is always directly in the cluster's directory, so its path reveals the old
-    // location.
+    let mut key_settings = read_gateway_keys(&config_path)?;
+    // Derive the directory's old location from the cluster key's path. The cluster key is always
+    // stored at the top level of that directory.
     let old_root = read_cluster_section(&config_path)
         .ok()
         .and_then(|section| section.key_file.parent().map(Path::to_owned));
-    if let Some((file, old_root)) = keys.master_key_file.as_mut().zip(old_root)
-        && let Ok(relative_path) = file.strip_prefix(old_root)
+    if let Some((key_file, old_root)) = key_settings.master_key_file.as_mut().zip(old_root)
+        && let Ok(relative_path) = key_file.strip_prefix(old_root)
     {
-        *file = root.join(relative_path);
+        *key_file = root.join(relative_path);
     }
-    Ok(keys)
+    Ok(key_settings)
 }
 
 /// Canonicalizes a path that leads into `root` through `..` or a symlink, so that it can later be
@@ -111,15 +113,15 @@ fn canonicalize_in_root(root: &Path, file: &Path) -> PathBuf {
 
 /// Generates a master key and writes it to `file`.
 pub fn create_master_key(file: &Path) -> Result<()> {
-    let bytes = Zeroizing::new(rand::random::<[u8; 32]>());
+    let key_bytes = Zeroizing::new(rand::random::<[u8; 32]>());
     // End with a newline, so that another key can be appended.
     let mut line = Zeroizing::new([b'\n'; 65]);
-    hex::encode_to_slice(*bytes, &mut line[..64])?;
+    hex::encode_to_slice(*key_bytes, &mut line[..64])?;
     write_private_text(file, std::str::from_utf8(&*line)?)
 }
 
-/// Validates the root credentials: both keys or neither must be given, and they must be safe in
-/// SigV4 and URLs.
+/// Validates the root credentials. Both keys or neither must be given, and they may contain only
+/// characters that are safe in SigV4 headers and URLs.
 pub fn validate_root_credentials(
     access_key: Option<&str>,
     secret_key: Option<&str>,
@@ -169,7 +171,7 @@ mod tests {
         let contents = fs::read_to_string(&default_path).unwrap();
         assert!(
             contents.len() == 65 && contents.ends_with('\n'),
-            "another line can be appended"
+            "the key file should end with a newline, so that another key can be appended"
         );
         assert_eq!(resolve(None).unwrap(), default_path);
         assert_eq!(fs::read_to_string(&default_path).unwrap(), contents);
@@ -205,7 +207,7 @@ mod tests {
             create_master_key(&root.join("other.key")).unwrap();
         }
         create_master_key(&outside_key_file).unwrap();
-        let resolve_after_start_with = |last_key_file: &Path| {
+        let resolve_with_last_key_file = |last_key_file: &Path| {
             let key_file = old_root.join("cluster.key");
             let text = format!(
                 "master_key_file = {last_key_file:?}\n[cluster]\nid = '5f'\nkey_file = \
@@ -215,27 +217,27 @@ mod tests {
             resolve_master_key_file(&new_root, None).map(Option::unwrap)
         };
         assert_eq!(
-            resolve_after_start_with(&old_root.join("master.key")).unwrap(),
+            resolve_with_last_key_file(&old_root.join("master.key")).unwrap(),
             new_root.join("master.key"),
-            "copied"
+            "a copied directory should use its own master key file"
         );
         fs::remove_dir_all(&old_root).unwrap();
         assert_eq!(
-            resolve_after_start_with(&old_root.join("master.key")).unwrap(),
+            resolve_with_last_key_file(&old_root.join("master.key")).unwrap(),
             new_root.join("master.key"),
-            "moved"
+            "a moved directory should use the master key file at its new location"
         );
         assert_eq!(
-            resolve_after_start_with(&old_root.join("other.key")).unwrap(),
+            resolve_with_last_key_file(&old_root.join("other.key")).unwrap(),
             new_root.join("other.key")
         );
         assert_eq!(
-            resolve_after_start_with(&outside_key_file).unwrap(),
+            resolve_with_last_key_file(&outside_key_file).unwrap(),
             outside_key_file
         );
         assert!(
-            resolve_after_start_with(&dir.path().join("gone/master.key")).is_err(),
-            "another key must not be used instead"
+            resolve_with_last_key_file(&dir.path().join("gone/master.key")).is_err(),
+            "a missing master key file must be an error, not replaced by another key"
         );
     }
 }

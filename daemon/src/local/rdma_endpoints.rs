@@ -1,5 +1,5 @@
-//! RDMA endpoints of the gateways in a single-machine cluster. Each has a Unix socket and an
-//! address, on consecutive ports.
+//! RDMA endpoints of the gateways in a single-machine cluster. Each gateway has a Unix socket and a
+//! network address; the addresses have consecutive ports.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,19 +7,20 @@ use std::path::{Path, PathBuf};
 /// The endpoints on which one gateway serves S3 over RDMA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RdmaEndpoints {
-    /// Used for `tcp`, and for `verbs` if it belongs to an RDMA device.
+    /// Network address for the `tcp` transport. It is also used for `verbs` if it belongs to an
+    /// RDMA device.
     pub address: SocketAddr,
-    /// For clients on this host.
+    /// Unix socket for clients on this host (the `shm` transport).
     pub socket: PathBuf,
 }
 
 impl RdmaEndpoints {
     /// Returns the value of the gateway's `rdma_listen` option.
-    pub fn to_config(&self) -> Vec<String> {
+    pub fn to_listen_option(&self) -> Vec<String> {
         vec![self.address.to_string(), self.socket.display().to_string()]
     }
 
-    /// Formats the endpoints as clients specify them.
+    /// Formats the endpoints in the syntax that clients use.
     pub fn to_client_string(&self) -> String {
         format!("tcp:{}  shm:{}", self.address, self.socket.display())
     }
@@ -28,20 +29,23 @@ impl RdmaEndpoints {
 /// Returns the endpoints of the named gateways, or none if `first_address` is `None`.
 pub fn rdma_endpoints(
     first_address: Option<SocketAddr>,
-    gateways: &[String],
+    gateway_names: &[String],
     socket_dir: &Path,
 ) -> Vec<RdmaEndpoints> {
     let Some(first_address) = first_address else {
         return Vec::new();
     };
-    let endpoints_of = |(offset, name): (u16, &String)| RdmaEndpoints {
+    let endpoints_for_gateway = |(offset, name): (u16, &String)| RdmaEndpoints {
         address: SocketAddr::new(
             first_address.ip(),
             first_address.port().saturating_add(offset),
         ),
         socket: socket_dir.join(name).with_extension("s3"),
     };
-    (0..).zip(gateways).map(endpoints_of).collect()
+    (0..)
+        .zip(gateway_names)
+        .map(endpoints_for_gateway)
+        .collect()
 }
 
 #[cfg(test)]
@@ -55,7 +59,7 @@ mod tests {
         assert_eq!(rdma_endpoints(None, &names, Path::new("/run")), []);
         let endpoints = rdma_endpoints(Some(first_address), &names, Path::new("/run"));
         assert_eq!(
-            endpoints[1].to_config(),
+            endpoints[1].to_listen_option(),
             ["127.0.0.1:9101", "/run/gateway-2.s3"]
         );
         assert_eq!(

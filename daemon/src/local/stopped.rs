@@ -7,11 +7,13 @@ use anyhow::{Result, bail};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use tenfour_metadata::restore::is_unfinished;
+use tenfour_metadata::restore::has_unfinished_restore;
 
 /// Fails if an interrupted metadata restore may have replaced only some of the replicas.
 pub fn ensure_no_unfinished_restore(root: &Path, replica_count: usize) -> Result<()> {
-    if (1..=replica_count as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
+    if (1..=replica_count as u64)
+        .any(|replica_id| has_unfinished_restore(&meta_dir(root, replica_id)))
+    {
         bail!(
             "the restore of the metadata was interrupted: run `tenfour admin restore-metadata \
              --data {}` again or, if all replicas are in place, remove its leftovers \
@@ -41,8 +43,8 @@ impl StoppedCluster {
 
     /// Returns the id, address and data directory of each metadata replica.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
-        let replica_info = |(number, address): (u64, &SocketAddr)| {
-            (number, *address, meta_dir(&self.root, number))
+        let replica_info = |(replica_id, address): (u64, &SocketAddr)| {
+            (replica_id, *address, meta_dir(&self.root, replica_id))
         };
         (1..).zip(&self.plan.metadata).map(replica_info).collect()
     }
@@ -52,7 +54,7 @@ impl StoppedCluster {
         self.plan
             .node_ids()
             .into_iter()
-            .map(|number| disk_dir(&self.root, number))
+            .map(|node_id| disk_dir(&self.root, node_id))
             .collect()
     }
 }

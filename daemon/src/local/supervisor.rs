@@ -1,8 +1,9 @@
 //! Supervises the processes of a single-machine cluster: starts them, restarts them when they die,
 //! and stops them gracefully.
 //!
-//! A child signals readiness with a line on its standard output. Its standard input is a pipe held
-//! by this process, so the child exits when this process does, for whatever reason.
+//! A child signals readiness with a line on its standard output, and exits when its standard input
+//! closes. The supervisor holds the other end of that pipe, so the children exit whenever the
+//! supervisor does, for whatever reason.
 
 use crate::files::{PathContext, free_bytes, write_private_text};
 use crate::process::READY_LINE;
@@ -21,16 +22,16 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// How long a graceful stop may take before the child is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Number of bytes at the end of a log that are searched for the reason of an exit.
+/// Number of bytes at the end of a process's log that are searched for the reason why it exited.
 const LOG_TAIL_BYTES: u64 = 4096;
 /// Initial and maximum restart delay. The delay doubles with each restart, and resets after a
 /// minute of uptime.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
-/// Environment variable naming a wrapper program. The wrapper receives each process's name and
-/// command line, and executes that command. The test harness uses it to enter network namespaces
-/// and mount small disks.
-const LAUNCHER_VARIABLE: &str = "TENFOUR_LAUNCHER";
+/// Environment variable that names a wrapper program. The wrapper receives each process's name and
+/// command line, and executes that command. The test harness uses a wrapper to enter network
+/// namespaces and to mount size-limited test disks.
+const LAUNCHER_ENV_VAR: &str = "TENFOUR_LAUNCHER";
 
 /// Describes a process to supervise.
 #[derive(Clone, Debug)]
@@ -73,24 +74,24 @@ enum ControlMessage {
 pub struct Process {
     pub name: String,
     restart_on_exit: bool,
-    control: mpsc::Sender<ControlMessage>,
+    control_tx: mpsc::Sender<ControlMessage>,
     state: watch::Receiver<State>,
 }
 
 impl Process {
     /// Starts the process and its supervisor task.
     pub fn spawn(spec: ProcessSpec) -> Self {
-        let (control, control_receiver) = mpsc::channel(8);
-        let (state_sender, state) = watch::channel(State::Starting);
+        let (control_tx, control_receiver) = mpsc::channel(8);
+        let (state_sender, state_rx) = watch::channel(State::Starting);
         let (name, restart_on_exit) = (spec.name.clone(), spec.restart_on_exit);
-        let config_file = spec
+        let saved_config = spec
             .config_file
             .clone()
             .and_then(|path| std::fs::read_to_string(&path).ok().map(|text| (path, text)));
         tokio::spawn(
             Supervisor {
                 spec,
-                config_file,
+                config_file: saved_config,
                 state: state_sender,
             }
             .run(control_receiver),
@@ -98,8 +99,8 @@ impl Process {
         Self {
             name,
             restart_on_exit,
-            control,
-            state,
+            control_tx,
+            state: state_rx,
         }
     }
 
@@ -111,14 +112,15 @@ impl Process {
         }
     }
 
-    /// Waits until the process is ready, and returns its id. Fails at once if it dies and will not
-    /// be restarted. Otherwise the timeout error includes the reason for its last exit.
+    /// Waits until the process is ready, and returns its pid. Fails at once if the process dies and
+    /// will not be restarted. If the wait times out, the error includes the reason for the
+    /// process's last exit.
     pub async fn wait_ready(&self, max_wait: Duration) -> Result<u32> {
-        let mut state = self.state.clone();
+        let mut state_rx = self.state.clone();
         let mut last_exit_reason = None;
         let wait_until_ready = async {
             loop {
-                match state.borrow_and_update().clone() {
+                match state_rx.borrow_and_update().clone() {
                     State::Ready { pid } => return Ok(pid),
                     State::Died { reason } if !self.restart_on_exit => {
                         bail!("{} exited: {reason}", self.name)
@@ -128,18 +130,20 @@ impl Process {
                     } => last_exit_reason = Some(exit_reason),
                     State::Starting | State::Stopped => {}
                 }
-                state
-                    .changed()
-                    .await
-                    .with_context(|| format!("{}: its supervisor stopped", self.name))?;
+                state_rx.changed().await.with_context(|| {
+                    format!(
+                        "the task that supervises {} stopped before the process was ready",
+                        self.name
+                    )
+                })?;
             }
         };
         let outcome = timeout(max_wait, wait_until_ready).await;
         outcome.unwrap_or_else(|_| {
-            let reason =
+            let exit_suffix =
                 last_exit_reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
             bail!(
-                "{} is not ready after {} s{reason}",
+                "{} did not become ready within {} s{exit_suffix}",
                 self.name,
                 max_wait.as_secs()
             )
@@ -158,12 +162,17 @@ impl Process {
 
     /// Restarts the process after `kill` or `stop`.
     pub async fn start(&self) {
-        let _ = self.control.send(ControlMessage::Start).await;
+        let _ = self.control_tx.send(ControlMessage::Start).await;
     }
 
-    async fn send_control(&self, make_control: impl FnOnce(oneshot::Sender<()>) -> ControlMessage) {
+    async fn send_control(&self, make_message: impl FnOnce(oneshot::Sender<()>) -> ControlMessage) {
         let (done_sender, done_receiver) = oneshot::channel();
-        if self.control.send(make_control(done_sender)).await.is_ok() {
+        if self
+            .control_tx
+            .send(make_message(done_sender))
+            .await
+            .is_ok()
+        {
             let _ = done_receiver.await;
         }
     }
@@ -184,7 +193,7 @@ impl Supervisor {
     async fn run(self, mut control_receiver: mpsc::Receiver<ControlMessage>) {
         let mut backoff = RESTART_BACKOFF.0;
         loop {
-            let started = Instant::now();
+            let start_time = Instant::now();
             let cause = match self.launch() {
                 Ok((child, log_offset)) => {
                     self.watch(child, log_offset, &mut control_receiver).await
@@ -206,7 +215,7 @@ impl Supervisor {
                     self.spec.restart_on_exit
                 }
             };
-            backoff = if started.elapsed() > Duration::from_secs(60) {
+            backoff = if start_time.elapsed() > Duration::from_secs(60) {
                 RESTART_BACKOFF.0
             } else {
                 backoff
@@ -219,7 +228,8 @@ impl Supervisor {
         }
     }
 
-    /// Spawns the child, and returns it with the previous length of its log.
+    /// Spawns the child. Also returns the length of its log file before the start, which is where
+    /// this run's output begins.
     fn launch(&self) -> Result<(Child, u64)> {
         if let Some((path, text)) = self.config_file.as_ref().filter(|(path, _)| !path.exists()) {
             path.parent()
@@ -227,28 +237,24 @@ impl Supervisor {
                 .with_path(path)?;
             write_private_text(path, text)?;
         }
-        let log = File::options()
+        let log_file = File::options()
             .create(true)
             .append(true)
             .open(&self.spec.log_path);
-        let log =
-            log.with_context(|| format!("failed to open {}", self.spec.log_path.display()))?;
-        let log_offset = log.metadata().with_path(&self.spec.log_path)?.len();
+        let log_file =
+            log_file.with_context(|| format!("failed to open {}", self.spec.log_path.display()))?;
+        let log_offset = log_file.metadata().with_path(&self.spec.log_path)?.len();
         let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
-        let child = build_command(
-            std::env::var_os(LAUNCHER_VARIABLE),
-            &self.spec.name,
-            program,
-        )
-        .args(&self.spec.arguments)
-        .envs(allocator_settings(&self.spec.arguments))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(log)
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
-        .with_context(|| format!("failed to start {}", self.spec.name))?;
+        let child = build_command(std::env::var_os(LAUNCHER_ENV_VAR), &self.spec.name, program)
+            .args(&self.spec.arguments)
+            .envs(allocator_settings(&self.spec.arguments))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(log_file)
+            .process_group(0)
+            .kill_on_drop(true)
+            .spawn()
+            .with_context(|| format!("failed to start {}", self.spec.name))?;
         Ok((child, log_offset))
     }
 
@@ -343,8 +349,8 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
     }
 }
 
-/// Waits for `ControlMessage::Start` or for the restart delay. Returns `false` if the control
-/// channel is closed.
+/// Waits for `ControlMessage::Start`, or for `backoff` to elapse if it is set. Returns `false` if
+/// the control channel is closed.
 async fn wait_for_start(
     control_receiver: &mut mpsc::Receiver<ControlMessage>,
     backoff: Option<Duration>,
@@ -373,16 +379,16 @@ async fn wait_for_start(
 
 /// Describes the last log line after `log_offset`, which usually says why the process exited.
 /// Earlier bytes belong to a previous run.
-fn describe_last_log_line(log: &Path, log_offset: u64) -> String {
+fn describe_last_log_line(log_file_path: &Path, log_offset: u64) -> String {
     let (tail, log_path) = (
-        read_tail(log, log_offset).unwrap_or_default(),
-        log.display(),
+        read_tail(log_file_path, log_offset).unwrap_or_default(),
+        log_file_path.display(),
     );
     let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
         Some(line) => format!("{log_path} ends with: {}", line.trim()),
         None => format!("it wrote nothing to {log_path}"),
     };
-    match free_bytes(log) {
+    match free_bytes(log_file_path) {
         Ok(available_bytes) if available_bytes < LOG_TAIL_BYTES => {
             format!("{summary}; the file system of {log_path} is full")
         }
@@ -390,8 +396,8 @@ fn describe_last_log_line(log: &Path, log_offset: u64) -> String {
     }
 }
 
-fn read_tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
-    let mut file = File::open(log)?;
+fn read_tail(log_path: &Path, log_offset: u64) -> std::io::Result<String> {
+    let mut file = File::open(log_path)?;
     let length = file.metadata()?.len();
     // A log shorter than `log_offset` has been truncated.
     let start = if length < log_offset { 0 } else { log_offset };
@@ -408,14 +414,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn exit_reason_uses_only_this_runs_log() {
+    fn exit_reason_ignores_log_lines_of_earlier_runs() {
         let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("log");
-        std::fs::write(&log, "the network is down\n").unwrap();
-        assert!(describe_last_log_line(&log, 0).contains("ends with: the network is down"));
-        let log_offset = std::fs::metadata(&log).unwrap().len();
-        assert!(describe_last_log_line(&log, log_offset).starts_with("it wrote nothing to"));
-        std::fs::write(&log, "the network is down\nno such disk\n\n").unwrap();
-        assert!(describe_last_log_line(&log, log_offset).contains("ends with: no such disk"));
+        let log_path = dir.path().join("log");
+        std::fs::write(&log_path, "the network is down\n").unwrap();
+        assert!(describe_last_log_line(&log_path, 0).contains("ends with: the network is down"));
+        let log_offset = std::fs::metadata(&log_path).unwrap().len();
+        assert!(describe_last_log_line(&log_path, log_offset).starts_with("it wrote nothing to"));
+        std::fs::write(&log_path, "the network is down\nno such disk\n\n").unwrap();
+        assert!(describe_last_log_line(&log_path, log_offset).contains("ends with: no such disk"));
     }
 }

@@ -9,7 +9,7 @@ use tenfour_metadata_client::api::cluster::ClusterStatus;
 use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
 use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 
-/// Exports histogram snapshots that were recorded elsewhere.
+/// Exports histograms that were recorded elsewhere and arrive as snapshots.
 #[derive(Debug)]
 struct Histograms(Vec<(Labels, HistogramSnapshot)>);
 
@@ -69,7 +69,7 @@ impl MetricsPage {
         });
         let help = "Time from the request headers to the last byte of the response";
         self.add_histograms("gateway_request_duration_seconds", help, durations);
-        let flow_series: Vec<_> = gateways
+        let transfer_series: Vec<_> = gateways
             .iter()
             .flat_map(|(gateway, metrics)| {
                 metrics.flows.iter().map(move |flow| {
@@ -81,11 +81,11 @@ impl MetricsPage {
             })
             .collect();
         let help = "Time from the request headers to the first byte of the response";
-        let first_byte_times = flow_series
+        let first_byte_times = transfer_series
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
         self.add_histograms("gateway_request_first_byte_seconds", help, first_byte_times);
-        let received_bytes = flow_series
+        let received_bytes = transfer_series
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.received as f64));
         self.add_counters(
@@ -93,7 +93,7 @@ impl MetricsPage {
             "Request body bytes received",
             received_bytes,
         );
-        let sent_bytes = flow_series
+        let sent_bytes = transfer_series
             .iter()
             .map(|(labels, flow)| (labels.clone(), flow.sent as f64));
         self.add_counters(
@@ -131,28 +131,28 @@ impl MetricsPage {
             "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
         let durations = series().map(|(labels, metrics)| (labels, metrics.times.clone()));
         self.add_histograms("gateway_bucket_request_duration_seconds", help, durations);
-        let series_of = |select: fn(&BucketMetrics) -> u64| {
+        let counter_series = |read_field: fn(&BucketMetrics) -> u64| {
             series()
-                .map(|(labels, metrics)| (labels, select(metrics) as f64))
+                .map(|(labels, metrics)| (labels, read_field(metrics) as f64))
                 .collect::<Vec<_>>()
         };
         let help = "Failed requests per bucket";
         self.add_counters(
             "gateway_bucket_request_errors",
             help,
-            series_of(|metrics| metrics.errors),
+            counter_series(|metrics| metrics.errors),
         );
         let help = "Request body bytes received per bucket";
         self.add_counters(
             "gateway_bucket_request_received_bytes",
             help,
-            series_of(|metrics| metrics.received),
+            counter_series(|metrics| metrics.received),
         );
         let help = "Response body bytes sent per bucket";
         self.add_counters(
             "gateway_bucket_request_sent_bytes",
             help,
-            series_of(|metrics| metrics.sent),
+            counter_series(|metrics| metrics.sent),
         );
     }
 
@@ -172,9 +172,9 @@ impl MetricsPage {
                     )
                 })
         };
-        let histograms = |select: fn(&DiskMetrics) -> &HistogramSnapshot| {
+        let histograms = |read_field: fn(&DiskMetrics) -> &HistogramSnapshot| {
             series()
-                .map(|(labels, disk)| (labels, select(disk).clone()))
+                .map(|(labels, disk)| (labels, read_field(disk).clone()))
                 .collect::<Vec<_>>()
         };
         let help = "Time a disk takes to write a batch of shards";
@@ -197,7 +197,7 @@ impl MetricsPage {
             "Shards queued for writing to or reading from a disk",
             queue_depths,
         );
-        let help = "Duration so far of the disk's current write, flush or read; several seconds mean \
+        let help = "Elapsed time of the disk's current write, flush or read; a value of several seconds means \
              that the disk is hung";
         let busy_seconds = series().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
         self.add_gauges("target_busy_seconds", help, busy_seconds);
@@ -215,12 +215,12 @@ impl MetricsPage {
     /// Adds the flush and commit latencies of each metadata replica.
     pub fn add_replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
         let replica_label = |id: &u64| ("replica", id.to_string());
-        let flushes = replicas
+        let flush_histograms = replicas
             .iter()
             .map(|(id, metrics)| (vec![replica_label(id)], metrics.flushes.clone()));
         let help = "Time a metadata replica takes to write and flush its log";
-        self.add_histograms("metadata_log_flush_seconds", help, flushes);
-        let commits = replicas.iter().flat_map(|(id, metrics)| {
+        self.add_histograms("metadata_log_flush_seconds", help, flush_histograms);
+        let commit_histograms = replicas.iter().flat_map(|(id, metrics)| {
             let led_groups = metrics
                 .commits
                 .iter()
@@ -232,8 +232,9 @@ impl MetricsPage {
                 )
             })
         });
-        let help = "Time until a majority has committed a command, by the group's leader";
-        self.add_histograms("metadata_commit_seconds", help, commits);
+        let help =
+            "Time until a majority has committed a command, as measured by the group's leader";
+        self.add_histograms("metadata_commit_seconds", help, commit_histograms);
     }
 }
 
@@ -248,16 +249,16 @@ mod tests {
     use tenfour_types::{DiskId, MetaGroupId, NodeId};
 
     /// Returns the value of a metric, given its name and labels.
-    fn metric_value_in(page: &str, metric: &str) -> Option<f64> {
+    fn find_metric_value(page: &str, metric: &str) -> Option<f64> {
         page.lines()
             .find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
     }
 
     #[test]
     fn request_metrics_have_all_labels() {
-        let requests = RequestCounters::default();
-        requests.set_bucket_limit(1);
-        let bucket = requests.bucket_counters("b", |_| true);
+        let request_counters = RequestCounters::default();
+        request_counters.set_bucket_limit(1);
+        let bucket = request_counters.bucket_counters("b", |_| true);
         let request = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
@@ -269,12 +270,12 @@ mod tests {
             bytes_sent: 300,
             bucket: bucket.as_deref(),
         };
-        requests.record(&request, SlowRequest::default);
+        request_counters.record(&request, SlowRequest::default);
         let mut page = MetricsPage::default();
-        page.add_requests(&[("g\"1".to_owned(), requests.metrics())]);
+        page.add_requests(&[("g\"1".to_owned(), request_counters.metrics())]);
         let page = page.into_text();
         let metric_value = |metric: &str, labels: &str| {
-            metric_value_in(
+            find_metric_value(
                 &page,
                 &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"),
             )
@@ -287,7 +288,7 @@ mod tests {
         );
         let bucket_count = |bound: &str| {
             let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get_labels}");
-            metric_value_in(
+            find_metric_value(
                 &page,
                 &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"),
             )
@@ -343,7 +344,7 @@ mod tests {
         let page = page.into_text();
         let disk_labels = "{node=\"7\",target=\"70\"}";
         assert_eq!(
-            metric_value_in(
+            find_metric_value(
                 &page,
                 &format!("tenfour_target_flush_seconds_sum{disk_labels}")
             ),
@@ -351,25 +352,25 @@ mod tests {
             "{page}"
         );
         assert_eq!(
-            metric_value_in(&page, &format!("tenfour_target_busy_seconds{disk_labels}")),
+            find_metric_value(&page, &format!("tenfour_target_busy_seconds{disk_labels}")),
             Some(1.5)
         );
         assert_eq!(
-            metric_value_in(
+            find_metric_value(
                 &page,
                 &format!("tenfour_target_unread_segments{disk_labels}")
             ),
             Some(9.0)
         );
         assert_eq!(
-            metric_value_in(
+            find_metric_value(
                 &page,
                 "tenfour_metadata_log_flush_seconds_count{replica=\"3\"}"
             ),
             Some(1.0)
         );
         assert_eq!(
-            metric_value_in(
+            find_metric_value(
                 &page,
                 "tenfour_metadata_commit_seconds_sum{replica=\"3\",group=\"1\"}"
             ),

@@ -1,14 +1,14 @@
 //! Prometheus metrics, and the unauthenticated HTTP endpoint that serves them.
 //!
-//! `tenfour exporter` covers the whole cluster. A gateway with the `metrics` option exports only
-//! its own.
+//! `tenfour exporter` exports the metrics of the whole cluster. A gateway with the `metrics` option
+//! exports only its own metrics.
 
 mod latency;
 mod page;
 
 pub use page::MetricsPage;
 
-use crate::http_server::{self, text_reply};
+use crate::http_server::{self, text_response};
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use tokio::net::TcpListener;
@@ -18,7 +18,7 @@ const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.
 /// Serves `/metrics` until the future is dropped.
 pub async fn serve(listener: &TcpListener, build_page: impl AsyncFn() -> MetricsPage) {
     let respond = async || {
-        let mut response = text_reply(StatusCode::OK, build_page().await.into_text());
+        let mut response = text_response(StatusCode::OK, build_page().await.into_text());
         response.headers_mut().insert(
             CONTENT_TYPE,
             HeaderValue::from_static(OPENMETRICS_CONTENT_TYPE),

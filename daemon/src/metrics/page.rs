@@ -97,44 +97,45 @@ impl MetricsPage {
     /// Adds the age of the newest backup.
     pub fn add_backups(&mut self, backups: &Backups) {
         if let Some(newest_backup) = backups.newest() {
-            let now = SystemTime::now()
+            let now_seconds = SystemTime::now()
                 .duration_since(UNIX_EPOCH)
                 .unwrap_or_default()
                 .as_secs_f64();
-            let age = now - newest_backup.taken_ms as f64 / 1e3;
+            let age_seconds = now_seconds - newest_backup.taken_ms as f64 / 1e3;
             self.add_gauge(
                 "metadata_backup_age_seconds",
                 "Age of the newest backup of the metadata",
-                age.max(0.0),
+                age_seconds.max(0.0),
             );
         }
     }
 
-    /// Adds lifecycle progress. Adds nothing if no bucket has ever had rules.
+    /// Adds the progress of the latest lifecycle scan. Adds nothing if no bucket has ever had
+    /// lifecycle rules.
     pub fn add_lifecycle(&mut self, lifecycle: &LifecycleProgress) {
         let Some(midnight_ms) = lifecycle.midnight_ms() else {
             return;
         };
-        let help = "Midnight that started the latest lifecycle round, in seconds since 1970";
+        let help = "Unix time of the midnight at which the latest lifecycle scan was due";
         self.add_gauge(
             "lifecycle_round_timestamp_seconds",
             help,
             midnight_ms as f64 / 1e3,
         );
-        let help = "Metadata groups that have finished the latest lifecycle round";
+        let help = "Metadata groups that have finished the latest lifecycle scan";
         self.add_gauge(
             "lifecycle_groups_done",
             help,
-            lifecycle.groups_done() as f64,
+            lifecycle.finished_group_count() as f64,
         );
     }
 
     /// Adds the backlog metrics of each event target.
     fn add_events(&mut self, backlogs: &BTreeMap<String, Backlog>) {
-        let series = |select: fn(&Backlog) -> f64| {
-            backlogs
-                .iter()
-                .map(move |(target, backlog)| (vec![("target", target.clone())], select(backlog)))
+        let series = |read_field: fn(&Backlog) -> f64| {
+            backlogs.iter().map(move |(target, backlog)| {
+                (vec![("target", target.clone())], read_field(backlog))
+            })
         };
         self.add_gauges(
             "events_waiting",
@@ -158,11 +159,11 @@ impl MetricsPage {
 
     /// Adds the usage and quotas of each bucket.
     pub fn add_buckets(&mut self, buckets: &[BucketUsageReport]) {
-        let series = |select: fn(&BucketUsageReport) -> Option<u64>| {
+        let series = |read_field: fn(&BucketUsageReport) -> Option<u64>| {
             let to_sample = |usage: &BucketUsageReport| {
                 Some((
                     vec![("bucket", usage.bucket.name.to_string())],
-                    select(usage)? as f64,
+                    read_field(usage)? as f64,
                 ))
             };
             buckets.iter().filter_map(to_sample).collect::<Vec<_>>()
@@ -194,7 +195,8 @@ impl MetricsPage {
         );
     }
 
-    /// Adds the memtable flush wait of each metadata replica and group.
+    /// Adds how long full memtables have been waiting for a flush, for each metadata replica and
+    /// group.
     pub fn add_flush_waits(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![
@@ -203,8 +205,8 @@ impl MetricsPage {
             ];
             (labels, wait.duration.as_secs_f64())
         });
-        let help = "Time a metadata replica has had full memtables of a group without flushing any; \
-             minutes mean that flushing has stopped, and memory and disk will fill up";
+        let help = "Time for which a group's full memtables on a metadata replica have waited without any being flushed; \
+             a value of minutes means that flushing has stopped, and memory and disk will fill up";
         self.add_gauges("metadata_flush_wait_seconds", help, values);
     }
 
@@ -216,36 +218,36 @@ impl MetricsPage {
             ..
         } = health;
         // Export -1 rather than omit the metric, since a missing metric triggers no alert.
-        let or_minus_one = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
+        let count_or_minus_one = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
-            let help = "Number of further node losses that all objects survive; -1 if some objects are \
+            let help = "Number of additional nodes that can fail without data loss; -1 if some objects are \
                  unreadable now";
             self.add_gauge(
                 "nodes_that_may_be_lost",
                 help,
-                or_minus_one(tolerance.map(|tolerance| tolerance.nodes)),
+                count_or_minus_one(tolerance.map(|tolerance| tolerance.nodes)),
             );
-            let help = "Number of further disk losses that all objects survive; -1 if some objects are \
+            let help = "Number of additional disks that can fail without data loss; -1 if some objects are \
                  unreadable now";
             self.add_gauge(
                 "disks_that_may_be_lost",
                 help,
-                or_minus_one(tolerance.map(|tolerance| tolerance.disks)),
+                count_or_minus_one(tolerance.map(|tolerance| tolerance.disks)),
             );
         }
-        let help = "1 if all stripes that affect the loss tolerance were checked; otherwise the real \
+        let help = "1 if all stripes that affect the fault tolerance were checked; otherwise the real \
              tolerance may be lower";
         self.add_gauge(
             "stripes_counted_all",
             help,
             f64::from(u8::from(stripes.is_complete)),
         );
-        let help = "Number of further metadata replicas that may be lost; -1 if a metadata group is \
+        let help = "Number of additional metadata replicas that can fail; -1 if a metadata group is \
              unavailable now";
         self.add_gauge(
             "metadata_replicas_that_may_be_lost",
             help,
-            or_minus_one(health.tolerated_replica_failures()),
+            count_or_minus_one(health.tolerated_replica_failures()),
         );
         self.add_gauge(
             "placement_groups",
@@ -260,7 +262,7 @@ impl MetricsPage {
         );
         self.add_gauge(
             "slots_moving",
-            "Slots whose shards are being moved to another disk",
+            "Placement group slots whose shards are being moved to another disk",
             effective_map.slots_moving() as f64,
         );
         self.add_gauge(
@@ -271,26 +273,26 @@ impl MetricsPage {
     }
 
     fn add_nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
-        let nodes = || {
+        let node_series = || {
             effective_map
                 .nodes
                 .iter()
                 .map(|(id, node)| (vec![("node", id.0.to_string())], id, node))
         };
-        let up_flags = nodes().map(|(mut labels, _, node)| {
+        let up_flags = node_series().map(|(mut labels, _, node)| {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
         self.add_gauges("node_up", "1 if the node is up", up_flags);
-        let heartbeat_ages = nodes()
+        let heartbeat_ages = node_series()
             .filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
         self.add_gauges(
             "node_silent_seconds",
-            "Time since the node was last heard from",
+            "Time since the node's last heartbeat",
             heartbeat_ages,
         );
         let repair_series =
-            || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
+            || node_series().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
         let shards_left =
             repair_series().map(|(labels, repair)| (labels, repair.shards_left as f64));
         self.add_gauges(
@@ -306,7 +308,7 @@ impl MetricsPage {
             rebuilt_bytes,
         );
         let scrub_series =
-            nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
+            node_series().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
         let bad_shards = scrub_series.map(|(labels, scrub)| {
             (
                 labels,
@@ -360,11 +362,12 @@ impl MetricsPage {
             "Bytes used by shards on the disk",
             used_bytes,
         );
-        let capacity = disk_series().map(|(labels, disk)| (labels, disk.capacity_bytes as f64));
+        let capacity_bytes =
+            disk_series().map(|(labels, disk)| (labels, disk.capacity_bytes as f64));
         self.add_gauges(
             "target_capacity_bytes",
             "Capacity of the disk for shards, in bytes",
-            capacity,
+            capacity_bytes,
         );
         let usage = SpaceUsage::for_cluster(status);
         let help = "Bytes used by shards on all disks that accept new shards";
@@ -381,7 +384,8 @@ impl MetricsPage {
             help,
             remaining_capacity.total_bytes as f64,
         );
-        let help = "Bytes that can still be stored with the full node loss tolerance";
+        let help =
+            "Bytes that can still be stored without reducing the number of node failures tolerated";
         self.add_gauge(
             "object_bytes_left_at_full_width",
             help,
@@ -391,31 +395,36 @@ impl MetricsPage {
 
     /// Adds each gateway counter as its own metric.
     pub fn add_gateway_counters(&mut self, gateways: &[(String, Counters)]) {
-        let names = gateways
+        let counter_names = gateways
             .first()
             .into_iter()
             .flat_map(|(_, counters)| counters.keys());
-        for name in names {
-            let value_in = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
-            let values = |scale: f64| {
-                let values = gateways.iter();
-                values.map(move |(gateway, counters)| {
+        for name in counter_names {
+            let counter_value =
+                |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
+            let scaled_samples = |scale: f64| {
+                let gateway_counters = gateways.iter();
+                gateway_counters.map(move |(gateway, counters)| {
                     (
                         vec![("gateway", gateway.clone())],
-                        value_in(counters) * scale,
+                        counter_value(counters) * scale,
                     )
                 })
             };
             let help = "See `Counters` in api/ops/src/counters.rs";
             match name.strip_suffix("_nanos") {
                 Some(stage) => {
-                    self.add_counters(&format!("gateway_{stage}_seconds"), help, values(1e-9));
+                    self.add_counters(
+                        &format!("gateway_{stage}_seconds"),
+                        help,
+                        scaled_samples(1e-9),
+                    );
                 }
                 // These values can decrease, so they are gauges.
                 None if name == "cache_bytes" || name.starts_with("master_key_") => {
-                    self.add_gauges(&format!("gateway_{name}"), help, values(1.0));
+                    self.add_gauges(&format!("gateway_{name}"), help, scaled_samples(1.0));
                 }
-                None => self.add_counters(&format!("gateway_{name}"), help, values(1.0)),
+                None => self.add_counters(&format!("gateway_{name}"), help, scaled_samples(1.0)),
             }
         }
     }

@@ -1,17 +1,17 @@
 //! Decides whether a metadata replica has caught up with the leaders of its groups.
 
-use super::readiness::{NotReady, Readiness};
+use super::readiness::{NotReadyReason, Readiness};
 use std::convert::Infallible;
 use std::time::Duration;
-use tenfour_metadata::restore::running_replicas;
+use tenfour_metadata::restore::query_running_replicas;
 use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps `readiness` up to date for this replica. The replica is identified by address, since its
-/// id changes when it replaces a lost store.
+/// Keeps `readiness` up to date for this replica. The replica is identified by its address, because
+/// its id changes when it rejoins after losing its data.
 pub(super) async fn monitor(
     config: &MetadataConfig,
     own_address: &HostPort,
@@ -19,71 +19,79 @@ pub(super) async fn monitor(
 ) -> Infallible {
     let mut previous_status = None;
     loop {
-        let status = running_replicas(config).await;
+        let status = query_running_replicas(config).await;
         readiness.set(match &status {
             Some(status) => check_caught_up(
                 status,
                 previous_status.as_ref().unwrap_or(status),
                 own_address,
             ),
-            None => Err(NotReady::NoReplicas),
+            None => Err(NotReadyReason::NoReplicas),
         });
         previous_status = status;
         sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
-/// Under load a follower is always a few entries behind, so it counts as caught up once it has
-/// applied everything that its leader had applied in `previous_status`, the result of the previous
-/// poll.
+/// Checks that the replica at `own_address` has caught up in each of its groups.
+///
+/// Under load a follower is always a few entries behind. It therefore only needs to have applied
+/// what its leader had applied at the previous poll (`previous_status`).
 fn check_caught_up(
     status: &MetadataStatus,
     previous_status: &MetadataStatus,
     own_address: &HostPort,
-) -> Result<(), NotReady> {
-    let entry = status
+) -> Result<(), NotReadyReason> {
+    let own_entry = status
         .replicas
         .iter()
         .find(|(address, _)| address == own_address);
-    let (_, replica) = entry.ok_or_else(|| NotReady::NotResponding(own_address.clone()))?;
-    let id = replica.replica;
+    let (_, own_status) =
+        own_entry.ok_or_else(|| NotReadyReason::NotResponding(own_address.clone()))?;
+    let replica_id = own_status.replica;
     let is_responding = |voter: &u64| {
         status
             .replicas
             .iter()
             .any(|(_, other_replica)| other_replica.replica == *voter)
     };
-    for leader_view in status.groups() {
+    for leader_status in status.groups() {
         let GroupStatus {
             group,
             voters,
             learners,
             ..
-        } = leader_view;
-        let is_member = voters.contains(&id) || learners.contains(&id);
-        // A group need not include this replica. However, an unresponsive voter may be this
-        // replica's own lost store, which it is about to replace.
-        if !voters.contains(&id)
+        } = leader_status;
+        let is_member = voters.contains(&replica_id) || learners.contains(&replica_id);
+        // Every replica must be a member of group 0, but need not be in the other groups. In any
+        // group, however, an unresponsive voter may be this replica's old id, from before it lost
+        // its data. The replica is then not ready until it has replaced that voter.
+        if !voters.contains(&replica_id)
             && (!voters.iter().all(is_responding) || (!is_member && *group == MetaGroupId(0)))
         {
-            return Err(NotReady::NotVoter(group.0));
+            return Err(NotReadyReason::NotVoter(group.0));
         }
         if !is_member {
             continue;
         }
-        let leader = status.leader(*group).ok_or(NotReady::NoLeader(group.0))?;
-        let own_view = replica
-            .groups
-            .iter()
-            .find(|view| view.group == *group && view.leader == Some(leader));
-        let own_view = own_view.ok_or(NotReady::NotFollowing(group.0))?;
-        let previous_view = previous_status
+        let leader = status
+            .leader(*group)
+            .ok_or(NotReadyReason::NoLeader(group.0))?;
+        let own_group_status = own_status.groups.iter().find(|group_status| {
+            group_status.group == *group && group_status.leader == Some(leader)
+        });
+        let own_group_status = own_group_status.ok_or(NotReadyReason::NotFollowing(group.0))?;
+        let previous_leader_status = previous_status
             .leader(*group)
             .and_then(|_| previous_status.group(*group))
-            .unwrap_or(leader_view);
-        if own_view.applied_index < previous_view.applied_index.min(leader_view.applied_index) {
-            let lag = leader_view.applied_index - own_view.applied_index;
-            return Err(NotReady::Behind {
+            .unwrap_or(leader_status);
+        if own_group_status.applied_index
+            < previous_leader_status
+                .applied_index
+                .min(leader_status.applied_index)
+        {
+            let lag = leader_status.applied_index - own_group_status.applied_index;
+            return Err(NotReadyReason::Behind {
                 group: group.0,
                 entries: lag,
             });
@@ -130,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn follower_is_ready_at_leaders_previous_index() {
+    fn follower_is_ready_once_it_reaches_leaders_index_from_previous_poll() {
         let previous_status = status(&[(1, 100), (2, 10)], &[1, 2, 3]);
         let is_ready = |applied_index| {
             check_caught_up(
@@ -150,16 +158,19 @@ mod tests {
         let replicas = [(1, 9), (2, 9), (3, 9), (4, 9)];
         assert!(
             !is_ready(status(&replicas[1..3], &[1, 2, 3]), 2),
-            "the leader is gone"
+            "a replica whose leader is gone must not be ready"
         );
-        assert!(!is_ready(status(&replicas, &[1, 2, 3]), 4), "not a member");
+        assert!(
+            !is_ready(status(&replicas, &[1, 2, 3]), 4),
+            "a replica that is in no group must not be ready"
+        );
         assert!(
             !is_ready(status(&replicas[..3], &[1, 2, 7]), 3),
-            "still replacing replica 7"
+            "a replica that may still have to replace voter 7 must not be ready"
         );
         assert!(
             is_ready(status(&replicas, &[1, 2, 4]), 3),
-            "group 1 is on other replicas"
+            "a replica should be ready although group 1 runs only on other replicas"
         );
     }
 }

@@ -16,27 +16,27 @@ pub struct Encoder {
 pub fn check_available(name: &str) -> Result<()> {
     match name {
         "auto" | "cpu" => Ok(()),
-        "gpu" => Gpu::look().map(drop).context("codec = gpu"),
+        "gpu" => Gpu::look().map(drop).context("cannot use codec = gpu"),
         name => cpu_codec_by_name(name).map(drop),
     }
 }
 
-/// Opens the named codec. A GPU found by `auto` is used only after [`Encoder::calibrate`].
+/// Opens the named codec. If `auto` finds a GPU, the GPU is used only after [`Encoder::calibrate`].
 pub fn open(name: &str) -> Result<Encoder> {
     let best_cpu_codec = tenfour_erasure::best;
     let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
-    let gpu_encoder = |gpu: Gpu| Encoder {
+    let make_gpu_encoder = |gpu: Gpu| Encoder {
         codec: gpu.codec(),
         gpu: Some(gpu),
     };
     match name {
         "cpu" => Ok(cpu_encoder(best_cpu_codec(), "codec = cpu")),
         "gpu" => Gpu::open(best_cpu_codec(), When::Always, cpu_count)
-            .map(gpu_encoder)
-            .context("codec = gpu"),
+            .map(make_gpu_encoder)
+            .context("cannot use codec = gpu"),
         "auto" => Ok(
             match Gpu::open(best_cpu_codec(), When::Measured, cpu_count) {
-                Ok(gpu) => gpu_encoder(gpu),
+                Ok(gpu) => make_gpu_encoder(gpu),
                 Err(error) => cpu_encoder(best_cpu_codec(), &format!("no GPU: {}", error.reason)),
             },
         ),
@@ -68,16 +68,17 @@ impl Encoder {
         self.codec.clone()
     }
 
-    /// Registers the gateway's pool with the GPU for direct access, and benchmarks the GPU against
-    /// the CPU, in under a second. A GPU that would never be used is released for other processes.
+    /// Registers the gateway's buffer pool with the GPU for direct access, and benchmarks the GPU
+    /// against the CPU. Takes less than a second. If the GPU would never be used, it is released
+    /// for other processes.
     pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();
-        let addresses = pool.address_range();
-        if let Err(error) = gpu.register(pool, addresses.start, addresses.len()) {
+        let address_range = pool.address_range();
+        if let Err(error) = gpu.register(pool, address_range.start, address_range.len()) {
             tracing::warn!(
                 %error,
-                "failed to register the pool with the GPU; stripes will be copied to it"
+                "failed to register the buffer pool with the GPU; stripes will need an extra copy"
             );
         }
         match gpu.measure() {
@@ -100,8 +101,8 @@ impl Encoder {
             Err(error) => tracing::warn!(%error, %gpu, "failed to benchmark the GPU"),
         }
         // Keep a GPU that has failed, so that its counters are still reported.
-        let is_idle = !gpu.is_of_use() && gpu.lost().is_none();
-        if let Some(gpu) = self.gpu.take_if(|_| is_idle) {
+        let should_release = !gpu.is_of_use() && gpu.lost().is_none();
+        if let Some(gpu) = self.gpu.take_if(|_| should_release) {
             gpu.release();
         }
     }
@@ -136,7 +137,7 @@ mod tests {
 
     /// Without a GPU, the error must name the libraries that were searched for.
     #[test]
-    fn gpu_opens_or_error_names_what_is_missing() {
+    fn gpu_codec_opens_or_reports_missing_libraries() {
         let has_gpu = Gpu::look().is_ok();
         assert_eq!(check_available("gpu").is_ok(), has_gpu);
         if let Err(error) = check_available("gpu") {

@@ -19,34 +19,37 @@ const CONNECTIONS_MAX: usize = 256;
 /// Interval between bind attempts while the port is in use.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Derives the console's HTTP configuration from that of S3, or returns `None` if the console is
-/// disabled. Virtual-hosted-style requests are turned off.
+/// Derives the console's HTTP configuration from the S3 listener's, with virtual-hosted-style
+/// requests turned off. Returns `None` if the console is disabled.
 pub fn config(
-    file: &GatewayFile,
+    gateway_file: &GatewayFile,
     s3_config: &HttpConfig,
     admin: &AdminConfig,
     s3_port: u16,
 ) -> Result<Option<(HttpConfig, AdminConfig)>> {
-    let Some(listen) = &file.console else {
+    let Some(listen) = &gateway_file.console else {
         return Ok(None);
     };
-    let sign_in = file
+    let sign_in_configs = gateway_file
         .sign_in
         .iter()
         .map(SignInSection::config)
         .collect::<Result<_>>()?;
-    let http = HttpConfig {
-        listen: listen_address(listen).context("console")?,
+    let http_config = HttpConfig {
+        listen: listen_address(listen).context("invalid `console` option")?,
         domain: None,
-        connections_max: CONNECTIONS_MAX,
+        max_connections: CONNECTIONS_MAX,
         rdma_tokens: TokenConfig::default(),
         ..s3_config.clone()
     };
-    let console = Some(ConsoleConfig { s3_port, sign_in });
+    let console_config = Some(ConsoleConfig {
+        s3_port,
+        sign_in: sign_in_configs,
+    });
     Ok(Some((
-        http,
+        http_config,
         AdminConfig {
-            console,
+            console: console_config,
             ..admin.clone()
         },
     )))
@@ -92,7 +95,7 @@ async fn listen(
         }
     };
     tracing::info!(
-        "the console is at {}",
+        "the web console is listening at {}",
         url(listener.local_addr(), config.tls.is_some())
     );
     listener.run(shutdown).await;

@@ -16,7 +16,7 @@ use tokio::net::UnixListener;
 use tokio::time::timeout;
 
 /// A client that takes longer than this to read the snapshot is disconnected.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const CLIENT_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept(2)`.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How often the counters are logged, when they have changed.
@@ -29,23 +29,23 @@ pub struct CounterSocket {
 }
 
 impl CounterSocket {
-    /// Listens at `path`, replacing any stale socket. This is safe because gateways with the same
-    /// name never run concurrently.
+    /// Listens at `path`, replacing any existing socket. An existing socket must be stale, because
+    /// gateways with the same name never run concurrently.
     pub fn open(path: &Path) -> Result<Self> {
-        let context = || format!("failed to listen on {}", path.display());
+        let error_context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).with_context(context);
+                return Err(error).with_context(error_context);
             }
             _ => {}
         }
-        // `/run` is empty after each boot.
+        // Create the parent directory, since `/run` is empty after each boot.
         path.parent()
             .map_or(Ok(()), std::fs::create_dir_all)
-            .with_context(context)?;
-        let listener = UnixListener::bind(path).with_context(context)?;
+            .with_context(error_context)?;
+        let listener = UnixListener::bind(path).with_context(error_context)?;
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))
-            .with_context(context)?;
+            .with_context(error_context)?;
         Ok(Self {
             listener,
             path: path.to_owned(),
@@ -53,15 +53,15 @@ impl CounterSocket {
     }
 
     /// Serves clients one at a time. Never returns.
-    pub async fn serve<T: Serialize>(&self, snapshot: impl Fn() -> T) {
+    pub async fn serve<T: Serialize>(&self, take_snapshot: impl Fn() -> T) {
         loop {
             let Ok((mut stream, _)) = self.listener.accept().await else {
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
-            let text = serde_json::to_vec(&snapshot()).unwrap_or_default();
+            let json = serde_json::to_vec(&take_snapshot()).unwrap_or_default();
             // A failed or timed-out write affects only that client.
-            let _ = timeout(READ_TIMEOUT.scaled(), stream.write_all(&text)).await;
+            let _ = timeout(CLIENT_READ_TIMEOUT.scaled(), stream.write_all(&json)).await;
         }
     }
 }
@@ -74,19 +74,19 @@ impl Drop for CounterSocket {
 }
 
 /// Logs the counters periodically. Never returns.
-pub async fn log_periodically(snapshot: impl Fn() -> Counters) {
-    let mut last_logged = Counters::new();
+pub async fn log_periodically(take_snapshot: impl Fn() -> Counters) {
+    let mut last_logged_counters = Counters::new();
     loop {
         tokio::time::sleep(LOG_INTERVAL).await;
-        let counters = snapshot();
-        if counters != last_logged {
+        let counters = take_snapshot();
+        if counters != last_logged_counters {
             let entries: Vec<String> = counters
                 .iter()
                 .filter(|(_, value)| **value > 0)
                 .map(|(name, value)| format!("{name}={value}"))
                 .collect();
             tracing::info!(counters = entries.join(" "), "counters since startup");
-            last_logged = counters;
+            last_logged_counters = counters;
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Determines which disk (`[[target]]` in the configuration) each configured directory holds.
 //!
-//! The metadata service decides whether a disk is new: an empty directory never takes the id of a
-//! disk that the service already knows. With `replace_lost`, such a directory becomes a new disk
-//! that replaces the lost one. The service assigns the new id, which is then recorded in the
-//! directory. The same applies if the superblock is damaged, in which case the remaining files are
-//! moved aside.
+//! The metadata service decides whether a disk is new. An empty directory is never initialized with
+//! a disk id that the service already knows. With `replace_lost`, such a directory instead becomes
+//! a new disk that replaces the lost one. The service assigns the new id, which is then recorded in
+//! the directory.
+//!
+//! A directory with a damaged superblock is treated like an empty one, after its remaining files
+//! are moved aside.
 
 use super::disk_ids::{DirContents, assign_ids};
 use crate::config::{DiskSection, NodeFile};
@@ -29,14 +31,14 @@ pub struct ConfiguredDisk<'a> {
     pub section: &'a DiskSection,
     pub id: DiskId,
     pub(super) capacity_bytes: u64,
-    /// The directory is a mount point whose leftover files could not be moved aside at startup, so
-    /// no replacement disk can be created in it.
-    pub(super) is_blocked: bool,
+    /// Set if the directory is a mount point whose leftover files could not be moved aside at
+    /// startup. No replacement disk can be created in it while those files remain.
+    pub(super) is_blocked_by_leftovers: bool,
 }
 
 impl ConfiguredDisk<'_> {
-    /// Returns the disk's configuration for starting the node. The disk is initialized only if its
-    /// id is not in the cluster map, and so was never in use.
+    /// Returns the disk's configuration for starting the node. The disk may be initialized only if
+    /// its id is not in the cluster map, that is, if the disk has never been in use.
     pub fn to_disk_config(&self, map: &ClusterMap) -> DiskConfig {
         DiskConfig {
             id: self.id,
@@ -55,7 +57,7 @@ impl ConfiguredDisk<'_> {
     /// it.
     pub fn needs_replacement(&self) -> bool {
         let dir = &self.section.folder;
-        let is_obstructed = || self.is_blocked && has_leftovers(dir).unwrap_or(true);
+        let is_obstructed = || self.is_blocked_by_leftovers && has_leftovers(dir).unwrap_or(true);
         self.section.replace_lost
             && matches!(read_superblock_in(dir), Ok(None))
             && !is_obstructed()
@@ -71,7 +73,7 @@ pub async fn resolve_configured_disks<'a>(
     metadata: &Metadata,
 ) -> Result<Vec<ConfiguredDisk<'a>>> {
     if file.targets.is_empty() {
-        bail!("the node has no [[target]]");
+        bail!("the node's configuration lists no disks: add a [[target]] section");
     }
     let (mut disks, mut unmounted_error) = (Vec::with_capacity(file.targets.len()), None);
     let cluster = file.cluster.cluster_id()?;
@@ -144,9 +146,9 @@ pub(super) fn check_new_disk(section: &DiskSection) -> Result<()> {
     }
 }
 
-/// Rejects a capacity that exceeds the size of the directory's file system, which suggests that the
-/// disk is not mounted and the directory is on the system disk. A directory that already has a
-/// superblock is accepted.
+/// Rejects a capacity that exceeds the size of the directory's file system. That suggests that the
+/// disk is not mounted, and that the directory is on the system disk. A directory that already has
+/// a superblock is always accepted.
 pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     let Some(size) = dir
         .ancestors()
@@ -154,8 +156,8 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     else {
         return Ok(());
     };
-    // Allow for file system overhead, as the capacity may be that of the raw disk. Some file
-    // systems report no size.
+    // Allow 1/8 for file system overhead, as the configured capacity may be that of the raw disk.
+    // Skip the check for file systems that report a size of 0.
     if size > 0 && capacity.0 / 8 * 7 > size && !dir.join(SUPERBLOCK).exists() {
         bail!(
             "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or \
@@ -179,7 +181,7 @@ async fn resolve_disk<'a>(
         section,
         id,
         capacity_bytes: capacity_bytes(section, id, map),
-        is_blocked: false,
+        is_blocked_by_leftovers: false,
     };
     if !section.replace_lost {
         return Ok(disk_with_id(configured_id));
@@ -195,7 +197,7 @@ async fn resolve_disk<'a>(
         Ok(None)
             if map.disks.contains_key(&configured_id)
                 && require_mounted(&section.folder).is_ok() => {}
-        // Any problem is reported when the disk is opened.
+        // Keep the configured id. If the directory has a problem, opening the disk reports it.
         _ => return Ok(disk_with_id(configured_id)),
     }
     let command = ClusterCommand::ReplaceDisk {
@@ -205,15 +207,15 @@ async fn resolve_disk<'a>(
     match metadata
         .cluster_command(command)
         .await
-        .context("failed to get an id for the replacement of a lost disk")?
+        .context("failed to allocate a disk id for the disk that replaces a lost one")?
     {
-        Ok(ClusterSuccess::Disk(id)) => match move_aside(&section.folder) {
+        Ok(ClusterSuccess::Disk(id)) => match move_leftovers_aside(&section.folder) {
             Ok(()) => {
                 tracing::warn!(
                     configured = %configured_id,
                     %id,
                     folder = %dir,
-                    "the directory's contents were lost; initialising it as a new disk"
+                    "the disk directory's contents were lost; initialising it as a new disk"
                 );
                 Ok(disk_with_id(id))
             }
@@ -225,25 +227,27 @@ async fn resolve_disk<'a>(
             {
                 tracing::error!(
                     configured = %configured_id, folder = %dir, %error,
-                    "the disk is lost, and stays out of service until the leftovers in its \
-                     directory, a mount point, are moved away or deleted"
+                    "the disk is lost, and stays out of service until the leftover files in its \
+                     directory (a mount point) are moved away or deleted"
                 );
                 Ok(ConfiguredDisk {
-                    is_blocked: true,
+                    is_blocked_by_leftovers: true,
                     ..disk_with_id(configured_id)
                 })
             }
-            Err(error) => {
-                Err(error).with_context(|| format!("failed to move the leftovers in {dir} aside"))
-            }
+            Err(error) => Err(error).with_context(|| {
+                format!("failed to move aside the lost disk's leftover files in {dir}")
+            }),
         },
-        Ok(other) => bail!("unexpected response {other:?} to the replacement of {configured_id}"),
+        Ok(other) => bail!(
+            "unexpected response from the metadata service when replacing disk {configured_id}: {other:?}"
+        ),
         Err(rejection) => bail!("failed to replace disk {configured_id} in {dir}: {rejection}"),
     }
 }
 
-/// Whether the directory holds files of a previous disk. Ignores `lost+found` and the superblock,
-/// which a new disk writes first.
+/// Whether the directory holds files of a previous disk. Ignores `lost+found`. Also ignores the
+/// superblock, because it is the first file that a new disk writes.
 fn has_leftovers(dir: &Path) -> io::Result<bool> {
     let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
@@ -256,10 +260,10 @@ fn has_leftovers(dir: &Path) -> io::Result<bool> {
         .any(|name| name != SUPERBLOCK && name != "lost+found"))
 }
 
-/// Renames a lost disk's directory to `DIR.lost` if it holds any leftovers, or to `DIR.lost-2` and
-/// so on if that exists. Earlier leftovers are never overwritten, since they may be the only copy
-/// of some data.
-fn move_aside(dir: &Path) -> io::Result<()> {
+/// Renames a lost disk's directory to `DIR.lost` if it holds leftover files. If that name is taken,
+/// uses `DIR.lost-2`, and so on. Earlier leftovers are never overwritten, since they may be the
+/// only copy of some data.
+fn move_leftovers_aside(dir: &Path) -> io::Result<()> {
     if !has_leftovers(dir)? {
         return Ok(());
     }
@@ -285,7 +289,7 @@ mod tests {
         assert!(check_capacity(&dir, capacity).is_err());
         assert!(
             check_capacity(Path::new("/proc"), capacity).is_ok(),
-            "the file system reports no size"
+            "a file system that reports no size should be accepted"
         );
         fs::create_dir(&dir).unwrap();
         fs::write(
@@ -300,18 +304,18 @@ mod tests {
     fn leftovers_are_moved_aside_without_overwriting() {
         let temp_dir = tempfile::tempdir().unwrap();
         let dir = temp_dir.path().join("target");
-        move_aside(&dir).unwrap();
+        move_leftovers_aside(&dir).unwrap();
         let lost_dir_names = ["target.lost", "target.lost-2", "target.lost-3"];
         for lost_dir_name in lost_dir_names {
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join(SUPERBLOCK), lost_dir_name).unwrap();
-            move_aside(&dir).unwrap();
-            assert!(dir.exists(), "a partly created new disk is not moved");
+            move_leftovers_aside(&dir).unwrap();
+            assert!(dir.exists(), "a partly created new disk must not be moved");
             fs::create_dir(dir.join("lost+found")).unwrap();
-            move_aside(&dir).unwrap();
-            assert!(dir.exists(), "an empty file system is not moved");
+            move_leftovers_aside(&dir).unwrap();
+            assert!(dir.exists(), "an empty file system must not be moved");
             fs::write(dir.join("segment-1"), lost_dir_name).unwrap();
-            move_aside(&dir).unwrap();
+            move_leftovers_aside(&dir).unwrap();
             assert!(!dir.exists());
         }
         for lost_dir_name in lost_dir_names {

@@ -1,8 +1,8 @@
-//! Detects a node `id` that belongs to another machine, because the configuration file was copied
-//! from there.
+//! Detects that a node's `id` belongs to another machine, from which the configuration file was
+//! copied.
 //!
-//! The cluster would otherwise mistake this machine for the other one, find its disks missing, and
-//! mark them lost.
+//! The cluster would otherwise mistake this machine for the other one, find that machine's disks
+//! missing, and mark them lost.
 
 use crate::config::{DiskSection, NodeFile};
 use anyhow::{Result, bail};
@@ -13,15 +13,16 @@ use tenfour_placement::{ClusterMap, DiskState};
 use tenfour_rdma::{AdvertisedEndpoint, Endpoint, ListenEndpoint};
 use tenfour_types::{DiskId, NodeId};
 
-/// Rejects creating new disks if the cluster knows this node at other addresses and none of its
-/// disks is present. A node that is only waiting for its disks is allowed to start.
+/// Fails if all of these hold: the cluster knows this node's id at other addresses, none of the
+/// disks registered under that id is present, and the node would create new disks. A node that is
+/// only waiting for its disks is allowed to start.
 pub async fn reject_duplicate_id(
-    file: &NodeFile,
+    node_config: &NodeFile,
     map: &ClusterMap,
-    listen: &[ListenEndpoint],
+    listen_endpoints: &[ListenEndpoint],
 ) -> Result<()> {
-    let (id, cluster) = (NodeId(file.id), file.cluster.cluster_id()?);
-    let Some(registered_node) = map.nodes.get(&id) else {
+    let (node_id, cluster_id) = (NodeId(node_config.id), node_config.cluster.cluster_id()?);
+    let Some(registered_node) = map.nodes.get(&node_id) else {
         return Ok(());
     };
     let registered_endpoints = registered_node
@@ -30,7 +31,7 @@ pub async fn reject_duplicate_id(
         .filter_map(|text| Some(text.parse::<AdvertisedEndpoint>().ok()?.endpoint));
     let registered_ips = resolve_ips(registered_endpoints).await;
     let local_ips = resolve_ips(
-        listen
+        listen_endpoints
             .iter()
             .map(|listen_endpoint| listen_endpoint.endpoint.clone()),
     )
@@ -47,28 +48,30 @@ pub async fn reject_duplicate_id(
     let is_same_machine = registered_ips
         .iter()
         .any(|address| TcpListener::bind((*address, 0)).is_ok());
-    let is_new_disk = |section: &DiskSection| {
+    let would_create_disk = |section: &DiskSection| {
         section.replace_lost && !is_same_machine || !map.disks.contains_key(&DiskId(section.id))
     };
     let is_known_disk = |section: &DiskSection| match read_superblock_in(&section.folder) {
         Ok(Some(superblock)) => {
-            superblock.cluster == cluster && map.node_of(superblock.disk_id) == Some(id)
+            superblock.cluster == cluster_id && map.node_of(superblock.disk_id) == Some(node_id)
         }
         result => result.is_err(),
     };
     let has_disks = map
         .disks
         .values()
-        .any(|disk| disk.node == id && disk.state != DiskState::Poisoned);
-    if has_disks && file.targets.iter().any(is_new_disk) && !file.targets.iter().any(is_known_disk)
+        .any(|disk| disk.node == node_id && disk.state != DiskState::Poisoned);
+    if has_disks
+        && node_config.targets.iter().any(would_create_disk)
+        && !node_config.targets.iter().any(is_known_disk)
     {
         bail!(
-            "id = {} is already in use: the cluster knows this node at {}, and none of its disks \
+            "node id = {} is already in use: the cluster knows this node at {}, and none of its disks \
              is on this machine. If the file was copied from that machine, give this node its own \
-             `id`. If it is the same node at a new address, mount its disks; if they are all \
-             lost, it also needs a new `id`, and their shards are rebuilt once the old node is \
-             taken out",
-            id.0,
+             `id`. If it is the same node at a new address, mount its disks. If its disks are all \
+             lost, give it a new `id`; their shards are rebuilt once the old node is \
+             marked out",
+            node_id.0,
             registered_ips
                 .iter()
                 .map(IpAddr::to_string)

@@ -1,8 +1,9 @@
 //! `tenfour gateway`: serves S3 over HTTP and RDMA, and accesses the nodes over the fabric.
 //!
-//! The port is bound first and the lease taken last, so that a gateway that fails to start does not
-//! disturb a running one of the same name. The lease is released on every orderly exit, including a
-//! shutdown requested during startup.
+//! The gateway binds its port first, and takes its lease (its registration with the metadata
+//! service) last. A gateway that fails to start then does not disturb a running one of the same
+//! name. The lease is released on every orderly exit, including a shutdown requested during
+//! startup.
 
 use super::codec::{self, Encoder};
 use super::monitoring::MonitoringEndpoints;
@@ -15,7 +16,7 @@ use crate::config::{
     ClusterSection, EventsSection, GatewayFile, ProxiesSection, defaults, load_master_keys,
     service_configs,
 };
-use crate::connect::{READY_TIMEOUT, connect_scope_within};
+use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
 use crate::hosts::{cluster_listen_address, listen_address, parse_ip};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
@@ -40,10 +41,10 @@ use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// Minimum length of a lifecycle day.
+/// Minimum value of `lifecycle_day`, which tests shorten so that lifecycle rules apply sooner.
 const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
-/// Minimum interval between bucket log deliveries, each of which creates one object per logged
-/// bucket.
+/// Minimum interval between deliveries of bucket access logs. Each delivery creates one object per
+/// logged bucket.
 const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// `coredump_filter` value (see core(5)) that dumps ELF headers and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
@@ -80,10 +81,10 @@ pub async fn run(
     let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
     let (mut admin, keys) = (admin_config(&file)?, config.keys.clone());
     admin.deployment = super::deployment::detect(&path, arguments.end_with_stdin);
-    let audit = open_audit_log(&file)?;
+    let audit_log = open_audit_log(&file)?;
     let tracer = open_tracer(&file)?;
     let http = HttpConfig {
-        audit: audit.clone(),
+        audit: audit_log.clone(),
         tracer: tracer.clone(),
         ..http
     };
@@ -109,7 +110,7 @@ pub async fn run(
     if let Some((_, console_admin)) = &mut console {
         console_admin.commands.clone_from(&admin.commands);
     }
-    tokio::spawn(replicas::record_addresses(
+    tokio::spawn(replicas::save_addresses_on_change(
         path,
         file.cluster.id.clone(),
         gateway.metadata().replicas(),
@@ -123,12 +124,12 @@ pub async fn run(
                 &file,
                 (listeners, console),
                 &monitoring,
-                (&gateway, &audit, &tracer),
+                (&gateway, &audit_log, &tracer),
                 &encoder,
                 &mut signals,
             )
             .await;
-            audit.close().await;
+            audit_log.close().await;
             Ok(())
         }
         Err(error) => Err(error),
@@ -137,14 +138,16 @@ pub async fn run(
     serve_result
 }
 
-/// Excludes this process's memory, which holds keys and object data, from core dumps; they still
-/// record threads and registers. Excluding single pages would not be enough, because key operations
-/// leave copies on stacks and in library memory.
+/// Excludes this process's memory, which holds keys and object data, from core dumps. Dumps still
+/// record threads and registers.
+///
+/// Excluding only the pages that hold keys would not be enough, because key operations leave copies
+/// on stacks and in library memory.
 fn exclude_memory_from_core_dumps() {
     if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
         tracing::warn!(
             %error,
-            "failed to exclude memory from core dumps: they would contain encryption keys"
+            "failed to exclude memory from core dumps: a core dump would contain encryption keys"
         );
     }
 }
@@ -157,7 +160,7 @@ async fn start(
     signals: &mut ShutdownSignals,
 ) -> Result<Option<Gateway>> {
     let connect = async || {
-        connect_scope_within(
+        connect_with_scope_and_retry(
             &file.cluster,
             ConfigScope::RoutingOnly,
             READY_TIMEOUT.scaled(),
@@ -191,18 +194,18 @@ struct Listeners {
 
 async fn open_listeners(
     file: &GatewayFile,
-    socket: ListenSocket,
+    listen_socket: ListenSocket,
     http: HttpConfig,
     admin: &AdminConfig,
     gateway: &Gateway,
 ) -> Result<Listeners> {
-    // Parse all users now, so that the first requests do not wait for the parsing.
+    // Parse and cache the IAM users now, so that the first requests do not have to.
     directory(&gateway.metadata().config());
-    let audit = http.audit.clone();
-    let requests = gateway.counters().requests.clone();
+    let audit_log = http.audit.clone();
+    let request_counters = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
     let http = Server::with_socket(
-        socket,
+        listen_socket,
         backend.clone(),
         http.with_counters(gateway.counters()),
         admin,
@@ -212,8 +215,8 @@ async fn open_listeners(
             RdmaServer::bind(
                 backend,
                 RdmaConfig {
-                    audit,
-                    request_counters: requests,
+                    audit: audit_log,
+                    request_counters,
                     ..config
                 },
             )
@@ -229,7 +232,7 @@ async fn serve(
     file: &GatewayFile,
     (Listeners { http, rdma }, console): (Listeners, Option<(HttpConfig, AdminConfig)>),
     monitoring: &MonitoringEndpoints,
-    (gateway, audit, tracer): (&Gateway, &AuditLog, &Tracer),
+    (gateway, audit_log, tracer): (&Gateway, &AuditLog, &Tracer),
     encoder: &Encoder,
     signals: &mut ShutdownSignals,
 ) {
@@ -247,19 +250,19 @@ async fn serve(
             .chain(gateway.keys().master_key_metrics());
         counters
             .chain(encoder.counters())
-            .chain(audit.counters())
+            .chain(audit_log.counters())
             .chain(tracer.metrics())
             .collect()
     };
     announce_ready();
     let (stop_sender, stop_receiver) = watch::channel(false);
-    let until_stopped = || {
+    let wait_for_stop = || {
         let mut stop_receiver = stop_receiver.clone();
         async move { drop(stop_receiver.wait_for(|should_stop| *should_stop).await) }
     };
     let (http_stopped, rdma_stopped, console_stopped) =
-        (until_stopped(), until_stopped(), until_stopped());
-    let until_shutdown = async {
+        (wait_for_stop(), wait_for_stop(), wait_for_stop());
+    let wait_for_shutdown = async {
         tokio::select! {
             () = wait_for_drain(gateway, file.drain.0, signals) => {}
             () = monitoring.run(gateway, counters_fn) => {}
@@ -272,7 +275,7 @@ async fn serve(
         }
     };
     tokio::join!(
-        until_shutdown,
+        wait_for_shutdown,
         http.run(http_stopped),
         serve_rdma,
         console::serve(gateway, console, console_stopped)
@@ -286,8 +289,8 @@ async fn serve(
     ));
 }
 
-/// Resolves when the gateway should stop. After SIGTERM it first waits for `drain_period`, so that
-/// load balancers can move traffic away; a second signal ends the wait.
+/// Resolves when the gateway should stop. After SIGTERM, that is only once `drain_period` has
+/// passed, so that load balancers can move traffic away. A second signal ends the wait.
 async fn wait_for_drain(gateway: &Gateway, drain_period: Duration, signals: &mut ShutdownSignals) {
     let signal = signals.recv().await;
     gateway.start_draining();
@@ -326,17 +329,19 @@ fn gateway_name(file: &GatewayFile) -> String {
         .unwrap_or_else(|| format!("{}/{}", host_name(), file.listen))
 }
 
-/// Opens the audit log. Called before the lease is taken, so that a failure disturbs no other
-/// gateway. With a console, recent requests are also kept for display.
+/// Opens the audit log. If the console is enabled, the log also keeps recent requests for display.
+///
+/// Called before the lease is taken, so that a failure does not disturb a running gateway of the
+/// same name.
 fn open_audit_log(file: &GatewayFile) -> Result<AuditLog> {
-    let log = match &file.audit {
+    let audit_log = match &file.audit {
         Some(section) => AuditLog::open(section.config()?)?,
         None => AuditLog::default(),
     };
     Ok(if file.console.is_some() {
-        log.with_recent_requests()
+        audit_log.with_recent_requests()
     } else {
-        log
+        audit_log
     })
 }
 
@@ -348,7 +353,7 @@ pub(super) fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<Ga
         codec: encoder.codec(),
         etag: parse_etag_kind(&file.etag)?,
         fabric: file.fabric.parse()?,
-        node_down_after: Duration::from_millis(file.node_down_after_ms),
+        node_down_timeout: Duration::from_millis(file.node_down_after_ms),
         lifecycle_day: validate_lifecycle_day(file.lifecycle_day)?,
         encryption: encryption_settings(file),
         events: EventsConfig {
@@ -414,7 +419,7 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
         ..RdmaConfig::new(
             Fabric::Auto
                 .listen_endpoints(&file.rdma_listen)
-                .context("rdma_listen")?,
+                .context("invalid rdma_listen")?,
         )
     }))
 }
@@ -422,17 +427,18 @@ pub(super) fn rdma_config(file: &GatewayFile) -> Result<Option<RdmaConfig>> {
 /// Returns the part of `rdma_memory` reserved for RDMA transfers requested through HTTP headers;
 /// zero without an RDMA device.
 fn token_memory_bytes(file: &GatewayFile) -> Result<usize> {
-    let bytes = file.rdma_token_memory.as_usize();
-    if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.check_available().is_err() {
+    let token_bytes = file.rdma_token_memory.as_usize();
+    if file.rdma_listen.is_empty() || token_bytes == 0 || Provider::Verbs.check_available().is_err()
+    {
         return Ok(0);
     }
-    if bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
+    if token_bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
             "rdma_token_memory is taken from rdma_memory, and must leave at least 16 MiB for the \
              native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables it)"
         );
     }
-    Ok(bytes)
+    Ok(token_bytes)
 }
 
 /// Returns the configuration for RDMA transfers requested through HTTP headers. They are disabled
@@ -444,7 +450,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
     token_memory_bytes(file)?;
     let endpoints = Fabric::Auto
         .listen_endpoints(&file.rdma_listen)
-        .context("rdma_listen")?;
+        .context("invalid rdma_listen")?;
     let listen_ip = endpoints
         .iter()
         .find_map(|listen_endpoint| match &listen_endpoint.endpoint {
@@ -454,20 +460,20 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
                 .map(|address| address.ip()),
             _ => None,
         });
-    let address = file
+    let configured_ip = file
         .rdma_address
         .as_deref()
         .map(parse_ip)
         .transpose()
-        .context("rdma_address")?;
-    // Set even without a device, so that requests are rejected for the missing device and not as
-    // disabled.
+        .context("invalid rdma_address")?;
+    // Set this even without an RDMA device, so that clients get an error about the missing device
+    // rather than about the feature being disabled.
     let memory_bytes = file.rdma_token_memory.as_usize();
     let default_config = TokenConfig::default();
     let dc_key = file.rdma_dc_key.unwrap_or(default_config.dc_key);
     Ok(TokenConfig {
         memory_bytes,
-        address: address.or(listen_ip),
+        address: configured_ip.or(listen_ip),
         dc_key,
         ..default_config
     })
@@ -479,7 +485,7 @@ pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         region: file.region.clone(),
         domain: file.domain.clone(),
         sigv2: parse_sigv2(&file.sigv2)?,
-        connections_max: file.connections_max,
+        max_connections: file.connections_max,
         tls: file.tls.clone(),
         proxies: file
             .proxies
@@ -495,7 +501,7 @@ pub(super) fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
 
 pub(super) fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
     Ok(AdminConfig {
-        local_identity_providers: file.local_identity_providers,
+        allow_local_identity_providers: file.local_identity_providers,
         identity_providers: crate::config::identity_provider_configs(&file.identity_providers)?,
         ..AdminConfig::default()
     })

@@ -19,9 +19,9 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
     if std::io::stdin().is_terminal() {
         return Ok(());
     }
-    let (mut hangups, arguments) = (signal(SignalKind::hangup())?, arguments.clone());
+    let (mut sighup_signal, arguments) = (signal(SignalKind::hangup())?, arguments.clone());
     tokio::spawn(async move {
-        while hangups.recv().await.is_some() {
+        while sighup_signal.recv().await.is_some() {
             let reload_result = arguments.read_config_file::<T>().and_then(|(path, file)| {
                 log::reconfigure(file.log_level(), file.log_format())?;
                 Ok((path, file.log_level().unwrap_or_default().to_owned()))

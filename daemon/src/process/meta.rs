@@ -1,6 +1,6 @@
 //! `tenfour meta`: one replica of the metadata service.
 
-use super::readiness::{NotReady, Readiness};
+use super::readiness::{NotReadyReason, Readiness};
 use super::{
     ProcessArguments, announce_ready, caught_up, logging, raise_descriptor_limit, replicas,
     shutdown_signal,
@@ -15,21 +15,22 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 use tenfour_metadata::restore::is_vacant;
-use tenfour_metadata::{MetadataServer, MetadataServerConfig, count_index_groups};
+use tenfour_metadata::{MetadataServer, MetadataServerConfig, count_object_metadata_groups};
 use tenfour_metadata_client::MetadataConfig;
 use tenfour_metadata_client::api::User;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
-/// File descriptors per metadata group, whose store keeps up to 900 files open.
+/// File descriptors needed per metadata group. A group's store keeps up to 900 files open.
 const DESCRIPTORS_PER_GROUP: usize = 950;
 
-/// Returns the file descriptors needed for a replica's groups: the initial ones, those created by
-/// splits, and one more split.
+/// Returns the number of file descriptors that a replica needs for its metadata groups: the initial
+/// groups, those created by splits, and one more for a future split.
 pub fn required_descriptors(file: &MetaFile) -> usize {
-    let groups = count_index_groups(&file.folder).max(usize::from(file.index_groups));
-    (groups + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
+    let group_count =
+        count_object_metadata_groups(&file.folder).max(usize::from(file.index_groups));
+    (group_count + 1).min(usize::from(INDEX_GROUPS_MAX)) * DESCRIPTORS_PER_GROUP
 }
 
 /// Runs the replica until shutdown is requested, or its Raft core or store fails.
@@ -67,7 +68,7 @@ async fn run_replica(
     let markers = bootstrap_markers(&path, &file.folder);
     let mut config = server_config(&file, may_bootstrap(&path, &file))?;
     config.bootstrap_markers = markers.into();
-    config.discovered_peers = config::known_replicas(&path, &file.cluster.id);
+    config.discovered_peers = config::load_known_replicas(&path, &file.cluster.id);
     config.join_handler = Some(join_handler(path.clone(), file.clone()));
     let client_config = MetadataConfig::new(
         config.cluster,
@@ -96,7 +97,7 @@ async fn run_replica(
         never = replicas::record_addresses_from_server(&server, &path, &file.cluster.id) => match never {},
         never = caught_up::monitor(&client_config, own_address, readiness), if file.ready_listen.is_some() => match never {},
     };
-    readiness.set(Err(NotReady::Stopping));
+    readiness.set(Err(NotReadyReason::Stopping));
     server.shutdown().await;
     fatal_reason.map_or(Ok(()), |reason| {
         bail!("the replica must be restarted: {reason}")
@@ -121,10 +122,10 @@ pub(super) fn may_bootstrap(config_path: &Path, file: &MetaFile) -> bool {
 }
 
 pub(super) fn parse_peers(file: &MetaFile) -> Result<BTreeMap<u64, HostPort>> {
-    let parse_peer = |(number, address): (&String, &HostPort)| {
-        let replica_id = number
-            .parse::<u64>()
-            .with_context(|| format!("peers: {number:?} is not a valid replica id"))?;
+    let parse_peer = |(id_text, address): (&String, &HostPort)| {
+        let replica_id = id_text.parse::<u64>().with_context(|| {
+            format!("invalid `peers` option: {id_text:?} is not a valid replica id")
+        })?;
         Ok((replica_id, address.clone()))
     };
     file.peers.iter().map(parse_peer).collect()
@@ -134,7 +135,7 @@ pub(super) fn validate_timeouts(file: &MetaFile) -> Result<()> {
     if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
         bail!(
             "node_out_after_ms = {} is less than node_down_after_ms = {}, but a node must be down \
-             before it is out: raise it, or set it to 0 for never",
+             before it is out: raise node_out_after_ms, or set it to 0 for never",
             file.node_out_after_ms,
             file.node_down_after_ms
         );
@@ -145,37 +146,44 @@ pub(super) fn validate_timeouts(file: &MetaFile) -> Result<()> {
 pub(super) fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
     validate_timeouts(file)?;
     let credentials_path = file.credentials_file.as_ref().filter(|_| may_bootstrap);
-    let root_user = credentials_path
+    let root_credentials = credentials_path
         .map(|path| config::read::<Credentials>(path))
         .transpose()?;
     let peers = parse_peers(file)?;
-    let (cluster, key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
-    let listen = cluster_listen_address(&file.listen).context("listen")?;
+    let (cluster_id, cluster_key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
+    let listen_address = cluster_listen_address(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {
         index_group_count: file.index_groups,
         bootstrap: file.bootstrap,
         replace_lost: file.replace_lost,
-        root_user: root_user.map(|keys| User {
-            access_key: keys.access_key,
-            secret_key: keys.secret_key,
+        root_user: root_credentials.map(|credentials| User {
+            access_key: credentials.access_key,
+            secret_key: credentials.secret_key,
             display_name: "root".to_owned(),
             enabled: true,
             root: true,
         }),
         node_suspect_after: suspect_after(file),
         node_down_after: Duration::from_millis(file.node_down_after_ms),
-        node_out_after: optional_duration(file.node_out_after_ms),
-        gateway_out_after: optional_duration(file.gateway_out_after_ms),
+        node_out_after: duration_unless_zero(file.node_out_after_ms),
+        gateway_out_after: duration_unless_zero(file.gateway_out_after_ms),
         log_archive_bytes: file.log_archive.0,
-        ..MetadataServerConfig::new(file.id, cluster, key, peers, listen, file.folder.clone())
+        ..MetadataServerConfig::new(
+            file.id,
+            cluster_id,
+            cluster_key,
+            peers,
+            listen_address,
+            file.folder.clone(),
+        )
     })
 }
 
-fn optional_duration(after_ms: u64) -> Option<Duration> {
-    (after_ms > 0).then(|| Duration::from_millis(after_ms))
+fn duration_unless_zero(millis: u64) -> Option<Duration> {
+    (millis > 0).then(|| Duration::from_millis(millis))
 }
 
-/// Defaults to half of `node_down_after_ms`.
+/// Returns `node_suspect_after_ms`, which defaults to half of `node_down_after_ms`.
 fn suspect_after(file: &MetaFile) -> Duration {
     Duration::from_millis(
         file.node_suspect_after_ms
@@ -188,7 +196,7 @@ mod tests {
     use super::*;
 
     /// Returns the configuration of a replica in `dir`, with its key file next to it.
-    fn meta_file(dir: &Path) -> MetaFile {
+    fn test_meta_config(dir: &Path) -> MetaFile {
         let key_path = dir.with_extension("key");
         crate::files::write_private_text(&key_path, &"5e".repeat(32)).unwrap();
         let text = format!(
@@ -204,11 +212,11 @@ mod tests {
     #[test]
     fn descriptor_count_includes_split_groups() {
         let dir = tempfile::tempdir().unwrap();
-        let file = meta_file(&dir.path().join("meta"));
+        let file = test_meta_config(&dir.path().join("meta"));
         assert_eq!(
             required_descriptors(&file),
             3 * DESCRIPTORS_PER_GROUP,
-            "two groups, plus one for a split"
+            "expected descriptors for two groups, plus one for a future split"
         );
         for group in 1..=7 {
             std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
@@ -226,9 +234,9 @@ mod tests {
     }
 
     #[test]
-    fn root_credentials_are_read_only_for_bootstrap() {
+    fn root_credentials_are_loaded_only_when_bootstrapping() {
         let dir = tempfile::tempdir().unwrap();
-        let mut file = meta_file(&dir.path().join("meta"));
+        let mut file = test_meta_config(&dir.path().join("meta"));
         file.bootstrap = true;
         server_config(&file, false).unwrap();
         assert!(

@@ -68,14 +68,14 @@ impl ProcessArguments {
     }
 }
 
-/// Creates a Tokio runtime with `workers` threads, and runs `body` on it.
-pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()> {
-    let mut builder = match workers {
+/// Creates a Tokio runtime with `worker_count` threads, and runs `body` on it.
+pub fn run(worker_count: usize, body: impl Future<Output = Result<()>>) -> Result<()> {
+    let mut builder = match worker_count {
         0 | 1 => tokio::runtime::Builder::new_current_thread(),
         _ => tokio::runtime::Builder::new_multi_thread(),
     };
     let runtime = builder
-        .worker_threads(workers.max(1))
+        .worker_threads(worker_count.max(1))
         .enable_all()
         .build()?;
     let outcome = runtime.block_on(body);
@@ -83,9 +83,9 @@ pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()>
     outcome
 }
 
-/// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if that is
-/// less than `own_descriptors` plus the descriptors for cluster connections.
-fn raise_descriptor_limit(own_descriptors: usize) {
+/// Raises the soft limit on open files, often 1,024 by default, to the hard limit. Warns if the
+/// hard limit is less than `extra_descriptors` plus `CONNECTION_DESCRIPTORS`.
+fn raise_descriptor_limit(extra_descriptors: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(
         Resource::Nofile,
@@ -96,7 +96,7 @@ fn raise_descriptor_limit(own_descriptors: usize) {
     ) {
         tracing::warn!(%error, "failed to raise the open file limit");
     }
-    let required_limit = (own_descriptors + CONNECTION_DESCRIPTORS) as u64;
+    let required_limit = (extra_descriptors + CONNECTION_DESCRIPTORS) as u64;
     if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < required_limit) {
         tracing::warn!(
             most = hard_limit,
@@ -106,8 +106,8 @@ fn raise_descriptor_limit(own_descriptors: usize) {
     }
 }
 
-/// Tells the supervisor that requests are served from now on. Errors are ignored: without a
-/// supervisor, standard output may be a log on a full disk.
+/// Tells the supervisor that this process is now serving requests. Write errors are ignored:
+/// without a supervisor, standard output may be a log file on a full disk.
 pub fn announce_ready() {
     let _ = writeln!(std::io::stdout(), "{READY_LINE}");
 }
@@ -186,19 +186,22 @@ mod tests {
 
     #[test]
     fn example_configs_are_valid() {
-        fn example<T: DeserializeOwned>(process: &str) -> T {
+        fn parse_example<T: DeserializeOwned>(role: &str) -> T {
             let manual = include_str!("../../../docs/operations/configuration.md");
             let (_, section) = manual
-                .split_once(&format!("## `tenfour {process}`"))
-                .expect("its section");
+                .split_once(&format!("## `tenfour {role}`"))
+                .expect("the manual should have a section for this role");
             let text = section
                 .split("```")
                 .nth(1)
                 .and_then(|text| text.strip_prefix("toml"));
-            toml::from_str(text.expect("the section has a TOML example")).expect(process)
+            toml::from_str(text.expect("the section has a TOML example")).expect(role)
         }
-        let (meta, node, gateway): (MetaFile, NodeFile, GatewayFile) =
-            (example("meta"), example("node"), example("gateway"));
+        let (meta, node, gateway): (MetaFile, NodeFile, GatewayFile) = (
+            parse_example("meta"),
+            parse_example("node"),
+            parse_example("gateway"),
+        );
         for section in [meta.cluster, node.cluster, gateway.cluster] {
             assert!(section.cluster_id().is_ok());
         }

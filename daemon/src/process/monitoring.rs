@@ -5,7 +5,7 @@ use super::counter_socket::{self, CounterSocket};
 use crate::config::GatewayFile;
 use crate::hosts::listen_address;
 use crate::metrics::{self, MetricsPage};
-use crate::report::counters::{Counters, metrics_socket};
+use crate::report::counters::{Counters, metrics_socket_path};
 use anyhow::{Context, Result};
 use serde::Serialize;
 use std::future::pending;
@@ -15,43 +15,41 @@ use tokio::net::TcpListener;
 /// A gateway's metrics listeners.
 pub(super) struct MonitoringEndpoints {
     name: String,
-    buckets_max: usize,
+    max_buckets: usize,
     counters_socket: Option<CounterSocket>,
     request_metrics_socket: Option<CounterSocket>,
     metrics_listener: Option<TcpListener>,
 }
 
 impl MonitoringEndpoints {
-    /// Opens the configured listeners for the gateway `name`.
-    pub(super) async fn open(file: &GatewayFile, name: String) -> Result<Self> {
+    /// Opens the configured listeners of the gateway `gateway_name`.
+    pub(super) async fn open(file: &GatewayFile, gateway_name: String) -> Result<Self> {
         let counters_path = file.counters.as_deref();
         let metrics_listener = match &file.metrics {
-            Some(address) => Some(
-                listen(address)
-                    .await
-                    .with_context(|| format!("metrics = {address}"))?,
-            ),
+            Some(address) => Some(listen(address).await.with_context(|| {
+                format!("failed to listen on {address} (the `metrics` option)")
+            })?),
             None => None,
         };
         Ok(Self {
-            name,
-            buckets_max: file.metrics_buckets,
+            name: gateway_name,
+            max_buckets: file.metrics_buckets,
             counters_socket: counters_path.map(CounterSocket::open).transpose()?,
             request_metrics_socket: counters_path
-                .map(|path| CounterSocket::open(&metrics_socket(path)))
+                .map(|path| CounterSocket::open(&metrics_socket_path(path)))
                 .transpose()?,
             metrics_listener,
         })
     }
 
     /// Serves the metrics. Never returns.
-    pub(super) async fn run(&self, gateway: &Gateway, counters_fn: &impl Fn() -> Counters) {
-        let requests = &gateway.counters().requests;
-        requests.set_bucket_limit(self.buckets_max);
-        let request_metrics = || requests.metrics();
+    pub(super) async fn run(&self, gateway: &Gateway, snapshot_counters: &impl Fn() -> Counters) {
+        let request_counters = &gateway.counters().requests;
+        request_counters.set_bucket_limit(self.max_buckets);
+        let request_metrics = || request_counters.metrics();
         let build_page = async || {
             let mut page = MetricsPage::default();
-            page.add_gateway_counters(&[(self.name.clone(), counters_fn())]);
+            page.add_gateway_counters(&[(self.name.clone(), snapshot_counters())]);
             page.add_requests(&[(self.name.clone(), request_metrics())]);
             page
         };
@@ -62,8 +60,8 @@ impl MonitoringEndpoints {
             }
         };
         tokio::join!(
-            counter_socket::log_periodically(counters_fn),
-            serve_socket(self.counters_socket.as_ref(), counters_fn),
+            counter_socket::log_periodically(snapshot_counters),
+            serve_socket(self.counters_socket.as_ref(), snapshot_counters),
             serve_socket(self.request_metrics_socket.as_ref(), request_metrics),
             serve_page
         );
@@ -74,9 +72,9 @@ async fn listen(address: &tenfour_types::HostPort) -> Result<TcpListener> {
     Ok(TcpListener::bind(listen_address(address)?).await?)
 }
 
-async fn serve_socket<T: Serialize>(socket: Option<&CounterSocket>, snapshot: impl Fn() -> T) {
+async fn serve_socket<T: Serialize>(socket: Option<&CounterSocket>, take_snapshot: impl Fn() -> T) {
     match socket {
-        Some(socket) => socket.serve(snapshot).await,
+        Some(socket) => socket.serve(take_snapshot).await,
         None => pending().await,
     }
 }

@@ -3,16 +3,16 @@
 
 use super::disks::{ConfiguredDisk, resolve_configured_disks};
 use super::duplicate_id::reject_duplicate_id;
-use super::readiness::{NotReady, Readiness};
+use super::readiness::{NotReadyReason, Readiness};
 use super::registration::Registration;
-use super::removed::{NodeRemoved, was_removed};
-use super::unconfigured_disks::{UnconfiguredDisks, configured_ids};
+use super::removed::{NodeRemovedError, was_removed};
+use super::unconfigured_disks::{UnconfiguredDisks, configured_disk_ids};
 use super::waiting::{connect_when_ready, retry_until_response};
 use super::{
     ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas, shutdown_signal,
 };
 use crate::config::NodeFile;
-use crate::connect::{READY_TIMEOUT, connect_scope_within};
+use crate::connect::{READY_TIMEOUT, connect_with_scope_and_retry};
 use anyhow::{Context, Result, bail};
 use std::future::Future;
 use std::path::PathBuf;
@@ -22,8 +22,8 @@ use std::time::Duration;
 use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::{
-    Collector, DiskConfig, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig,
-    StartError, wait_for_any_disk,
+    DiskConfig, GarbageCollector, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub,
+    ScrubConfig, StartError, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::{Fabric, ListenEndpoint};
@@ -32,17 +32,19 @@ use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{DiskId, Level, LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 
-/// File descriptors per disk: 64 segments, 64 index files, and a few for journals and other files.
+/// File descriptors needed per disk: 64 for segments, 64 for index files, and a few for journals
+/// and other files.
 pub const DESCRIPTORS_PER_DISK: usize = 150;
 /// How often an idle node checks whether it was marked out or returned to service.
 const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A node starts sending heartbeats once it has been opening its disks for this long. The delay
+/// A node that is still opening its disks after this long starts sending heartbeats. The delay
 /// ensures that a crash-looping node sends none, and is marked down.
 const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
-/// Runs the node until shutdown or a fatal error. A node that is marked out stops serving but keeps
-/// running, so that its supervisor does not restart it, and resumes when an operator returns it to
-/// service.
+/// Runs the node until shutdown or a fatal error.
+///
+/// A node that is marked out stops serving, but its process keeps running so that the supervisor
+/// does not restart it. The node resumes when an operator returns it to service.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, file) = arguments.read_config_file::<NodeFile>()?;
     let (readiness, address) = (Readiness::new(), file.ready_listen.clone());
@@ -55,19 +57,19 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
 
 async fn run_node(
     arguments: ProcessArguments,
-    path: PathBuf,
+    config_path: PathBuf,
     mut file: NodeFile,
     readiness: &Readiness,
 ) -> Result<()> {
-    readiness.set(Err(NotReady::WaitingForMetadata));
+    readiness.set(Err(NotReadyReason::WaitingForMetadata));
     logging::reload_on_sighup(&arguments, &file)?;
-    file.cluster.add_known_replicas(&path);
+    file.cluster.add_known_replicas(&config_path);
     file.cluster.apply_to_process();
     raise_descriptor_limit(file.targets.len() * DESCRIPTORS_PER_DISK);
     let id = NodeId(file.id);
     let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
     let connect = async || {
-        connect_scope_within(
+        connect_with_scope_and_retry(
             &file.cluster,
             ConfigScope::RoutingOnly,
             READY_TIMEOUT.scaled(),
@@ -90,8 +92,8 @@ async fn run_node(
         Ok(metadata) => metadata?,
         Err(shutdown_result) => return shutdown_result,
     };
-    tokio::spawn(replicas::record_addresses(
-        path,
+    tokio::spawn(replicas::save_addresses_on_change(
+        config_path,
         file.cluster.id.clone(),
         metadata.replicas(),
     ));
@@ -100,18 +102,19 @@ async fn run_node(
             shutdown_result = shutdown.as_mut() => return shutdown_result,
             map = retry_until_response(|| metadata.refresh_map()) => map?,
         };
-        // Errors are ignored: a removed node is also rejected when it registers.
+        // A failed query can be ignored: if the node was removed, its registration will be rejected
+        // anyway.
         if !map.nodes.contains_key(&id) && was_removed(&metadata, id).await.unwrap_or(false) {
-            return Err(NodeRemoved(id).into());
+            return Err(NodeRemovedError(id).into());
         }
         if !is_out(&map, id) {
             match serve(&file, &metadata, &map, readiness, shutdown.as_mut()).await? {
                 StopReason::Shutdown => return Ok(()),
-                StopReason::TakenOut | StopReason::DiskAppeared => continue,
+                StopReason::MarkedOut | StopReason::DiskAppeared => continue,
             }
         }
-        tracing::error!("{}", NotReady::TakenOut(id.0));
-        readiness.set(Err(NotReady::TakenOut(id.0)));
+        tracing::error!("{}", NotReadyReason::MarkedOut(id.0));
+        readiness.set(Err(NotReadyReason::MarkedOut(id.0)));
         announce_ready();
         tokio::select! {
             shutdown_result = shutdown.as_mut() => return shutdown_result,
@@ -123,9 +126,9 @@ async fn run_node(
 /// The reason that a node stopped serving, other than an error.
 enum StopReason {
     Shutdown,
-    TakenOut,
-    /// None of the node's disks was available. The node starts again, waiting for a disk if
-    /// necessary.
+    MarkedOut,
+    /// None of the node's disks was available. The caller must start the node again. That start
+    /// waits for a disk if there is still none.
     DiskAppeared,
 }
 
@@ -137,7 +140,7 @@ async fn serve(
     readiness: &Readiness,
     mut shutdown: Pin<&mut impl Future<Output = Result<()>>>,
 ) -> Result<StopReason> {
-    readiness.set(Err(NotReady::OpeningDisks));
+    readiness.set(Err(NotReadyReason::OpeningDisks));
     let start_result = tokio::select! {
         shutdown_result = shutdown.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
         started = start(file, metadata, map) => started?,
@@ -158,7 +161,7 @@ async fn serve(
         shutdown_result = shutdown => shutdown_result.map(|()| StopReason::Shutdown),
         result = heartbeat_loop(metadata, file, &mut running_node, &tasks, readiness) => result,
     };
-    readiness.set(Err(NotReady::Stopping));
+    readiness.set(Err(NotReadyReason::Stopping));
     drop((tasks, backup_retention_task, topology_task));
     running_node.node.shutdown().await;
     outcome
@@ -186,20 +189,24 @@ async fn start<'a>(
         fabric: fabric_endpoints,
         ..node_config(file, &configured_disks, map)?
     };
-    for disk in config.disks.iter().filter(|target| target.may_create) {
+    for disk in config
+        .disks
+        .iter()
+        .filter(|disk_config| disk_config.may_create)
+    {
         tenfour_metadata_client::dir::create(&disk.dir)
             .context("failed to create the directory of a new disk")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
     let (disk_configs, missing_disk_timeout) = (config.disks.clone(), config.missing_disk_timeout);
-    let as_opening = |disk: &DiskConfig| OfflineDisk {
+    let to_offline_disk = |disk: &DiskConfig| OfflineDisk {
         disk: disk.id,
         dir: disk.dir.display().to_string(),
         is_opening: true,
         reason: "opening".to_owned(),
     };
-    let offline_disks = disk_configs.iter().map(as_opening).collect();
-    let opening_heartbeat = Heartbeat {
+    let offline_disks = disk_configs.iter().map(to_offline_disk).collect();
+    let heartbeat_template = Heartbeat {
         node: id,
         epoch,
         is_opening: true,
@@ -209,7 +216,7 @@ async fn start<'a>(
     let send_heartbeat = || {
         metadata.heartbeat(Heartbeat {
             clock_ms: now_ms(),
-            ..opening_heartbeat.clone()
+            ..heartbeat_template.clone()
         })
     };
     let open_and_register = async {
@@ -242,7 +249,7 @@ async fn start<'a>(
     }
     tracing::error!(
         "none of the node's disks was found; waiting for them to be mounted. If the configuration \
-         was copied from another node, this node and its disks need their own `id`s"
+         was copied from another node, give this node and its disks their own `id`s"
     );
     tokio::select! {
         () = wait_for_any_disk(&disk_configs) => tracing::info!("a disk has appeared; starting the node"),
@@ -257,17 +264,17 @@ fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.targets.iter().any(|section| section.replace_lost)
 }
 
-/// Sends heartbeats, starting after a delay, until the given future resolves. Opening large disks
-/// can take longer than the timeout after which a node without heartbeats is marked out.
+/// Sends heartbeats, starting after `initial_delay`, until `work` completes. Opening large disks
+/// can take so long that the node would otherwise be marked out.
 async fn heartbeat_until<T, B: Future>(
     initial_delay: Duration,
     send_heartbeat: impl Fn() -> B,
     work: impl Future<Output = T>,
 ) -> T {
-    let period = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
+    let heartbeat_interval = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
     let (mut work, mut ticks) = (
         pin!(work),
-        interval_at(Instant::now() + initial_delay, period),
+        interval_at(Instant::now() + initial_delay, heartbeat_interval),
     );
     loop {
         let send_next = async {
@@ -284,34 +291,34 @@ async fn heartbeat_until<T, B: Future>(
 /// The node's background tasks, which run until this is dropped.
 struct BackgroundTasks {
     repair: Repair,
-    collector: Collector,
+    collector: GarbageCollector,
     scrub: Scrub,
 }
 
-/// Checks that the node has opened its disks, and fetched the shards that were stored elsewhere
-/// while it was down.
+/// Checks that the node has opened its disks, and has fetched the shards that were written to other
+/// nodes while it was down.
 fn check_caught_up(
     node: &Node,
     repair: &Repair,
     map: &ClusterMap,
-    id: NodeId,
-) -> Result<(), NotReady> {
+    node_id: NodeId,
+) -> Result<(), NotReadyReason> {
     if let Some(disk) = node
         .offline_disks()
         .into_iter()
         .find(|disk| disk.is_opening)
     {
-        return Err(NotReady::DiskOpening {
+        return Err(NotReadyReason::DiskOpening {
             path: disk.dir,
             reason: disk.reason,
         });
     }
     if map
         .nodes
-        .get(&id)
+        .get(&node_id)
         .is_none_or(|node| node.state != NodeState::Up)
     {
-        return Err(NotReady::NotUp);
+        return Err(NotReadyReason::NotUp);
     }
     match node
         .disk_statuses()
@@ -319,23 +326,25 @@ fn check_caught_up(
         .filter(|disk| disk.healthy)
         .count()
     {
-        0 => Err(NotReady::NoDisks),
-        healthy_disks if repair.disks_checked() < healthy_disks => Err(NotReady::Repairing {
-            shards_left: repair.progress().shards_left,
-        }),
+        0 => Err(NotReadyReason::NoDisks),
+        healthy_disk_count if repair.checked_disk_count() < healthy_disk_count => {
+            Err(NotReadyReason::Repairing {
+                shards_left: repair.progress().shards_left,
+            })
+        }
         _ => Ok(()),
     }
 }
 
-fn is_out(map: &ClusterMap, id: NodeId) -> bool {
+fn is_out(map: &ClusterMap, node_id: NodeId) -> bool {
     map.nodes
-        .get(&id)
+        .get(&node_id)
         .is_some_and(|node| node.state == NodeState::Out)
 }
 
-/// Resolves when the node's out state in the map has the expected value.
-async fn wait_for_out_state(metadata: &Metadata, id: NodeId, expect_out: bool) {
-    while is_out(&metadata.map(), id) != expect_out {
+/// Resolves when the cluster map shows the node as out (if `expect_out` is set) or as not out.
+async fn wait_for_out_state(metadata: &Metadata, node_id: NodeId, expect_out: bool) {
+    while is_out(&metadata.map(), node_id) != expect_out {
         sleep(OUT_POLL_INTERVAL.scaled()).await;
     }
 }
@@ -349,7 +358,8 @@ fn node_config(
         disks: disks.iter().map(|disk| disk.to_disk_config(map)).collect(),
         map: Arc::clone(map),
         staging_bytes: file.staging.as_usize(),
-        segment_bytes: u32::try_from(file.segment.0).context("segment must be less than 4GiB")?,
+        segment_bytes: u32::try_from(file.segment.0)
+            .context("the `segment` option must be less than 4GiB")?,
         repair: RepairConfig {
             memory_bytes: file.repair_memory.as_usize(),
             bytes_per_second: file.repair_bandwidth.0,
@@ -382,14 +392,14 @@ pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
         .fabric
         .parse::<Fabric>()?
         .listen_endpoints(&file.listen)
-        .context("listen")?;
+        .context("invalid `listen` option")?;
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint
             .ip()
             .is_some_and(|address| address.is_unspecified())
         {
             bail!(
-                "listen: {endpoint} is a wildcard address; specify the address that gateways \
+                "invalid `listen` option: {endpoint} is a wildcard address; specify the address that gateways \
                  should connect to"
             );
         }
@@ -397,14 +407,15 @@ pub(super) fn listen_endpoints(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     Ok(endpoints)
 }
 
-/// Fails if the metadata service was bootstrapped again, empty, since `unknown_disk` last served.
+/// Fails if there is an `unknown_disk`: one that has served this cluster, but that the metadata
+/// service does not know. This means that the metadata was lost and bootstrapped again, empty.
 fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
-    let Some(disk) = unknown_disk else {
+    let Some(disk_id) = unknown_disk else {
         return Ok(());
     };
     bail!(
-        "disk {disk} has served this cluster, but the metadata service does not know it: the \
-         metadata was reinitialised and is empty. Stop its replicas and put their original \
+        "disk {disk_id} has served this cluster, but the metadata service does not know it: the \
+         metadata was reinitialised and is empty. Stop the metadata replicas and put their original \
          directories back (check that their disks are mounted), or restore a backup with `tenfour \
          admin restore-metadata`. To discard all stored data, run `tenfour admin collect resume`"
     )
@@ -413,8 +424,9 @@ fn reject_reinitialized_metadata(unknown_disk: Option<DiskId>) -> Result<()> {
 /// Sends heartbeats until the node is marked out or must stop, and returns the reason. The node
 /// keeps serving shards while the metadata service is unreachable.
 ///
-/// The node adopts a new map at its next heartbeat, while gateways learn of it immediately. A map
-/// change therefore rejects only gateways that lag by more than one heartbeat.
+/// The node adopts a new cluster map at its next heartbeat, while gateways learn of it immediately.
+/// After a map change, the node therefore rejects a gateway only if that gateway's map is more than
+/// one heartbeat interval out of date.
 async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
@@ -427,13 +439,13 @@ async fn heartbeat_loop(
     tasks: &BackgroundTasks,
     readiness: &Readiness,
 ) -> Result<StopReason> {
-    let id = NodeId(file.id);
+    let node_id = NodeId(file.id);
     let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut poisoned_disks, mut open_disks) =
         (node.watch_poisoned_disks(), node.watch_open_disks());
     let (mut unconfigured_disks, mut log_limiter) = (
-        UnconfiguredDisks::new(id, *missing_disk_timeout),
+        UnconfiguredDisks::new(node_id, *missing_disk_timeout),
         LogLimiter::default(),
     );
     loop {
@@ -442,8 +454,9 @@ async fn heartbeat_loop(
             _ = ticks.tick() => {}
             Ok(()) = poisoned_disks.changed() => {}
             Ok(()) = open_disks.changed() => {
-                // Ignoring errors is safe: a disk that served before this metadata service was
-                // bootstrapped does not trust that service for garbage collection.
+                // A failed query can be ignored, because no data is at risk. A disk that was in use
+                // before this metadata service was bootstrapped never collects garbage based on the
+                // service's responses.
                 reject_reinitialized_metadata(node.find_disk_unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
@@ -455,7 +468,8 @@ async fn heartbeat_loop(
             .register_if_needed(metadata, file, disks, node)
             .await?;
         let mut lost_disks: Vec<DiskId> = poisoned_disks.borrow_and_update().clone();
-        // The restarted process reports the loss together with the replacement, so that the slots
+        // If a lost disk can be replaced, exit instead of reporting it. The restarted process
+        // reports the loss together with the replacement, so that the disk's placement group slots
         // move only once.
         let disk_to_replace = disks
             .iter()
@@ -463,46 +477,47 @@ async fn heartbeat_loop(
         if let Some(disk) = disk_to_replace {
             let dir = disk.section.folder.display();
             bail!(
-                "the directory {dir} of disk {} is missing: after a restart it is initialised as \
+                "the directory {dir} of disk {} is missing; exiting so that a restart initialises it as \
                  a new disk",
                 disk.id
             );
         }
         let map = metadata.map();
-        if is_out(&map, id) {
-            return Ok(StopReason::TakenOut);
+        if is_out(&map, node_id) {
+            return Ok(StopReason::MarkedOut);
         }
-        if registration.is_current_in(&map) {
-            if !map.nodes.contains_key(&id) {
-                if was_removed(metadata, id).await? {
-                    return Err(NodeRemoved(id).into());
+        if registration.is_included_in(&map) {
+            if !map.nodes.contains_key(&node_id) {
+                if was_removed(metadata, node_id).await? {
+                    return Err(NodeRemovedError(node_id).into());
                 }
                 // The metadata was restored from a point before this node registered.
                 bail!(
-                    "the cluster no longer knows node {}: it registers again after a restart",
-                    id.0
+                    "the cluster no longer knows node {}; exiting so that a restart registers it again",
+                    node_id.0
                 );
             }
-            lost_disks
-                .extend(unconfigured_disks.lost_disks(&map, &configured_ids(disks, node, &map)));
+            lost_disks.extend(
+                unconfigured_disks.lost_disks(&map, &configured_disk_ids(disks, node, &map)),
+            );
         }
         node.set_map(&map);
         node.set_feature_level(metadata.level());
         // Once ready, a node stays ready during later repairs, so that they do not hold up a
         // rolling restart.
-        if !readiness.is_ready() && registration.is_current_in(&map) {
-            readiness.set(check_caught_up(node, &tasks.repair, &map, id));
+        if !readiness.is_ready() && registration.is_included_in(&map) {
+            readiness.set(check_caught_up(node, &tasks.repair, &map, node_id));
         }
         let (repair_progress, gc_progress) = (tasks.repair.progress(), tasks.collector.progress());
         let scrub_progress = tasks.scrub.progress();
         let heartbeat = Heartbeat {
-            node: id,
+            node: node_id,
             epoch: map.epoch,
             poisoned_disks: lost_disks,
             repair: repair_progress,
             gc: gc_progress,
             scrub: scrub_progress,
-            // `Level::FIRST` does not support this field.
+            // The first feature level (`Level::FIRST`) does not support this field.
             is_opening: node.is_opening() && metadata.level() > Level::FIRST,
             disks: node
                 .disk_statuses()
@@ -528,12 +543,13 @@ async fn heartbeat_loop(
             Ok(response) => {
                 tasks.scrub.request_cycle(response.latest_scrub_request);
                 if response.epoch > metadata.map().epoch {
-                    // The new map has not been announced here yet. Errors are ignored: the next
+                    // This node has not received the new map yet. If the refresh fails, the next
                     // heartbeat tries again.
                     drop(metadata.refresh_map().await);
                 } else if response.epoch < map.epoch {
-                    // The replica lags behind, or the metadata service was bootstrapped again after
-                    // a loss. Errors are ignored, as above.
+                    // Either the metadata replica lags behind, or the metadata was lost and
+                    // bootstrapped again. If the check fails to run, the next heartbeat tries
+                    // again.
                     reject_reinitialized_metadata(
                         node.find_disk_unknown_to_metadata(metadata)
                             .await
@@ -553,16 +569,21 @@ mod tests {
 
     #[tokio::test]
     async fn opening_heartbeats_start_after_delay_and_repeat() {
-        let (started, initial_delay) = (Instant::now(), Duration::from_millis(300));
-        let (heartbeat_times, done) = (Mutex::new(Vec::new()), Notify::new());
+        let (start_time, initial_delay) = (Instant::now(), Duration::from_millis(300));
+        let (heartbeat_times, second_heartbeat_sent) = (Mutex::new(Vec::new()), Notify::new());
         let send_heartbeat = async || {
             let mut heartbeat_times = heartbeat_times.lock().unwrap();
-            heartbeat_times.push(started.elapsed());
+            heartbeat_times.push(start_time.elapsed());
             if heartbeat_times.len() == 2 {
-                done.notify_one();
+                second_heartbeat_sent.notify_one();
             }
         };
-        heartbeat_until(initial_delay, send_heartbeat, done.notified()).await;
+        heartbeat_until(
+            initial_delay,
+            send_heartbeat,
+            second_heartbeat_sent.notified(),
+        )
+        .await;
         assert!(
             heartbeat_times
                 .into_inner()

@@ -1,8 +1,8 @@
-//! `/-/ready` of nodes and metadata replicas (`ready_listen`), which tells a rolling restart when
-//! it may proceed to the next process.
+//! The `/-/ready` endpoint of nodes and metadata replicas (option `ready_listen`). It tells a
+//! rolling restart when it may proceed to the next process.
 
 use crate::hosts::listen_address;
-use crate::http_server::{self, text_reply};
+use crate::http_server::{self, text_response};
 use anyhow::{Context, Result};
 use hyper::StatusCode;
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 /// The reason that a node or a metadata replica is not ready.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum NotReady {
+pub(super) enum NotReadyReason {
     #[error("starting")]
     Starting,
     #[error("stopping")]
@@ -30,12 +30,12 @@ pub(super) enum NotReady {
         "node {0} was taken out of the cluster, and its shards are being rebuilt elsewhere. It is \
          idle: run `tenfour admin node return {0}` to return it to service, or stop it"
     )]
-    TakenOut(u32),
+    MarkedOut(u32),
     #[error("disk {path}: {reason}")]
     DiskOpening { path: String, reason: String },
     #[error("repair is running, {shards_left} shards left")]
     Repairing { shards_left: u64 },
-    #[error("no metadata replica responds")]
+    #[error("no metadata replica is responding")]
     NoReplicas,
     #[error("this replica is not responding at {0}")]
     NotResponding(HostPort),
@@ -43,21 +43,21 @@ pub(super) enum NotReady {
     NotVoter(u16),
     #[error("metadata group {0} has no leader")]
     NoLeader(u16),
-    #[error("not following the leader of metadata group {0}")]
+    #[error("this replica is not following the leader of metadata group {0}")]
     NotFollowing(u16),
-    #[error("{entries} entries behind in metadata group {group}")]
+    #[error("this replica is {entries} log entries behind the leader of metadata group {group}")]
     Behind { group: u16, entries: u64 },
 }
 
 /// `Ok` if the process is ready, or else the reason why it is not.
-pub(super) struct Readiness(watch::Sender<Result<(), NotReady>>);
+pub(super) struct Readiness(watch::Sender<Result<(), NotReadyReason>>);
 
 impl Readiness {
     pub(super) fn new() -> Self {
-        Self(watch::Sender::new(Err(NotReady::Starting)))
+        Self(watch::Sender::new(Err(NotReadyReason::Starting)))
     }
 
-    pub(super) fn set(&self, state: Result<(), NotReady>) {
+    pub(super) fn set(&self, state: Result<(), NotReadyReason>) {
         drop(self.0.send_replace(state));
     }
 
@@ -68,14 +68,15 @@ impl Readiness {
     /// Serves the endpoint, if an address is configured. Returns only if it cannot listen.
     pub(super) async fn serve(&self, address: Option<&HostPort>) -> Result<Infallible> {
         if let Some(address) = address {
-            let context = || format!("failed to listen on ready_listen = {address}");
-            let socket_address = listen_address(address).with_context(context)?;
+            let error_context =
+                || format!("failed to listen on {address} (the `ready_listen` option)");
+            let socket_address = listen_address(address).with_context(error_context)?;
             let listener = TcpListener::bind(socket_address)
                 .await
-                .with_context(context)?;
+                .with_context(error_context)?;
             let render_page = async || match &*self.0.borrow() {
-                Ok(()) => text_reply(StatusCode::OK, "ready\n"),
-                Err(reason) => text_reply(
+                Ok(()) => text_response(StatusCode::OK, "ready\n"),
+                Err(reason) => text_response(
                     StatusCode::SERVICE_UNAVAILABLE,
                     format!("not ready: {reason}\n"),
                 ),

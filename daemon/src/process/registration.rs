@@ -27,7 +27,7 @@ pub(super) struct Registration {
 
 impl Registration {
     /// Whether `map` is recent enough to include this registration.
-    pub(super) fn is_current_in(&self, map: &ClusterMap) -> bool {
+    pub(super) fn is_included_in(&self, map: &ClusterMap) -> bool {
         self.epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
@@ -35,7 +35,7 @@ impl Registration {
     pub(super) async fn register_if_needed(
         &mut self,
         metadata: &Metadata,
-        file: &NodeFile,
+        node_config: &NodeFile,
         disks: &[ConfiguredDisk<'_>],
         node: &Node,
     ) -> Result<()> {
@@ -53,9 +53,9 @@ impl Registration {
             return Ok(());
         }
         let command = ClusterCommand::RegisterNode {
-            node: NodeId(file.id),
+            node: NodeId(node_config.id),
             endpoints: advertised_endpoints(node.endpoints(), metadata.level()).await?,
-            rack: file.rack.clone(),
+            rack: node_config.rack.clone(),
             disks: existing_disks
                 .iter()
                 .map(|disk| (disk.id, disk.weight()))
@@ -64,21 +64,24 @@ impl Registration {
         let response = retry_until_response(|| metadata.cluster_command(command.clone())).await;
         match response.context("failed to register the node")? {
             Ok(ClusterSuccess::Epoch(epoch)) => self.epoch = Some(epoch),
-            Ok(other) => bail!("unexpected response {other:?} to the node's registration"),
-            Err(error) => bail!("the cluster rejected this node: {error}"),
+            Ok(other) => bail!(
+                "unexpected response from the metadata service when registering the node: {other:?}"
+            ),
+            Err(error) => bail!("the cluster rejected this node's registration: {error}"),
         }
         self.disk_ids = existing_disks.iter().map(|disk| disk.id).collect();
         Ok(())
     }
 }
 
-/// Returns the endpoints to advertise. Host names are kept, so that peers find the node after its
-/// address changes. Older cluster feature levels support only IP addresses.
+/// Returns the endpoints to advertise. Host names are kept, so that peers can find the node after
+/// its address changes. At older feature levels, which support only IP addresses, the names are
+/// resolved.
 async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> Result<Vec<String>> {
     let mut endpoint_texts = Vec::new();
     for endpoint in endpoints {
         let supported_endpoints = if feature_level < HOST_NAMES_LEVEL {
-            numeric_endpoints(endpoint).await?
+            resolve_to_ip_endpoints(endpoint).await?
         } else {
             vec![endpoint.clone()]
         };
@@ -93,7 +96,7 @@ async fn advertised_endpoints(endpoints: &[Endpoint], feature_level: Level) -> R
 
 /// Resolves an endpoint to the addresses at which other machines can reach it. Fails if this
 /// machine resolves its own name only to a loopback address.
-async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
+async fn resolve_to_ip_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
     let resolved_endpoints = endpoint.resolved().await?;
     let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else {
         return Ok(resolved_endpoints);
@@ -113,15 +116,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn host_names_are_advertised_only_at_supporting_levels() {
+    async fn host_names_are_advertised_only_if_feature_level_supports_them() {
         let endpoints =
             ["shm:/run/tenfour/node.sock", "tcp:localhost:9201"].map(|text| text.parse().unwrap());
-        let advertised_at = async |level| advertised_endpoints(&endpoints, level).await.unwrap();
+        let advertise_at_level =
+            async |level| advertised_endpoints(&endpoints, level).await.unwrap();
         assert_eq!(
-            advertised_at(HOST_NAMES_LEVEL).await[1],
+            advertise_at_level(HOST_NAMES_LEVEL).await[1],
             "tcp:localhost:9201"
         );
-        let ip_endpoints = advertised_at(Level(HOST_NAMES_LEVEL.0 - 1)).await;
+        let ip_endpoints = advertise_at_level(Level(HOST_NAMES_LEVEL.0 - 1)).await;
         assert!(
             ip_endpoints[0].ends_with(":/run/tenfour/node.sock")
                 && ip_endpoints.contains(&"tcp:127.0.0.1:9201".to_owned())

@@ -9,15 +9,15 @@ use tenfour_types::NodeId;
 /// The node was removed from the cluster. This is not a failure, and the process should not be
 /// restarted.
 #[derive(Clone, Copy, Debug)]
-pub struct NodeRemoved(pub NodeId);
+pub struct NodeRemovedError(pub NodeId);
 
-impl std::error::Error for NodeRemoved {}
+impl std::error::Error for NodeRemovedError {}
 
-impl fmt::Display for NodeRemoved {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for NodeRemovedError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
-            out,
-            "node {} was removed from the cluster: it and its directories are no longer needed, \
+            formatter,
+            "node {} was removed from the cluster: its directories are no longer needed, \
              and it must not be restarted",
             self.0.0
         )
@@ -25,14 +25,14 @@ impl fmt::Display for NodeRemoved {
 }
 
 /// Whether the cluster has removed a node.
-pub async fn was_removed(metadata: &Metadata, node: NodeId) -> Result<bool> {
+pub async fn was_removed(metadata: &Metadata, node_id: NodeId) -> Result<bool> {
     match metadata
-        .cluster_query(ClusterQuery::WasRemoved { node })
+        .cluster_query(ClusterQuery::WasRemoved { node: node_id })
         .await
     {
         Ok(response) => Ok(response == ClusterResponse::WasRemoved(true)),
-        // The query is unsupported until an upgrade completes. A removed node still detects its
-        // removal when it restarts.
+        // The cluster does not support this query until its upgrade completes. A removed node still
+        // detects its removal when it restarts.
         Err(MetadataError::FeatureLevelTooLow { .. }) => Ok(false),
         Err(error) => Err(error.into()),
     }

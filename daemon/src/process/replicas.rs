@@ -1,7 +1,8 @@
-//! Tracks changes of the metadata replicas. Every process saves their current addresses, and a
-//! replica configured with `replaces` performs the replacement itself.
+//! Tracks changes in the set of metadata replicas. Every process saves the replicas' current
+//! addresses. A replica that is configured with `replaces` also carries out that replacement
+//! itself.
 
-use crate::config::{ClusterSection, save_replicas};
+use crate::config::{ClusterSection, save_known_replicas};
 use crate::connect::connect;
 use anyhow::{Result, bail};
 use std::convert::Infallible;
@@ -17,9 +18,9 @@ use tokio::time::{Instant, sleep};
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Saves the replicas' addresses now, and after each change that the metadata client reports.
-pub(super) async fn record_addresses(
+pub(super) async fn save_addresses_on_change(
     config_path: PathBuf,
-    cluster: String,
+    cluster_id: String,
     mut replicas: watch::Receiver<Replicas>,
 ) {
     loop {
@@ -29,33 +30,35 @@ pub(super) async fn record_addresses(
             .values()
             .cloned()
             .collect();
-        save_addresses(&config_path, &cluster, addresses).await;
+        save_addresses(&config_path, &cluster_id, addresses).await;
         if replicas.changed().await.is_err() {
             return;
         }
     }
 }
 
-/// Saves the replicas' addresses from a replica's own view of the membership.
+/// Saves the replicas' addresses whenever they change, according to `server`'s own view of the Raft
+/// membership.
 pub(super) async fn record_addresses_from_server(
     server: &MetadataServer,
     config_path: &Path,
-    cluster: &str,
+    cluster_id: &str,
 ) -> Infallible {
     let mut addresses = Vec::new();
     loop {
         addresses = server.wait_for_replica_change(&addresses).await;
-        save_addresses(config_path, cluster, addresses.clone()).await;
+        save_addresses(config_path, cluster_id, addresses.clone()).await;
     }
 }
 
-async fn save_addresses(config_path: &Path, cluster: &str, replicas: Vec<HostPort>) {
+async fn save_addresses(config_path: &Path, cluster_id: &str, replicas: Vec<HostPort>) {
     if replicas.is_empty() {
         return;
     }
-    let (config_path, cluster) = (config_path.to_owned(), cluster.to_owned());
-    let save_task =
-        tokio::task::spawn_blocking(move || save_replicas(&config_path, &cluster, &replicas));
+    let (config_path, cluster_id) = (config_path.to_owned(), cluster_id.to_owned());
+    let save_task = tokio::task::spawn_blocking(move || {
+        save_known_replicas(&config_path, &cluster_id, &replicas)
+    });
     if let Ok(Err(error)) = save_task.await {
         tracing::info!(
             "failed to save the metadata replicas' addresses; the configured ones will be used: \
@@ -64,20 +67,20 @@ async fn save_addresses(config_path: &Path, cluster: &str, replicas: Vec<HostPor
     }
 }
 
-/// Makes this process's replica, at `address`, a voter in place of `old_replica`. Does nothing if
-/// `old_replica` has already left.
+/// Makes this process's replica, at `address`, a voter in place of `old_replica_id`. Does nothing
+/// if the old replica has already left.
 pub(super) async fn replace_with_retries(
     cluster: ClusterSection,
     address: HostPort,
-    old_replica: u64,
+    old_replica_id: u64,
 ) {
     let mut log_limiter = LogLimiter::default();
-    while let Err(error) = replace_voter(&cluster, &address, old_replica).await {
+    while let Err(error) = replace_voter(&cluster, &address, old_replica_id).await {
         let reason = format!("{error:#}");
-        if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
+        if let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now().into_std()) {
             tracing::warn!(
-                left_out = suppressed,
-                "failed to replace replica {old_replica} as a voter; will retry: {reason}"
+                left_out = suppressed_count,
+                "failed to replace replica {old_replica_id} as a voter; will retry: {reason}"
             );
         }
         sleep(RETRY_INTERVAL.scaled()).await;
@@ -87,7 +90,7 @@ pub(super) async fn replace_with_retries(
 async fn replace_voter(
     cluster: &ClusterSection,
     address: &HostPort,
-    old_replica: u64,
+    old_replica_id: u64,
 ) -> Result<()> {
     let metadata = connect(cluster).await?;
     let status = metadata.status().await?;
@@ -98,19 +101,20 @@ async fn replace_voter(
     {
         bail!("metadata group {} has no leader", group.group);
     }
-    // If groups can move, `old_replica` may be a learner that only hosts moved groups.
-    let has_locations = metadata.locations().await?.is_some();
+    // If groups can be moved between replicas, the old replica may be a mere learner that hosts
+    // only moved groups. It must be replaced in that case too.
+    let can_move_groups = metadata.locations().await?.is_some();
     let has_old_replica = |group: &GroupStatus| {
-        group.voters.contains(&old_replica)
-            || (has_locations && group.learners.contains(&old_replica))
+        group.voters.contains(&old_replica_id)
+            || (can_move_groups && group.learners.contains(&old_replica_id))
     };
     if !status.groups().any(has_old_replica) {
         return Ok(());
     }
-    let new_replica = metadata.replica_id_at(address.clone()).await?;
+    let new_replica_id = metadata.replica_id_at(address.clone()).await?;
     metadata
-        .replace_replica(old_replica, new_replica, address.clone())
+        .replace_replica(old_replica_id, new_replica_id, address.clone())
         .await?;
-    tracing::info!("replica {new_replica} has replaced replica {old_replica} as a voter");
+    tracing::info!("replica {new_replica_id} has replaced replica {old_replica_id} as a voter");
     Ok(())
 }

@@ -1,8 +1,8 @@
-//! Tracks disks that the cluster assigns to a node but the node's configuration no longer lists,
-//! typically lost disks whose replacements have new ids.
+//! Tracks disks that the cluster assigns to a node, but that the node's configuration no longer
+//! lists. These are typically lost disks whose replacements have new ids.
 //!
-//! Such disks are reported lost only after the same timeout as missing disks: the configuration may
-//! be wrong, and a lost disk is never trusted again.
+//! Such disks are reported as lost only after the same timeout as missing disks. The configuration
+//! may simply be wrong, and a disk is never trusted again once it is lost.
 
 use super::disks::ConfiguredDisk;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,11 @@ use tenfour_placement::{ClusterMap, Disk, DiskState};
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, NodeId, Scaled};
 
-/// Returns the disks that the configuration covers, by id or by directory. A replacement disk's id
-/// is recorded only in its directory, so while a `replace_lost` directory is unreadable, all disks
-/// are included.
-pub fn configured_ids(
+/// Returns the ids of the disks that the configuration covers, by id or by directory.
+///
+/// A replacement disk's id is recorded only in its directory. An unreadable `replace_lost`
+/// directory could therefore hold any disk, so all disks in the map then count as configured.
+pub fn configured_disk_ids(
     disks: &[ConfiguredDisk<'_>],
     node: &Node,
     map: &ClusterMap,
@@ -41,16 +42,16 @@ pub fn configured_ids(
 /// Records when each unconfigured disk was first noticed.
 pub struct UnconfiguredDisks {
     node: NodeId,
-    missing_since: BTreeMap<DiskId, Instant>,
+    first_noticed_times: BTreeMap<DiskId, Instant>,
     timeout: Duration,
 }
 
 impl UnconfiguredDisks {
     /// Creates a tracker that reports disks as lost after `timeout`.
-    pub fn new(node: NodeId, timeout: Duration) -> Self {
+    pub fn new(node_id: NodeId, timeout: Duration) -> Self {
         Self {
-            node,
-            missing_since: BTreeMap::new(),
+            node: node_id,
+            first_noticed_times: BTreeMap::new(),
             timeout,
         }
     }
@@ -64,7 +65,7 @@ impl UnconfiguredDisks {
     ) -> Vec<DiskId> {
         let Self {
             node,
-            missing_since,
+            first_noticed_times: missing_since,
             timeout,
         } = self;
         missing_since.retain(|id, _| !configured_ids.contains(id));
@@ -72,18 +73,18 @@ impl UnconfiguredDisks {
             disk.node == *node && disk.state != DiskState::Poisoned && !configured_ids.contains(id)
         };
         let mut is_lost = |id: &DiskId| {
-            let first_noticed = missing_since.entry(*id).or_insert_with(|| {
+            let first_noticed_time = missing_since.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
                     after = ?timeout.scaled(),
                     "the cluster assigns this disk to the node, but the node's configuration does \
-                     not list it: after the timeout it is marked lost, and its shards are rebuilt \
+                     not list it. After the timeout, the disk will be marked lost and its shards rebuilt \
                      elsewhere. If the disk still exists, add it back to the configuration and \
                      restart the node before then"
                 );
                 Instant::now()
             });
-            first_noticed.elapsed() >= timeout.scaled()
+            first_noticed_time.elapsed() >= timeout.scaled()
         };
         map.disks
             .iter()
@@ -96,7 +97,7 @@ impl UnconfiguredDisks {
     /// Returns the unconfigured disks as offline disks, for the heartbeat.
     pub fn offline_disks(&self) -> impl Iterator<Item = OfflineDisk> {
         let reason = "not listed in the node's configuration";
-        self.missing_since.keys().map(move |id| OfflineDisk {
+        self.first_noticed_times.keys().map(move |id| OfflineDisk {
             disk: *id,
             reason: reason.to_owned(),
             ..OfflineDisk::default()
@@ -113,7 +114,7 @@ impl UnconfiguredDisks {
             capacity_bytes: 0,
             flushes: 0,
         };
-        self.missing_since.keys().map(missing_status)
+        self.first_noticed_times.keys().map(missing_status)
     }
 }
 
@@ -129,17 +130,17 @@ mod tests {
 
     #[test]
     fn old_id_of_renumbered_disk_is_lost_after_timeout() {
-        let disk = |node, state| Disk {
+        let make_disk = |node, state| Disk {
             node: NodeId(node),
             weight: 1,
             state,
         };
         let map = ClusterMap {
             disks: BTreeMap::from([
-                (DiskId(1), disk(1, DiskState::Up)),
-                (DiskId(2), disk(2, DiskState::Up)),
-                (DiskId(3), disk(1, DiskState::Poisoned)),
-                (DiskId(15), disk(1, DiskState::Held)),
+                (DiskId(1), make_disk(1, DiskState::Up)),
+                (DiskId(2), make_disk(2, DiskState::Up)),
+                (DiskId(3), make_disk(1, DiskState::Poisoned)),
+                (DiskId(15), make_disk(1, DiskState::Held)),
             ]),
             ..ClusterMap::default()
         };
@@ -153,7 +154,7 @@ mod tests {
         assert_eq!(
             statuses,
             [(DiskId(1), false)],
-            "the unconfigured disk is reported unhealthy immediately"
+            "the unconfigured disk should be reported as unhealthy immediately"
         );
         assert_eq!(
             UnconfiguredDisks::new(NodeId(1), Duration::ZERO).lost_disks(&map, &configured_ids),
@@ -166,20 +167,20 @@ mod tests {
                 tracker.statuses().count()
             ),
             (vec![], 0),
-            "the disk is listed in the configuration again"
+            "a disk that is listed in the configuration again should no longer be reported"
         );
     }
 
     #[tokio::test]
     async fn unreadable_directory_may_hold_any_replacement_disk() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let disk_config = |id, name: &str, create| {
+        let disk_config = |id, name: &str, may_create| {
             let dir = temp_dir.path().join(name);
             DiskConfig {
                 id: DiskId(id),
                 dir,
                 capacity_bytes: 128 << 20,
-                may_create: create,
+                may_create,
             }
         };
         let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
@@ -213,12 +214,11 @@ mod tests {
                 section: &section,
                 id: DiskId(1),
                 capacity_bytes: capacity.0,
-                is_blocked: false,
+                is_blocked_by_leftovers: false,
             }];
-            let configured_disk_ids = configured_ids(&disks, &node, &map);
+            let covered_ids = configured_disk_ids(&disks, &node, &map);
             assert_eq!(
-                UnconfiguredDisks::new(NodeId(1), Duration::ZERO)
-                    .lost_disks(&map, &configured_disk_ids),
+                UnconfiguredDisks::new(NodeId(1), Duration::ZERO).lost_disks(&map, &covered_ids),
                 expected_lost
             );
         }

@@ -1,7 +1,7 @@
 //! Retries requests to the metadata service. A process may legitimately start before the service is
 //! up, or before its host names resolve.
 
-use crate::connect::NotBootstrapped;
+use crate::connect::NotBootstrappedError;
 use anyhow::Result;
 use std::future::Future;
 use std::time::Duration;
@@ -26,9 +26,11 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
         match connect().await {
             Err(error) if is_transient(&error) => {
                 let reason = format!("{error:#}");
-                if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
+                if let Some(suppressed_count) =
+                    log_limiter.admit(&reason, Instant::now().into_std())
+                {
                     tracing::warn!(
-                        left_out = suppressed,
+                        left_out = suppressed_count,
                         "waiting for the metadata service: {reason}"
                     );
                 }
@@ -42,21 +44,21 @@ pub async fn connect_when_ready(connect: impl AsyncFn() -> Result<Metadata>) -> 
 /// Retries a request until the metadata service responds. A temporary outage must not stop the node
 /// from serving its open disks.
 pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, MetadataError>>>(
-    request: impl Fn() -> A,
+    send_request: impl Fn() -> A,
 ) -> Result<T, MetadataError> {
     let (mut log_limiter, mut backoff) = (
         LogLimiter::default(),
         Backoff::new(REQUEST_BACKOFF.0, REQUEST_BACKOFF.1),
     );
     loop {
-        match request().await {
+        match send_request().await {
             Err(error) if error.is_retryable() => {
-                if let Some(suppressed) =
+                if let Some(suppressed_count) =
                     log_limiter.admit(&error.to_string(), Instant::now().into_std())
                 {
                     tracing::warn!(
                         %error,
-                        left_out = suppressed,
+                        left_out = suppressed_count,
                         "metadata request failed; retrying"
                     );
                 }
@@ -69,7 +71,7 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
 
 fn is_transient(error: &anyhow::Error) -> bool {
     let metadata_error = error.downcast_ref::<MetadataError>();
-    error.is::<NotBootstrapped>()
+    error.is::<NotBootstrappedError>()
         || matches!(
             metadata_error,
             Some(MetadataError::Unavailable(_) | MetadataError::OutcomeUnknown)
@@ -89,7 +91,7 @@ mod tests {
         let outcomes = Mutex::new(vec![
             Err(anyhow!("no key")),
             unavailable_error(),
-            Err(NotBootstrapped.into()),
+            Err(NotBootstrappedError.into()),
             unavailable_error(),
         ]);
         let result = connect_when_ready(async || outcomes.lock().unwrap().pop().unwrap()).await;
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn timeouts_are_retried_and_rejections_are_returned() {
+    async fn unavailable_errors_are_retried_and_rejections_are_returned() {
         let unavailable_error = || MetadataError::Unavailable("no leader".to_owned());
         let rejection = MetadataError::Rejected("never".to_owned());
         let responses = Mutex::new(vec![

@@ -15,21 +15,21 @@ use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Delay before entering backup-only mode, and between failed attempts. Long enough for metadata
-/// replicas that start together with the node to respond.
+/// Delay before entering backup-only mode, and between failed attempts to enter it. The delay gives
+/// metadata replicas that start together with the node enough time to respond.
 const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits for `connect_future`, serving the metadata backups in the meantime.
 pub(super) async fn serve_backups_until<T>(
-    file: &NodeFile,
-    fabric: &[ListenEndpoint],
+    node_file: &NodeFile,
+    listen_endpoints: &[ListenEndpoint],
     connect_future: impl Future<Output = T>,
 ) -> T {
     let (mut connect_future, mut log_limiter) = (pin!(connect_future), LogLimiter::default());
     loop {
         let delayed_start = async {
             sleep(BACKUPS_ONLY_DELAY.scaled()).await;
-            start_backup_only_node(file, fabric).await
+            start_backup_only_node(node_file, listen_endpoints).await
         };
         let start_result = tokio::select! {
             connect_result = connect_future.as_mut() => return connect_result,
@@ -39,8 +39,8 @@ pub(super) async fn serve_backups_until<T>(
             Ok(None) => {}
             Ok(Some(node)) => {
                 tracing::warn!(
-                    "the metadata service is not available: until it is, this node serves only \
-                     its metadata backups, to `tenfour admin restore-metadata`"
+                    "the metadata service is unavailable; until it is back, this node serves only \
+                     its metadata backups, for `tenfour admin restore-metadata`"
                 );
                 let connect_result = connect_future.await;
                 node.shutdown().await;
@@ -48,9 +48,11 @@ pub(super) async fn serve_backups_until<T>(
             }
             Err(error) => {
                 let reason = format!("{error:#}");
-                if let Some(suppressed) = log_limiter.admit(&reason, Instant::now().into_std()) {
+                if let Some(suppressed_count) =
+                    log_limiter.admit(&reason, Instant::now().into_std())
+                {
                     tracing::warn!(
-                        left_out = suppressed,
+                        left_out = suppressed_count,
                         "failed to serve the backups of the metadata: {reason}"
                     );
                 }
@@ -59,17 +61,17 @@ pub(super) async fn serve_backups_until<T>(
     }
 }
 
-/// Opens the disks that are present, trusting the id in each superblock; this is safe because no
-/// shards are written in this mode. Returns `None` if there are no disks, as on a new host.
+/// Opens the disks that are present, trusting the disk id in each superblock. That is safe, because
+/// no shards are written in this mode. Returns `None` if there are no disks, as on a new host.
 async fn start_backup_only_node(
     file: &NodeFile,
-    fabric: &[ListenEndpoint],
+    listen_endpoints: &[ListenEndpoint],
 ) -> Result<Option<Node>> {
-    let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
+    let (cluster_id, node_id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let disk_config = |section: &DiskSection| {
         let superblock = read_superblock_in(&section.folder).ok().flatten();
         let superblock = superblock
-            .filter(|superblock| (superblock.cluster, superblock.node) == (cluster, id))?;
+            .filter(|superblock| (superblock.cluster, superblock.node) == (cluster_id, node_id))?;
         let (dir, capacity_bytes) = (section.folder.clone(), section.capacity_bytes());
         Some(DiskConfig {
             id: superblock.disk_id,
@@ -83,12 +85,13 @@ async fn start_backup_only_node(
         return Ok(None);
     }
     let config = NodeConfig {
-        fabric: fabric.to_vec(),
+        fabric: listen_endpoints.to_vec(),
         disks,
         staging_bytes: STAGING_BYTES_MIN,
-        segment_bytes: u32::try_from(file.segment.0).context("segment must be less than 4GiB")?,
+        segment_bytes: u32::try_from(file.segment.0)
+            .context("the `segment` option must be less than 4GiB")?,
         backups_only: true,
-        ..NodeConfig::new(cluster, file.cluster.cluster_key()?, id)
+        ..NodeConfig::new(cluster_id, file.cluster.cluster_key()?, node_id)
     };
     Ok(Some(Node::start(config).await?))
 }

@@ -38,11 +38,17 @@ pub async fn read_per_gateway(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
 
 /// Returns the request metrics of each gateway that responds.
 pub async fn request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
-    read_all(sockets.iter().map(|path| metrics_socket(path)).collect()).await
+    read_all(
+        sockets
+            .iter()
+            .map(|path| metrics_socket_path(path))
+            .collect(),
+    )
+    .await
 }
 
 /// Returns the path of a gateway's request metrics socket, next to its counters socket.
-pub fn metrics_socket(counters_socket: &Path) -> PathBuf {
+pub fn metrics_socket_path(counters_socket: &Path) -> PathBuf {
     counters_socket.with_extension("figures")
 }
 
@@ -66,13 +72,13 @@ async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)
 
 async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let read_future = async {
-        let mut text = Vec::new();
+        let mut json = Vec::new();
         UnixStream::connect(path)
             .await?
             .take(RESPONSE_BYTES_MAX)
-            .read_to_end(&mut text)
+            .read_to_end(&mut json)
             .await?;
-        io::Result::Ok(text)
+        io::Result::Ok(json)
     };
     Ok(serde_json::from_slice(
         &timeout(READ_TIMEOUT.scaled(), read_future).await??,
@@ -83,7 +89,6 @@ async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
 #[derive(Clone, Copy, Debug)]
 pub struct StageUsage {
     pub name: &'static str,
-    /// Number of completed runs.
     pub count: u64,
     /// Time spent running, excluding waits.
     pub busy_seconds: f64,
@@ -97,12 +102,12 @@ const STAGES: [&str; 7] = [
 ];
 
 /// Returns the time spent in each stage between two readings, omitting stages that did not run.
-pub fn stage_usage(before: &Counters, after: &Counters) -> Vec<StageUsage> {
+pub fn stage_usage(old_counters: &Counters, new_counters: &Counters) -> Vec<StageUsage> {
     let increase = |name: String| {
         let value_in = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
-        value_in(after).saturating_sub(value_in(before))
+        value_in(new_counters).saturating_sub(value_in(old_counters))
     };
-    let usage_of = |name: &'static str| StageUsage {
+    let usage_for_stage = |name: &'static str| StageUsage {
         name,
         count: increase(format!("{name}_times")),
         busy_seconds: increase(format!("{name}_busy_nanos")) as f64 / 1e9,
@@ -110,15 +115,15 @@ pub fn stage_usage(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     };
     STAGES
         .into_iter()
-        .map(usage_of)
+        .map(usage_for_stage)
         .filter(|stage| stage.count > 0)
         .collect()
 }
 
 /// Adds the increase between two readings to `sums`.
-pub fn add_delta(sums: &mut Counters, before: &Counters, after: &Counters) {
-    for (name, value) in after {
-        let increase = value.saturating_sub(before.get(name).copied().unwrap_or(0));
+pub fn add_delta(sums: &mut Counters, old_counters: &Counters, new_counters: &Counters) {
+    for (name, value) in new_counters {
+        let increase = value.saturating_sub(old_counters.get(name).copied().unwrap_or(0));
         *sums.entry(name.clone()).or_default() += increase;
     }
 }
@@ -128,23 +133,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stages_are_deltas_between_readings() {
-        let before = Counters::from([
+    fn stage_usage_is_the_difference_between_two_readings() {
+        let old_counters = Counters::from([
             ("encode_times".to_owned(), 1),
             ("encode_busy_nanos".to_owned(), 1_000),
         ]);
-        let after = Counters::from([
+        let new_counters = Counters::from([
             ("encode_times".to_owned(), 3),
             ("encode_busy_nanos".to_owned(), 2_000_001_000),
             ("encode_wall_nanos".to_owned(), 3_000_000_000),
             ("gather_times".to_owned(), 0),
         ]);
-        let [encode] = stage_usage(&before, &after)[..] else {
+        let [encode_stage] = stage_usage(&old_counters, &new_counters)[..] else {
             panic!("expected exactly one stage")
         };
-        assert_eq!((encode.name, encode.count), ("encode", 2));
+        assert_eq!((encode_stage.name, encode_stage.count), ("encode", 2));
         assert!(
-            (encode.busy_seconds - 2.0).abs() < 1e-9 && (encode.wall_seconds - 3.0).abs() < 1e-9
+            (encode_stage.busy_seconds - 2.0).abs() < 1e-9
+                && (encode_stage.wall_seconds - 3.0).abs() < 1e-9
         );
     }
 

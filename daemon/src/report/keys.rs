@@ -8,14 +8,14 @@ use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_ops::encryption::bucket_default::Rule;
 
 /// Returns the buckets whose default encryption uses this key.
-pub fn buckets_using_key(config: &Config, id: &str) -> Vec<String> {
+pub fn buckets_using_key(config: &Config, key_id: &str) -> Vec<String> {
     let uses_key = |bucket: &&Bucket| {
         let rule = Rule::from_settings(&config.bucket_settings(bucket.id));
         rule.is_some_and(|rule| {
             rule.key_id
                 .as_deref()
                 .map_or(DEFAULT_KEY_ID, key_id_from_name)
-                == id
+                == key_id
         })
     };
     config
@@ -26,16 +26,16 @@ pub fn buckets_using_key(config: &Config, id: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the lines for `tenfour status`; none if there are no keys and no gateway has a master
-/// key problem.
+/// Returns the lines about encryption keys for `tenfour status`. Returns none if there are no keys
+/// and no gateway has a master key problem.
 pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     let keyring = Keyring::from_config(config);
-    let (total, pending_deletion_count) = (
+    let (key_count, pending_deletion_count) = (
         keyring.keys().count(),
         keyring.keys().filter(is_pending_deletion).count(),
     );
     let mut lines = Vec::new();
-    if total > 0 {
+    if key_count > 0 {
         let master_key_ids = keyring
             .master_key_names()
             .into_iter()
@@ -47,7 +47,7 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
             String::new()
         };
         lines.push(format!(
-            "encryption keys: {total}, wrapped by the master key {master_key_ids}{pending_deletion_text}"
+            "encryption keys: {key_count}, wrapped by the master key {master_key_ids}{pending_deletion_text}"
         ));
     }
     let counter_value = |name: &str| {
@@ -71,11 +71,11 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     lines
 }
 
-/// Describes the keys restored from a backup: which master key wraps them, and whether it is
-/// available.
+/// Describes the encryption keys restored from a backup: which master key wraps them, and whether
+/// that master key is available.
 pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -> Option<String> {
     let keyring = Keyring::from_config(config);
-    let count = keyring.keys().count();
+    let key_count = keyring.keys().count();
     let master_key_ids = keyring.master_key_names();
     let missing_count = available_keys.map(|keys| {
         master_key_ids
@@ -88,17 +88,19 @@ pub fn describe_restored(config: &Config, available_keys: Option<&MasterKeys>) -
         .copied()
         .collect::<Vec<_>>()
         .join(" and ");
-    let text = match (count, missing_count) {
+    let text = match (key_count, missing_count) {
         (0, _) => return None,
-        (_, Some(0)) => format!("restored {count} encryption keys; the master key can unwrap them"),
+        (_, Some(0)) => {
+            format!("restored {key_count} encryption keys; the master key can unwrap them")
+        }
         (_, None) => format!(
-            "restored {count} encryption keys, wrapped by the master key {required_key_names}: without it, \
-             gateways cannot read the objects that they encrypt"
+            "restored {key_count} encryption keys, wrapped by the master key {required_key_names}: without it, \
+             gateways cannot read the objects encrypted with these keys"
         ),
         (_, Some(_)) => format!(
-            "restored {count} encryption keys, but THE MASTER KEY {required_key_names} IS MISSING, which \
-             wraps them: put your copy of it in place before you start the cluster. Without it, \
-             the objects that they encrypt can never be read again; all other objects can"
+            "restored {key_count} encryption keys, but THE MASTER KEY {required_key_names} IS MISSING. It is needed to \
+             unwrap them: install your copy of it before you start the cluster. Without it, \
+             objects encrypted with these keys can never be read; other objects are unaffected"
         ),
     };
     Some(text)
@@ -115,21 +117,21 @@ mod tests {
 
     #[test]
     fn gateways_without_usable_master_key_are_reported() {
-        let key =
+        let key_json =
             "{\"id\":\"a\",\"state\":\"pending-deletion\",\"versions\":[{\"master\":\"0a1b\"}]}";
         let mut identities = Identities::default();
         identities
             .documents
-            .insert("key/a".to_owned(), key.to_owned());
+            .insert("key/a".to_owned(), key_json.to_owned());
         let config = Config {
             identities: identities.into(),
             ..Config::default()
         };
-        let counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
-        assert!(to_text(&Config::default(), Some(&counters("puts"))).is_empty());
+        let make_counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
+        assert!(to_text(&Config::default(), Some(&make_counters("puts"))).is_empty());
         let expected = "encryption keys: 1, wrapped by the master key 0a1b; 1 pending deletion";
         assert_eq!(to_text(&config, None), [expected]);
-        let lines = to_text(&config, Some(&counters("master_key_wrong")));
+        let lines = to_text(&config, Some(&make_counters("master_key_wrong")));
         assert!(
             lines[1].starts_with("gateways with the wrong master key: 2;"),
             "{lines:?}"

@@ -1,6 +1,6 @@
 //! Client side of `tenfour doctor --peer`: probes the path and turns the results into findings.
 
-use super::datagrams::{interface_mtu, interface_to, probe_path_mtu};
+use super::datagrams::{interface_mtu, outgoing_interface, probe_path_mtu};
 use super::server::now_micros;
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
 use super::{PORT, ROCE_PORT, cluster_key};
@@ -23,15 +23,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for probing a port. A firewall that drops packets causes no error, only a timeout.
 const PORT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_SAMPLES: usize = 21;
-/// Round-trip time that causes a warning; far above that of a local network.
-const LATENCY_WARNING: Duration = Duration::from_millis(5);
+/// Round-trip time above which a warning is reported. A local network is far faster.
+const LATENCY_WARNING_THRESHOLD: Duration = Duration::from_millis(5);
 /// Clock skew that causes a warning. Object versions, object locks and lifecycle rules depend on
 /// the clocks.
-const SKEW_WARNING: Duration = Duration::from_secs(1);
-/// Clock skew at which requests fail, since signatures older than this are rejected.
+const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(1);
+/// Clock skew at which requests are rejected, because their signatures appear to have expired.
 const SKEW_MAX: Duration = Duration::from_mins(15);
 
-/// Measures the path to a host.
+/// Checks the network path to the host `peer`.
 pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Result<Vec<Finding>> {
     let (key, address) = (cluster_key(host_config)?, parse_address(peer)?);
     let connect_timeout = CONNECT_TIMEOUT.scaled();
@@ -43,26 +43,38 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
              and UDP to that port"
         )
     })?;
-    let (local_ip, peer) = (
+    let (local_ip, raw_peer_address) = (
         stream.local_addr()?.ip().to_canonical(),
         stream.peer_addr()?,
     );
-    let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+    let peer_address = SocketAddr::new(
+        raw_peer_address.ip().to_canonical(),
+        raw_peer_address.port(),
+    );
     let mut session = DoctorSession::handshake(stream, &key, Side::Client)
         .await
         .with_context(|| address.to_string())?;
     let peer_info: Option<PeerInfo> = timeout(connect_timeout, session.receive())
         .await
-        .context("timed out waiting for the peer")??;
+        .context("timed out waiting for the peer to send its interface and port information")??;
     let peer_info = peer_info
         .with_context(|| format!("{address} closed the connection: see its log for the reason"))?;
-    let mut findings = check_clocks(&mut session, peer.ip()).await?;
-    findings.extend(check_mtu(root, local_ip, peer, &peer_info, host_config.needs_rdma).await?);
-    findings.push(check_roce_port(local_ip, peer.ip(), &peer_info).await?);
+    let mut findings = check_clocks(&mut session, peer_address.ip()).await?;
+    findings.extend(
+        check_mtu(
+            root,
+            local_ip,
+            peer_address,
+            &peer_info,
+            host_config.needs_rdma,
+        )
+        .await?,
+    );
+    findings.push(check_roce_port(local_ip, peer_address.ip(), &peer_info).await?);
     if peer_info.offers.is_empty() {
         let text = format!(
             "no process is configured on {}, so its ports were not checked",
-            peer.ip()
+            peer_address.ip()
         );
         findings.push(Finding::unchecked(TOPIC, text));
     }
@@ -71,7 +83,7 @@ pub async fn check(root: &HostRoot, host_config: &HostConfig, peer: &str) -> Res
             peer_info
                 .offers
                 .iter()
-                .map(|offer| check_port(offer, peer.ip())),
+                .map(|test_port| check_port(test_port, peer_address.ip())),
         )
         .await,
     );
@@ -89,23 +101,23 @@ fn parse_address(text: &str) -> Result<HostPort> {
 async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<Finding>> {
     let mut samples = Vec::with_capacity(CLOCK_SAMPLES);
     for _ in 0..CLOCK_SAMPLES {
-        let (started, sent_at) = (Instant::now(), now_micros());
+        let (start_time, sent_micros) = (Instant::now(), now_micros());
         session.send(&TimeRequest).await?;
-        let peer_time: Option<u64> = timeout(CONNECT_TIMEOUT.scaled(), session.receive())
+        let peer_response: Option<u64> = timeout(CONNECT_TIMEOUT.scaled(), session.receive())
             .await
-            .context("timed out waiting for the peer")??;
-        let (round_trip, peer_time) = (
-            started.elapsed(),
-            peer_time.context("the peer closed the connection")?,
+            .context("timed out waiting for the peer to report its clock")??;
+        let (round_trip, peer_micros) = (
+            start_time.elapsed(),
+            peer_response.context("the peer closed the connection during the clock check")?,
         );
         samples.push((
             round_trip,
-            peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2),
+            peer_micros.abs_diff(sent_micros + round_trip.as_micros() as u64 / 2),
         ));
     }
     samples.sort_unstable();
     // The sample with the shortest round trip gives the most accurate skew.
-    let (min_round_trip, skew) = samples.first().copied().unwrap_or_default();
+    let (min_round_trip, skew_micros) = samples.first().copied().unwrap_or_default();
     let median_round_trip = samples
         .get(CLOCK_SAMPLES / 2)
         .map_or(min_round_trip, |(round_trip, _)| *round_trip);
@@ -116,34 +128,34 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
         to_ms(min_round_trip)
     );
     let latency_finding = match median_round_trip {
-        _ if median_round_trip > LATENCY_WARNING.scaled() => Finding::warning(
+        _ if median_round_trip > LATENCY_WARNING_THRESHOLD.scaled() => Finding::warning(
             TOPIC,
             format!(
-                "{text}: the host is too distant or too busy, and every PUT and GET waits for it"
+                "{text}: the host is too distant or too busy, which slows down every PUT and GET"
             ),
         ),
         _ => Finding::ok(TOPIC, text),
     };
     Ok(vec![
         latency_finding,
-        skew_finding(Duration::from_micros(skew), min_round_trip, peer),
+        skew_finding(Duration::from_micros(skew_micros), min_round_trip, peer),
     ])
 }
 
 /// Returns the finding for a clock skew. The shortest round trip bounds the measurement error.
 fn skew_finding(skew: Duration, min_round_trip: Duration, peer: IpAddr) -> Finding {
     let text = format!("the clocks differ by {:.1} ms", skew.as_secs_f64() * 1e3);
-    let with_fix = |finding: Finding| {
+    let with_clock_fix = |finding: Finding| {
         finding
             .with_fix("chronyc makestep")
             .with_fix(format!("ssh {peer} chronyc makestep"))
     };
     match skew.saturating_sub(min_round_trip) {
-        skew if skew >= SKEW_MAX => with_fix(Finding::fatal(
+        skew if skew >= SKEW_MAX => with_clock_fix(Finding::fatal(
             TOPIC,
-            format!("{text}: requests are rejected"),
+            format!("{text}, so signed S3 requests are rejected"),
         )),
-        skew if skew >= SKEW_WARNING => with_fix(Finding::warning(TOPIC, text)),
+        skew if skew >= SKEW_WARNING_THRESHOLD => with_clock_fix(Finding::warning(TOPIC, text)),
         _ => Finding::ok(TOPIC, text),
     }
 }
@@ -155,7 +167,7 @@ async fn check_mtu(
     peer_info: &PeerInfo,
     needs_rdma: bool,
 ) -> Result<Vec<Finding>> {
-    let interface = interface_to(root, local_ip, peer.ip());
+    let interface = outgoing_interface(root, local_ip, peer.ip());
     let (Some(local_mtu), Some(peer_mtu)) =
         (interface_mtu(root, interface.as_deref()), peer_info.mtu)
     else {
@@ -168,12 +180,13 @@ async fn check_mtu(
         )]);
     };
     let min_host_mtu = local_mtu.min(peer_mtu);
-    let largest_echoed = probe_path_mtu(local_ip, peer, peer_info.token, min_host_mtu).await?;
+    let largest_echoed_bytes =
+        probe_path_mtu(local_ip, peer, peer_info.token, min_host_mtu).await?;
     Ok(mtu_findings(
         &interface.unwrap_or_default(),
         peer,
         (local_mtu, peer_mtu),
-        largest_echoed,
+        largest_echoed_bytes,
         needs_rdma,
     ))
 }
@@ -183,7 +196,7 @@ fn mtu_findings(
     interface: &str,
     peer_address: SocketAddr,
     (local_mtu, peer_mtu): (usize, usize),
-    largest_echoed: Option<usize>,
+    largest_echoed_bytes: Option<usize>,
     needs_rdma: bool,
 ) -> Vec<Finding> {
     let (peer, port) = (peer_address.ip(), peer_address.port());
@@ -194,7 +207,7 @@ fn mtu_findings(
             "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are \
              dropped"
         );
-        // Only RDMA breaks: TCP negotiates its segment size.
+        // An MTU mismatch breaks only RDMA, because TCP negotiates its segment size.
         let finding = if needs_rdma && (min_host_mtu as u64) < MTU_MIN {
             Finding::fatal(TOPIC, text)
         } else {
@@ -206,20 +219,20 @@ fn mtu_findings(
         });
     }
     let probe_limit = min_host_mtu.min(usize::from(u16::MAX));
-    findings.push(match largest_echoed {
-        Some(largest_echoed) if largest_echoed >= probe_limit => Finding::ok(
+    findings.push(match largest_echoed_bytes {
+        Some(echoed_bytes) if echoed_bytes >= probe_limit => Finding::ok(
             TOPIC,
             format!("packets of {probe_limit} bytes pass unfragmented in both directions"),
         ),
-        Some(largest_echoed) => {
+        Some(echoed_bytes) => {
             let text = format!(
-                "packets larger than {largest_echoed} bytes are dropped on the path, but both hosts send \
+                "packets larger than {echoed_bytes} bytes are dropped on the path, but both hosts send \
                  up to {min_host_mtu}: raise the MTU of the switches between them, or lower that of \
                  the hosts"
             );
             Finding::fatal(TOPIC, text)
-                .with_fix(format!("ip link set dev {interface} mtu {largest_echoed}"))
-                .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {largest_echoed}"))
+                .with_fix(format!("ip link set dev {interface} mtu {echoed_bytes}"))
+                .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {echoed_bytes}"))
         }
         None => Finding::unchecked(
             TOPIC,
@@ -234,8 +247,8 @@ fn mtu_findings(
 async fn check_roce_port(local_ip: IpAddr, peer: IpAddr, peer_info: &PeerInfo) -> Result<Finding> {
     if !peer_info.returns_roce {
         let text = format!(
-            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its \
-             device consumes them: run `rping -s` there, and this command here"
+            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its RDMA \
+             device consumes them: run `rping -s` on that host, and the command below on this one"
         );
         return Ok(Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer}")));
     }
@@ -268,7 +281,7 @@ async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Find
         Err(_) => "timed out".to_owned(),
     };
     let text = format!(
-        "the {role} at {address} is unreachable ({reason}), although the port is listening: check \
+        "the {role} at {address} is unreachable ({reason}), although a process listens on that port: check \
          the firewall"
     );
     let fix = format!(
@@ -284,7 +297,7 @@ mod tests {
     use crate::finding::{Severity, find_by_prefix};
 
     #[test]
-    fn addresses_need_no_port() {
+    fn peer_address_uses_default_port_if_omitted() {
         for (text, expected) in [
             ("10.0.0.5", "10.0.0.5:9301"),
             ("10.0.0.5:9400", "10.0.0.5:9400"),
@@ -329,10 +342,10 @@ mod tests {
     }
 
     #[test]
-    fn clocks_are_compared() {
-        let (peer, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
+    fn severity_grows_with_clock_skew() {
+        let (peer_ip, round_trip) = ("10.0.0.5".parse().unwrap(), Duration::from_millis(1));
         let severity_for_skew =
-            |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer).verdict;
+            |seconds| skew_finding(Duration::from_secs(seconds), round_trip, peer_ip).verdict;
         assert_eq!(
             (
                 severity_for_skew(0),

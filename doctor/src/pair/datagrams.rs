@@ -1,4 +1,4 @@
-//! Probes the path MTU by echoing UDP datagrams that may not be fragmented.
+//! Probes the path MTU with UDP datagrams that must not be fragmented, and that the peer echoes.
 
 use crate::root::HostRoot;
 use rustix::net::sockopt::{
@@ -19,8 +19,8 @@ pub const PACKET_BYTES_MIN: usize = 576;
 /// Combined size of the IP and UDP headers.
 const HEADER_BYTES_V4: usize = 28;
 const HEADER_BYTES_V6: usize = 48;
-/// Attempts per size, since a datagram may be lost by chance.
-const ATTEMPTS: usize = 3;
+/// Each packet size is tried several times, since a datagram may be lost by chance.
+const ATTEMPTS_PER_SIZE: usize = 3;
 const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
 /// Delay after a socket error, to avoid spinning if it recurs.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
@@ -36,11 +36,12 @@ pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Echoes datagrams from `peer` that start with `token`, forever. Without a socket, stays pending.
+/// Echoes datagrams from `peer_ip` that start with `token`. Never returns, even if `socket` is
+/// `None`.
 pub async fn echo_datagrams(
     socket: Option<&UdpSocket>,
     token: [u8; 16],
-    peer: IpAddr,
+    peer_ip: IpAddr,
 ) -> Infallible {
     let Some(socket) = socket else {
         return std::future::pending().await;
@@ -48,13 +49,13 @@ pub async fn echo_datagrams(
     let mut datagram = vec![0; PACKET_BYTES_MAX];
     loop {
         match socket.recv_from(&mut datagram).await {
-            Ok((bytes, source))
-                if source.ip().to_canonical() == peer && datagram.starts_with(&token) =>
+            Ok((len, source))
+                if source.ip().to_canonical() == peer_ip && datagram.starts_with(&token) =>
             {
-                // If the datagram is too large for this host, the missing echo is the correct
-                // result.
+                // Ignore send errors: if the datagram exceeds this host's MTU, the client should
+                // see no echo.
                 let _ = socket
-                    .send_to(datagram.get(..bytes).unwrap_or_default(), source)
+                    .send_to(datagram.get(..len).unwrap_or_default(), source)
                     .await;
             }
             Ok(_) => {}
@@ -66,12 +67,12 @@ pub async fn echo_datagrams(
 /// Returns the size of the largest packet that is echoed, up to `max_bytes`, or `None` if even a
 /// small packet is not echoed.
 pub async fn probe_path_mtu(
-    source: IpAddr,
+    source_ip: IpAddr,
     destination: SocketAddr,
     token: [u8; 16],
     max_bytes: usize,
 ) -> io::Result<Option<usize>> {
-    let socket = bind_no_fragment(SocketAddr::new(source, 0)).await?;
+    let socket = bind_no_fragment(SocketAddr::new(source_ip, 0)).await?;
     socket.connect(destination).await?;
     let header_bytes = if destination.is_ipv4() {
         HEADER_BYTES_V4
@@ -85,22 +86,25 @@ pub async fn probe_path_mtu(
     if is_echoed(&socket, token, max_bytes.saturating_sub(header_bytes)).await {
         return Ok(Some(max_bytes));
     }
-    let (mut largest_echoed, mut smallest_lost) = (PACKET_BYTES_MIN, max_bytes);
-    while smallest_lost - largest_echoed > 1 {
-        let middle = largest_echoed.midpoint(smallest_lost);
-        if is_echoed(&socket, token, middle - header_bytes).await {
-            largest_echoed = middle;
+    let (mut largest_echoed_bytes, mut smallest_lost_bytes) = (PACKET_BYTES_MIN, max_bytes);
+    while smallest_lost_bytes - largest_echoed_bytes > 1 {
+        let probe_bytes = largest_echoed_bytes.midpoint(smallest_lost_bytes);
+        if is_echoed(&socket, token, probe_bytes - header_bytes).await {
+            largest_echoed_bytes = probe_bytes;
         } else {
-            smallest_lost = middle;
+            smallest_lost_bytes = probe_bytes;
         }
     }
-    Ok(Some(largest_echoed))
+    Ok(Some(largest_echoed_bytes))
 }
 
-async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
-    let (mut datagram, mut response) = (vec![0; bytes.max(token.len())], vec![0; PACKET_BYTES_MAX]);
+async fn is_echoed(socket: &UdpSocket, token: [u8; 16], payload_bytes: usize) -> bool {
+    let (mut datagram, mut response) = (
+        vec![0; payload_bytes.max(token.len())],
+        vec![0; PACKET_BYTES_MAX],
+    );
     datagram[..token.len()].copy_from_slice(&token);
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_PER_SIZE {
         if let Err(error) = socket.send(&datagram).await
             && error.raw_os_error() == Some(libc::EMSGSIZE)
         {
@@ -119,12 +123,14 @@ async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
     false
 }
 
-/// Returns the outgoing interface for `peer`, according to `/proc/net/route`.
-pub fn interface_to(root: &HostRoot, local_ip: IpAddr, peer: IpAddr) -> Option<String> {
-    if local_ip == peer || peer.is_loopback() {
+/// Returns the outgoing interface for `peer_ip`, according to `/proc/net/route`.
+pub fn outgoing_interface(root: &HostRoot, local_ip: IpAddr, peer_ip: IpAddr) -> Option<String> {
+    if local_ip == peer_ip || peer_ip.is_loopback() {
         return Some("lo".to_owned());
     }
-    let IpAddr::V4(peer) = peer else { return None };
+    let IpAddr::V4(peer_ipv4) = peer_ip else {
+        return None;
+    };
     let table = root.read_text("proc/net/route")?;
     let parse_hex_ipv4 = |digits: &str| {
         Some(Ipv4Addr::from(u32::from_str_radix(digits, 16).ok()?.to_ne_bytes()).to_bits())
@@ -136,7 +142,7 @@ pub fn interface_to(root: &HostRoot, local_ip: IpAddr, peer: IpAddr) -> Option<S
             parse_hex_ipv4(words.get(7)?)?,
         );
         let interface = (*words.first()?).to_owned();
-        (peer.to_bits() & mask == destination).then_some((mask, interface))
+        (peer_ipv4.to_bits() & mask == destination).then_some((mask, interface))
     });
     routes
         .max_by_key(|(mask, _)| *mask)
@@ -162,10 +168,10 @@ mod tests {
         let address = lossy_socket.local_addr().unwrap();
         tokio::spawn(async move {
             let mut datagram = vec![0; PACKET_BYTES_MAX];
-            while let Ok((bytes, source)) = lossy_socket.recv_from(&mut datagram).await {
-                if bytes + HEADER_BYTES_V4 <= 1500 {
+            while let Ok((len, source)) = lossy_socket.recv_from(&mut datagram).await {
+                if len + HEADER_BYTES_V4 <= 1500 {
                     lossy_socket
-                        .send_to(&datagram[..bytes], source)
+                        .send_to(&datagram[..len], source)
                         .await
                         .unwrap();
                 }
@@ -208,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn route_to_host_is_found() {
+    fn outgoing_interface_is_found_in_route_table() {
         let (_dir, root) = fake_host(&[
             (
                 "proc/net/route",
@@ -218,16 +224,17 @@ mod tests {
             ),
             ("sys/class/net/eth1/mtu", "9000"),
         ]);
-        let route_to =
-            |peer: &str| interface_to(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap());
+        let interface_to = |peer: &str| {
+            outgoing_interface(&root, "10.0.0.4".parse().unwrap(), peer.parse().unwrap())
+        };
         assert_eq!(
             (
-                route_to("10.0.0.5").as_deref(),
-                route_to("192.0.2.9").as_deref()
+                interface_to("10.0.0.5").as_deref(),
+                interface_to("192.0.2.9").as_deref()
             ),
             (Some("eth1"), Some("eth0"))
         );
-        assert_eq!(route_to("10.0.0.4").as_deref(), Some("lo"));
+        assert_eq!(interface_to("10.0.0.4").as_deref(), Some("lo"));
         assert_eq!(interface_mtu(&root, Some("eth1")), Some(9000));
     }
 }

@@ -1,5 +1,5 @@
-//! Checks the network path between two hosts (MTU, latency, clock skew and ports), against
-//! `tenfour doctor --serve` on the peer.
+//! Checks the network path between two hosts: MTU, latency, clock skew and ports. The peer must be
+//! running `tenfour doctor --serve`.
 
 mod client;
 mod datagrams;
@@ -39,17 +39,20 @@ mod tests {
     use tokio::net::TcpListener;
 
     fn host_config_with_key(key_byte: u8, dir: &tempfile::TempDir, ports: &[u16]) -> HostConfig {
-        let file = dir.path().join(format!("{key_byte}.key"));
-        std::fs::write(&file, hex::encode([key_byte; 32])).unwrap();
-        let cluster_toml = format!("id = '00'\nkey_file = '{}'\nmetadata = []", file.display());
-        let endpoint = |port: &u16| ListenEndpoint {
+        let key_file = dir.path().join(format!("{key_byte}.key"));
+        std::fs::write(&key_file, hex::encode([key_byte; 32])).unwrap();
+        let cluster_toml = format!(
+            "id = '00'\nkey_file = '{}'\nmetadata = []",
+            key_file.display()
+        );
+        let make_endpoint = |port: &u16| ListenEndpoint {
             address: format!("127.0.0.1:{port}").parse().unwrap(),
             is_tcp: true,
             is_rdma: false,
         };
         let role = Role {
             name: "node",
-            endpoints: ports.iter().map(endpoint).collect(),
+            endpoints: ports.iter().map(make_endpoint).collect(),
             ..Role::default()
         };
         HostConfig {
@@ -59,11 +62,11 @@ mod tests {
         }
     }
 
-    async fn run_checks(client_key: u8) -> Result<Vec<Finding>> {
+    async fn run_checks(client_key_byte: u8) -> Result<Vec<Finding>> {
         let dir = tempfile::tempdir()?;
         let root = Arc::new(HostRoot::new("/"));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let peer = listener.local_addr()?.to_string();
+        let peer_address = listener.local_addr()?.to_string();
         // Configure one port that is in use and one that is free.
         let occupied_listener = TcpListener::bind("127.0.0.1:0").await?;
         let free_port = TcpListener::bind("127.0.0.1:0").await?.local_addr()?.port();
@@ -82,7 +85,12 @@ mod tests {
             )
             .await
         });
-        let findings = check(&root, &host_config_with_key(client_key, &dir, &[]), &peer).await;
+        let findings = check(
+            &root,
+            &host_config_with_key(client_key_byte, &dir, &[]),
+            &peer_address,
+        )
+        .await;
         server_task.abort();
         findings
     }

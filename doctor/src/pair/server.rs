@@ -1,7 +1,8 @@
-//! Server side (`tenfour doctor --serve`): echoes datagrams, reports its time, and listens on the
-//! configured processes' ports, so that a firewall is detected before they run.
+//! Server side (`tenfour doctor --serve`): echoes datagrams and reports its time. It also listens
+//! on the ports of the configured processes, so that firewall problems are found before those
+//! processes run.
 
-use super::datagrams::{bind_no_fragment, echo_datagrams, interface_mtu, interface_to};
+use super::datagrams::{bind_no_fragment, echo_datagrams, interface_mtu, outgoing_interface};
 use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
 use super::{ROCE_PORT, cluster_key};
 use crate::devices;
@@ -18,7 +19,8 @@ use tenfour_types::{HostPort, Scaled};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-/// Maximum duration of a session, since only one peer is served at a time.
+/// Maximum duration of a session. Peers are served one at a time, so this limit keeps one peer from
+/// blocking the others.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -55,9 +57,12 @@ pub(super) async fn accept_loop(
             serve_peer(root, host_config, key, stream, peer_address),
         )
         .await;
-        match result.context("timed out").and_then(|result| result) {
+        match result
+            .context("the session timed out")
+            .and_then(|result| result)
+        {
             Ok(()) => notice(&format!(
-                "{} finished measuring the path",
+                "{} finished checking the network path to this host",
                 peer_address.ip()
             )),
             Err(error) => {
@@ -78,22 +83,25 @@ async fn serve_peer(
     peer_address: SocketAddr,
 ) -> Result<()> {
     let local_address = stream.local_addr()?;
-    let (ip, peer, token) = (
+    let (local_ip, peer, token) = (
         local_address.ip().to_canonical(),
         peer_address.ip().to_canonical(),
         rand::random(),
     );
     let mut session = DoctorSession::handshake(stream, key, Side::Server).await?;
-    let echo_socket = bind_no_fragment(SocketAddr::new(ip, local_address.port())).await;
+    let echo_socket = bind_no_fragment(SocketAddr::new(local_ip, local_address.port())).await;
     let echo_socket =
         echo_socket.with_context(|| format!("failed to bind UDP port {}", local_address.port()))?;
-    // Echo on the RoCE port only without an RDMA device, which would consume these packets itself.
+    // Echo on the RoCE port only if this host has no RDMA device, since a device would consume
+    // those packets.
     let roce_socket = match devices::ports(root).is_empty() {
-        true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
+        true => bind_no_fragment(SocketAddr::new(local_ip, ROCE_PORT))
+            .await
+            .ok(),
         false => None,
     };
-    let (test_ports, _listeners) = open_test_ports(host_config, ip).await;
-    let mtu = interface_mtu(root, interface_to(root, ip, peer).as_deref());
+    let (test_ports, _listeners) = open_test_ports(host_config, local_ip).await;
+    let mtu = interface_mtu(root, outgoing_interface(root, local_ip, peer).as_deref());
     session
         .send(&PeerInfo {
             token,
@@ -115,23 +123,23 @@ async fn serve_peer(
     }
 }
 
-/// Returns the TCP addresses of this host's processes, and listeners on those that are not in use
-/// yet.
+/// Returns the TCP addresses of this host's configured processes, and a temporary listener for each
+/// address that is not in use yet.
 async fn open_test_ports(
     host_config: &HostConfig,
-    ip: IpAddr,
+    local_ip: IpAddr,
 ) -> (Vec<TestPort>, Vec<TcpListener>) {
     let (mut test_ports, mut listeners) = (Vec::new(), Vec::new());
     for role in &host_config.roles {
         for endpoint in role.endpoints.iter().filter(|endpoint| endpoint.is_tcp) {
             let listen_address = match &endpoint.address {
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
-                _ => SocketAddr::new(ip, endpoint.port()),
+                _ => SocketAddr::new(local_ip, endpoint.port()),
             };
             match TcpListener::bind(listen_address).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                // A local `tenfour doctor` run reports this error.
+                // Skip the address. Running `tenfour doctor` on this host reports the error.
                 Err(_) => continue,
             }
             test_ports.push(TestPort {

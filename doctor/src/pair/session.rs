@@ -14,8 +14,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Identifies the protocol, since other processes of the cluster use the same key.
-const HELLO: &[u8] = b"doctor 1";
+/// Sent in the handshake to identify this protocol, since other processes of the cluster use the
+/// same key.
+const PROTOCOL_HELLO: &[u8] = b"doctor 1";
 /// The same handshake timeout as on all other cluster connections.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum line length; larger than any valid message.
@@ -28,8 +29,8 @@ pub struct PeerInfo {
     pub token: [u8; 16],
     /// MTU of the server's interface.
     pub mtu: Option<usize>,
-    /// Whether datagrams to the RoCE port are echoed too, which requires that no RDMA device
-    /// consumes them.
+    /// Whether the server also echoes datagrams sent to the RoCE port. It cannot do so if an RDMA
+    /// device consumes them.
     pub returns_roce: bool,
     /// Addresses of the server's configured processes. Each has a listener for the duration of the
     /// session.
@@ -69,13 +70,13 @@ impl DoctorSession {
         stream.set_nodelay(true)?;
         let handshake = async {
             match side {
-                Side::Client => initiate_session(&mut stream, key, HELLO).await,
-                Side::Server => accept_session(&mut stream, key, HELLO).await,
+                Side::Client => initiate_session(&mut stream, key, PROTOCOL_HELLO).await,
+                Side::Server => accept_session(&mut stream, key, PROTOCOL_HELLO).await,
             }
         };
         let handshake_result = timeout(HANDSHAKE_TIMEOUT.scaled(), handshake).await;
-        let session = handshake_result.context("handshake timed out")??;
-        if session.peer_hello() != HELLO {
+        let session = handshake_result.context("the handshake with the peer timed out")??;
+        if session.peer_hello() != PROTOCOL_HELLO {
             bail!("the peer is another process of the cluster, not `tenfour doctor --serve`");
         }
         let (sealer, opener) = session.encrypt(&mut stream).await?;
@@ -98,8 +99,8 @@ impl DoctorSession {
     pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<Option<T>> {
         let mut chunk = [0; 4096];
         loop {
-            if let Some(newline) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=newline).collect();
+            if let Some(newline_index) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=newline_index).collect();
                 return Ok(Some(serde_json::from_slice(&line).context(
                     "failed to parse the peer's message: it may run a different version",
                 )?));
@@ -113,9 +114,9 @@ impl DoctorSession {
                 .read(&mut chunk, |buffer| stream.try_read(buffer))
             {
                 Ok(0) => return Ok(None),
-                Ok(bytes) => self
+                Ok(bytes_read) => self
                     .buffer
-                    .extend_from_slice(chunk.get(..bytes).unwrap_or_default()),
+                    .extend_from_slice(chunk.get(..bytes_read).unwrap_or_default()),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
                     self.stream.readable().await?;
                 }

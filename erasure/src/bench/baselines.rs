@@ -8,28 +8,28 @@ use crate::bench::stripes::Shards;
 use crate::bench::{BenchError, Operation, Options};
 use crate::checksum::crc64;
 use crate::field::PARITY_MATRIX;
-use crate::kernel::baselines::{IsaL, IsaLLoadError, Tables};
+use crate::kernel::baselines::{IsaL, IsaLLoadError, IsaLTables};
 use crate::plan::Plan;
 
 /// Name of the baseline against which all candidates are verified.
-pub(super) const REFERENCE: &str = "reed-solomon-erasure";
-pub(super) const ISA_L: &str = "isa-l";
-pub(super) const ISA_L_AVX2: &str = "isa-l-avx2";
+pub(super) const REFERENCE_NAME: &str = "reed-solomon-erasure";
+pub(super) const ISA_L_NAME: &str = "isa-l";
+pub(super) const ISA_L_AVX2_NAME: &str = "isa-l-avx2";
 pub(super) const MEMORY_BOUND: &str = "bound";
 
-/// Returns all baselines, the reference first. There are several memory bandwidth variants, all
-/// named [`MEMORY_BOUND`]; the fastest is reported.
+/// Returns all baselines, starting with the reference. The memory bandwidth baselines all share one
+/// name, and only the fastest of them is reported.
 pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, BenchError> {
-    let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference()?)];
+    let mut candidates: Vec<Box<dyn Candidate>> = vec![Box::new(reference_candidate()?)];
     if let Some(path) = &options.isa_l {
         let load_error = |error: IsaLLoadError| BenchError::IsaL(error.to_string());
         candidates.push(Box::new(IsaLCandidate::new(
-            ISA_L,
+            ISA_L_NAME,
             IsaL::best(path).map_err(load_error)?,
         )));
         if cfg!(target_arch = "x86_64") {
             candidates.push(Box::new(IsaLCandidate::new(
-                ISA_L_AVX2,
+                ISA_L_AVX2_NAME,
                 IsaL::avx2(path).map_err(load_error)?,
             )));
         }
@@ -47,21 +47,24 @@ pub(super) fn baselines(options: &Options) -> Result<Vec<Box<dyn Candidate>>, Be
     Ok(candidates)
 }
 
-/// Calls the library in place, so that only its arithmetic is timed and no copies.
-struct Reference(ReedSolomon);
+/// The reference library, called on the shards in place so that the timing includes no copying.
+struct ReferenceCandidate(ReedSolomon);
 
-fn reference() -> Result<Reference, BenchError> {
-    if !crate::all().iter().any(|codec| codec.name() == REFERENCE) {
+fn reference_candidate() -> Result<ReferenceCandidate, BenchError> {
+    if !crate::all()
+        .iter()
+        .any(|codec| codec.name() == REFERENCE_NAME)
+    {
         return Err(BenchError::NoReference);
     }
     ReedSolomon::new(10, 4)
-        .map(Reference)
+        .map(ReferenceCandidate)
         .map_err(|_| BenchError::NoReference)
 }
 
-impl Candidate for Reference {
+impl Candidate for ReferenceCandidate {
     fn name(&self) -> &str {
-        REFERENCE
+        REFERENCE_NAME
     }
 
     fn supports(&self, _operation: Operation) -> bool {
@@ -100,8 +103,8 @@ impl Candidate for Reference {
 struct IsaLCandidate {
     name: &'static str,
     library: IsaL,
-    encode_tables: Tables,
-    reconstruct_tables: [(Tables, Plan); 2],
+    encode_tables: IsaLTables,
+    reconstruct_tables: [(IsaLTables, Plan); 2],
 }
 
 impl IsaLCandidate {
@@ -110,13 +113,13 @@ impl IsaLCandidate {
             [Operation::Reconstruct1, Operation::Reconstruct4].map(|operation| {
                 let plan = plan(operation);
                 (
-                    library.tables(&plan.rows[..operation.output_indices().len()]),
+                    library.build_tables(&plan.rows[..operation.output_indices().len()]),
                     plan,
                 )
             });
         Self {
             name,
-            encode_tables: library.tables(&PARITY_MATRIX),
+            encode_tables: library.build_tables(&PARITY_MATRIX),
             reconstruct_tables,
             library,
         }
@@ -150,8 +153,9 @@ impl Candidate for IsaLCandidate {
     }
 }
 
-/// Memory traffic only: ten reads and one or four writes. Its output is not valid parity, so it
-/// writes to the parity shards and leaves the data intact.
+/// Measures memory traffic without arithmetic: ten shard reads and one or four shard writes. The
+/// output is meaningless. `Reconstruct1` overwrites the shard that it would rebuild, and all other
+/// operations overwrite the parity shards.
 #[cfg(target_arch = "x86_64")]
 struct MemoryBandwidthBaseline {
     traffic: crate::kernel::baselines::TrafficGenerator,

@@ -1,5 +1,5 @@
-//! Benchmark candidates built from our own code: every codec, the best kernel's plain matrix
-//! product, and a CRC-32C variant for comparison.
+//! Benchmark candidates built from this crate's code: the codec with each kernel, a plain matrix
+//! product with the best kernel, and a CRC-32C variant for comparison.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use crate::codec::{Codec, KernelCodec};
 use crate::kernel::{self, Kernel};
 use crate::plan::Plan;
 
-/// An implementation that computes an operation's output shards in place. Unsupported operations
-/// are excluded in advance by [`supports`](Candidate::supports), so that no checks are timed.
+/// An implementation to benchmark. It computes an operation's output shards in place. The caller
+/// checks [`supports`](Candidate::supports) in advance, so that this check is not timed.
 pub(super) trait Candidate {
     fn name(&self) -> &str;
 
@@ -38,7 +38,7 @@ pub(super) fn builtin_candidates() -> Vec<Box<dyn Candidate>> {
     candidates.push(Box::new(MatrixProduct::new(kernel::best())));
     #[cfg(target_arch = "x86_64")]
     candidates.extend(
-        kernel::baselines::Castagnoli::detect()
+        kernel::baselines::Crc32cEncoder::detect()
             .map(|kernel| Box::new(Crc32cCandidate(kernel)) as Box<dyn Candidate>),
     );
     candidates
@@ -63,8 +63,8 @@ pub(super) fn sources_and_outputs<'a>(
     for (index, shard) in shards.iter_mut().enumerate() {
         if output_indices.contains(&index) {
             outputs.push(&mut **shard);
-        } else if let Some(slot) = sources.iter().position(|source| *source == index) {
-            inputs[slot] = shard;
+        } else if let Some(source_position) = sources.iter().position(|source| *source == index) {
+            inputs[source_position] = shard;
         }
     }
     (inputs, outputs)
@@ -94,8 +94,9 @@ impl BuiltinCodec {
         }
     }
 
-    /// Block checksums limit the shard size, so longer shards are encoded as several stripes.
-    fn encode_and_sum(&mut self, shards: &mut Shards<'_>) -> bool {
+    /// Encodes and computes the block CRCs. Block CRCs are limited to shards of `SHARD_BYTES_MAX`
+    /// bytes, so longer shards are encoded as several stripes.
+    fn encode_with_checksums(&mut self, shards: &mut Shards<'_>) -> bool {
         let (data, mut parity) = split(shards);
         (0..data[0].len()).step_by(SHARD_BYTES_MAX).all(|start| {
             let range = start..data[0].len().min(start + SHARD_BYTES_MAX);
@@ -138,16 +139,17 @@ impl Candidate for BuiltinCodec {
                 let (data, mut parity) = split(shards);
                 self.codec.encode(&data, &mut parity, None).is_ok()
             }
-            Operation::EncodeAndSum => self.encode_and_sum(shards),
+            Operation::EncodeAndSum => self.encode_with_checksums(shards),
             Operation::Reconstruct1 | Operation::Reconstruct4 => {
                 self.reconstruct(operation.output_indices(), shards)
             }
         };
-        debug_assert!(succeeded, "the stripe is well formed");
+        debug_assert!(succeeded, "the codec rejected a valid stripe");
     }
 }
 
-/// Reconstructs four shards with 40 multiplications instead of 26.
+/// Reconstructs four shards with a plain matrix product, which takes 40 multiplications. Serves as
+/// a comparison for the codec's method, which takes 26.
 struct MatrixProduct {
     name: String,
     kernel: Box<dyn Kernel>,
@@ -179,7 +181,7 @@ impl Candidate for MatrixProduct {
 }
 
 #[cfg(target_arch = "x86_64")]
-struct Crc32cCandidate(kernel::baselines::Castagnoli);
+struct Crc32cCandidate(kernel::baselines::Crc32cEncoder);
 
 #[cfg(target_arch = "x86_64")]
 impl Candidate for Crc32cCandidate {
@@ -198,8 +200,13 @@ impl Candidate for Crc32cCandidate {
         let shard_bytes = data[0].len();
         let non_temporal = shard_bytes * TOTAL_SHARDS > kernel::private_cache_bytes();
         for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
-            let block = start..shard_bytes.min(start + CRC_BLOCK_BYTES);
-            std::hint::black_box(self.0.encode_block(&data, &mut parity, block, non_temporal));
+            let block_range = start..shard_bytes.min(start + CRC_BLOCK_BYTES);
+            std::hint::black_box(self.0.encode_block(
+                &data,
+                &mut parity,
+                block_range,
+                non_temporal,
+            ));
         }
         self.0.fence();
     }

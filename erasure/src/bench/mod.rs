@@ -1,12 +1,12 @@
 //! Benchmarks the encoders against each other and against memory bandwidth, for
 //! `tenfour bench encode` and `cargo bench -p tenfour-erasure`.
 //!
-//! All candidates run in one process on the same buffers, and take turns in every round. A ratio is
-//! the median of the per-round ratios, so ratios are reliable on a busy machine, but absolute rates
-//! only on an idle one.
+//! All candidates run in one process on the same buffers, and take turns in every round. A reported
+//! ratio is the median of the per-round ratios. Ratios are therefore reliable even on a busy
+//! machine, but absolute rates only on an idle one.
 //!
 //! Printing and file output are left to the caller. Invariant: every candidate's output is verified
-//! against `reed-solomon-erasure` before it is timed.
+//! against `reed-solomon-erasure` before the candidate is timed.
 
 mod baselines;
 mod candidate;
@@ -93,7 +93,7 @@ impl Operation {
 /// Whether a stripe is in cache when it is processed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Residency {
-    /// In cache, as far as it fits: the same stripe is processed repeatedly.
+    /// In cache, to the extent that the stripe fits: the same stripe is processed repeatedly.
     Warm,
     /// In main memory: the benchmark cycles through more stripes than the last-level cache holds.
     Cold,
@@ -124,7 +124,7 @@ pub enum BenchError {
     Memory(#[from] std::io::Error),
     /// A candidate produced incorrect output.
     #[error(
-        "the output of {kernel} differs from reed-solomon-erasure ({operation} of {shard_bytes} \
+        "the output of {kernel} differs from reed-solomon-erasure ({operation} on shards of {shard_bytes} \
          bytes)"
     )]
     OtherBytes {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::bench::baselines::{ISA_L, ISA_L_AVX2, MEMORY_BOUND, REFERENCE};
+use crate::bench::baselines::{ISA_L_AVX2_NAME, ISA_L_NAME, MEMORY_BOUND, REFERENCE_NAME};
 use crate::bench::samples::{Entry, Samples, median};
 use crate::bench::{Operation, Residency};
 
@@ -20,7 +20,7 @@ pub struct Report {
 /// The result for one kernel, operation, shard size and residency.
 #[derive(Debug, Clone)]
 pub struct Row {
-    /// Name of the kernel. Ours start with `tenfour-`.
+    /// Name of the kernel. The names of this crate's kernels start with `tenfour-`.
     pub kernel: String,
     /// The operation measured.
     pub operation: Operation,
@@ -28,13 +28,14 @@ pub struct Row {
     pub shard_bytes: usize,
     /// Whether the stripe was in cache.
     pub residency: Residency,
-    /// Median throughput in data bytes (ten times the shard size).
+    /// Median throughput in GB/s, counting only data bytes (ten times the shard size).
     pub gb_per_s: f64,
-    /// Ratio to memory bandwidth: the same reads and writes without arithmetic.
+    /// Throughput relative to the memory bandwidth baseline, which does the same reads and writes
+    /// without arithmetic.
     pub to_bound: Option<f64>,
-    /// Ratio to `reed-solomon-erasure` with `simd-accel`.
+    /// Throughput relative to `reed-solomon-erasure` with `simd-accel`.
     pub to_reference: Option<f64>,
-    /// Ratio to the kernel that ISA-L selects for this processor.
+    /// Throughput relative to the kernel that ISA-L selects for this processor.
     pub to_isa_l: Option<f64>,
 }
 
@@ -55,14 +56,14 @@ impl Row {
             residency,
             gb_per_s: median(entry.rates.clone()),
             to_bound: ratio_to(MEMORY_BOUND),
-            to_reference: ratio_to(REFERENCE),
-            to_isa_l: ratio_to(ISA_L),
+            to_reference: ratio_to(REFERENCE_NAME),
+            to_isa_l: ratio_to(ISA_L_NAME),
         }
     }
 }
 
-/// A performance goal, and the ratio measured for it. Goals apply only on processors that can run
-/// the kernel.
+/// A performance goal, and the throughput ratio measured for it. A goal applies only on processors
+/// that can run the goal's kernel.
 #[derive(Debug, Clone)]
 pub(super) struct GoalResult {
     goal: &'static Goal,
@@ -85,15 +86,15 @@ const MIB: usize = 1 << 20;
 static GOALS: [Goal; 7] = {
     use Operation::{Encode, EncodeAndSum, Reconstruct4};
     use Residency::{Cold, Warm};
-    const BEST: &str = "tenfour-gfni512";
+    const BEST_KERNEL: &str = "tenfour-gfni512";
     [
-        Goal { subject: (BEST, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 0.90 },
-        Goal { subject: (BEST, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
-        Goal { subject: (BEST, Encode), baseline: (REFERENCE, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 5.0 },
-        Goal { subject: (BEST, Encode), baseline: (REFERENCE, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
-        Goal { subject: (BEST, EncodeAndSum), baseline: (BEST, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
-        Goal { subject: (BEST, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, min_ratio: 1.35 },
-        Goal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 2.5 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 0.90 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (MEMORY_BOUND, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.85 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 5.0 },
+        Goal { subject: (BEST_KERNEL, Encode), baseline: (REFERENCE_NAME, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 2.8 },
+        Goal { subject: (BEST_KERNEL, EncodeAndSum), baseline: (BEST_KERNEL, Encode), shard_bytes: MIB, residency: Cold, min_ratio: 0.95 },
+        Goal { subject: (BEST_KERNEL, Reconstruct4), baseline: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, min_ratio: 1.35 },
+        Goal { subject: ("tenfour-avx2", Encode), baseline: (ISA_L_AVX2_NAME, Encode), shard_bytes: KIB_64, residency: Warm, min_ratio: 2.5 },
     ]
 };
 
@@ -137,7 +138,7 @@ impl fmt::Display for Report {
         }
         for GoalResult { goal, ratio } in &self.goal_results {
             let (subject, baseline) = (goal.subject, goal.baseline);
-            let case = format!(
+            let case_label = format!(
                 "{} {}",
                 format_size(goal.shard_bytes),
                 goal.residency.name()
@@ -148,7 +149,7 @@ impl fmt::Display for Report {
                 baseline.0
             };
             let text = format!(
-                "{} {}, {case}, vs {baseline_name}",
+                "{} {}, {case_label}, vs {baseline_name}",
                 subject.0,
                 subject.1.name()
             );
@@ -167,8 +168,8 @@ impl fmt::Display for Report {
     }
 }
 
-/// Writes the table for one operation: a row per kernel, a column per shard size and residency, and
-/// then the first kernel's ratios.
+/// Writes the table for one operation. It has a row per kernel and a column per shard size and
+/// residency, followed by rows with the first kernel's ratios to the baselines.
 fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]) -> fmt::Result {
     let mut columns: Vec<(usize, Residency)> = Vec::new();
     let mut kernels: Vec<&str> = Vec::new();
@@ -195,10 +196,10 @@ fn write_table(out: &mut fmt::Formatter<'_>, operation: Operation, rows: &[&Row]
         rows.find(|row| row.kernel == kernel && (row.shard_bytes, row.residency) == *column)
     };
     let mut write_line =
-        |name: &str, kernel: &str, value: &dyn Fn(&Row) -> Option<f64>, precision: usize| {
+        |name: &str, kernel: &str, cell_value: &dyn Fn(&Row) -> Option<f64>, precision: usize| {
             write!(out, "  {name:<32}")?;
             for column in &columns {
-                let value = find_row(kernel, column).and_then(value);
+                let value = find_row(kernel, column).and_then(cell_value);
                 write!(
                     out,
                     "{:>13}",

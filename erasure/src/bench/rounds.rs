@@ -5,7 +5,7 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use tenfour_types::limits::DATA_SHARDS;
 
-use crate::bench::baselines::{MEMORY_BOUND, REFERENCE, baselines};
+use crate::bench::baselines::{MEMORY_BOUND, REFERENCE_NAME, baselines};
 use crate::bench::candidate::{Candidate, builtin_candidates};
 use crate::bench::machine::machine;
 use crate::bench::report::{Report, Row, evaluate_goals};
@@ -13,9 +13,9 @@ use crate::bench::samples::{Entry, Samples};
 use crate::bench::stripes::{Region, Shards};
 use crate::bench::{BenchError, Operation, Options, Residency};
 
-/// Largest shard size that fits in the memory region.
+/// Largest shard size for which a stripe fits in the benchmark's memory region.
 const SHARD_BYTES_MAX: usize = 16 << 20;
-/// Bytes encoded between clock reads. One read costs as much as encoding 20 kB.
+/// Bytes encoded between clock reads. One clock read takes as long as encoding 20 kB.
 const BYTES_PER_CLOCK_READ: usize = 4 << 20;
 
 /// Runs the benchmark, calling `progress` with a description before each stage.
@@ -75,7 +75,7 @@ fn verify_candidates(
 ) -> Result<(), BenchError> {
     let reference = candidates
         .iter_mut()
-        .find(|candidate| candidate.name() == REFERENCE);
+        .find(|candidate| candidate.name() == REFERENCE_NAME);
     let reference = reference.ok_or(BenchError::NoReference)?;
     stripes
         .iter_mut()
@@ -119,7 +119,7 @@ fn run_rounds(
     stripes: &mut [Shards<'_>],
     options: &Options,
 ) -> Samples {
-    let mut turns = Vec::new();
+    let mut schedule = Vec::new();
     let mut entries = Vec::new();
     for operation in Operation::ALL {
         for (candidate_index, candidate) in candidates
@@ -127,7 +127,7 @@ fn run_rounds(
             .enumerate()
             .filter(|(_, candidate)| candidate.supports(operation))
         {
-            turns.push((candidate_index, operation));
+            schedule.push((candidate_index, operation));
             entries.push(Entry {
                 kernel: candidate.name().to_owned(),
                 operation,
@@ -135,19 +135,19 @@ fn run_rounds(
             });
         }
     }
-    let mut next_stripe = 0;
+    let mut next_stripe_index = 0;
     for round in 0..options.rounds.max(1) {
-        for turn in 0..turns.len() {
-            let turn = (turn + round) % turns.len();
-            let (candidate_index, operation) = turns[turn];
+        for turn in 0..schedule.len() {
+            let schedule_index = (turn + round) % schedule.len();
+            let (candidate_index, operation) = schedule[schedule_index];
             let rate = measure_rate(
                 &mut *candidates[candidate_index],
                 operation,
                 stripes,
-                &mut next_stripe,
+                &mut next_stripe_index,
                 options,
             );
-            entries[turn].rates.push(rate);
+            entries[schedule_index].rates.push(rate);
         }
     }
     Samples {
@@ -155,15 +155,16 @@ fn run_rounds(
     }
 }
 
-/// Merges the memory bandwidth variants, keeping the fastest of each round.
+/// Merges the memory bandwidth baselines into one entry per operation, keeping the highest rate of
+/// each round.
 fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
-    let mut merged: Vec<Entry> = Vec::new();
+    let mut merged_entries: Vec<Entry> = Vec::new();
     for entry in entries {
-        let is_matching_bound =
+        let is_matching_baseline =
             |other: &&mut Entry| other.kernel == MEMORY_BOUND && other.operation == entry.operation;
-        match merged
+        match merged_entries
             .iter_mut()
-            .find(is_matching_bound)
+            .find(is_matching_baseline)
             .filter(|_| entry.kernel == MEMORY_BOUND)
         {
             Some(merged_entry) => {
@@ -173,17 +174,17 @@ fn merge_bandwidth_entries(entries: Vec<Entry>) -> Vec<Entry> {
                     .zip(entry.rates)
                     .for_each(|(best_rate, rate)| *best_rate = best_rate.max(rate));
             }
-            None => merged.push(entry),
+            None => merged_entries.push(entry),
         }
     }
-    merged
+    merged_entries
 }
 
 fn measure_rate(
     candidate: &mut dyn Candidate,
     operation: Operation,
     stripes: &mut [Shards<'_>],
-    next_stripe: &mut usize,
+    next_stripe_index: &mut usize,
     options: &Options,
 ) -> f64 {
     let shard_bytes = stripes.first().map_or(0, |stripe| stripe[0].len());
@@ -191,8 +192,8 @@ fn measure_rate(
     let (mut stripes_processed, start_time) = (0_usize, thread_cpu_time());
     loop {
         for _ in 0..stripes_per_clock_read {
-            *next_stripe = (*next_stripe + 1) % stripes.len();
-            candidate.run(operation, &mut stripes[*next_stripe]);
+            *next_stripe_index = (*next_stripe_index + 1) % stripes.len();
+            candidate.run(operation, &mut stripes[*next_stripe_index]);
         }
         stripes_processed += stripes_per_clock_read;
         let elapsed = thread_cpu_time().saturating_sub(start_time);

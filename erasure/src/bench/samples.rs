@@ -1,8 +1,8 @@
-//! Throughput samples from the same rounds, and their ratios.
+//! Throughput samples, and the ratios between candidates that were measured in the same rounds.
 
 use crate::bench::Operation;
 
-/// Throughput of one candidate at one operation, in GB/s of data, one value per round.
+/// Throughput of one candidate for one operation, in GB/s of data, with one value per round.
 pub(super) struct Entry {
     pub(super) kernel: String,
     pub(super) operation: Operation,
@@ -31,7 +31,7 @@ impl Samples {
                 .rates
                 .iter()
                 .zip(&baseline.rates)
-                .map(|(rate, baseline)| rate / baseline)
+                .map(|(rate, baseline_rate)| rate / baseline_rate)
                 .collect(),
         ))
     }

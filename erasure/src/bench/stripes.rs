@@ -1,5 +1,5 @@
-//! Benchmark stripes, in one contiguous region of huge pages, with shards staggered as in the
-//! gateway.
+//! Benchmark stripes, in one contiguous region of huge pages. Shards start at staggered offsets, as
+//! they do in the gateway.
 
 use std::io;
 
@@ -7,12 +7,12 @@ use tenfour_types::limits::{DATA_SHARDS, RECORD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use crate::kernel::baselines::Pages;
 
-/// Larger than any last-level cache that a single core can fill.
+/// Size of the benchmark's memory. It exceeds any last-level cache that a single core can fill.
 const REGION_BYTES: usize = 256 << 20;
 /// Space for a header before each payload.
 const HEADROOM_BYTES: usize = 1024;
-/// Offset between adjacent shards modulo 4 KiB. Without it, the encoder's 14 streams would evict
-/// each other from the L1 cache.
+/// Offset between adjacent shards, modulo 4 KiB. Without this offset, the 14 shards would map to
+/// the same L1 cache sets and evict each other.
 const STAGGER_BYTES: usize = 256;
 
 /// The 14 shards of one stripe.
@@ -31,9 +31,9 @@ impl Region {
         let stride_bytes =
             (HEADROOM_BYTES + shard_bytes).next_multiple_of(RECORD_ALIGN_BYTES) + STAGGER_BYTES;
         let mut rng_state = shard_bytes as u64;
-        let regions = self.0.chunks_exact_mut(stride_bytes * TOTAL_SHARDS);
-        let stripes = regions.map(|region| {
-            let mut slots = region.chunks_exact_mut(stride_bytes);
+        let stripe_buffers = self.0.chunks_exact_mut(stride_bytes * TOTAL_SHARDS);
+        let stripes = stripe_buffers.map(|stripe_buffer| {
+            let mut slots = stripe_buffer.chunks_exact_mut(stride_bytes);
             let mut shards: Shards<'_> = std::array::from_fn(|_| {
                 let slot = slots.next().unwrap_or_default();
                 slot.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes)

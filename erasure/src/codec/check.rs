@@ -9,7 +9,7 @@ use crate::codec::{CodecError, Rebuilt, Source};
 pub(super) fn validate_encode(
     data: &[&[u8]; DATA_SHARDS],
     parity: &[&mut [u8]; PARITY_SHARDS],
-    with_sums: bool,
+    computes_checksums: bool,
 ) -> Result<usize, CodecError> {
     let shard_bytes = check_shard_bytes(data[0].len())?;
     let lengths = data
@@ -19,17 +19,17 @@ pub(super) fn validate_encode(
     for (index, found_bytes) in lengths.enumerate() {
         check_length(index, shard_bytes, found_bytes)?;
     }
-    if with_sums && !BlockSums::fits(shard_bytes) {
+    if computes_checksums && !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
     }
     Ok(shard_bytes)
 }
 
-/// Validates a reconstruction, given the lengths of the present shards and the index and length of
-/// each requested one. Returns the common shard length.
+/// Validates the arguments of `reconstruct`, given the lengths of the present shards and the index
+/// and length of each requested shard. Returns the common shard length.
 pub(super) fn validate_reconstruct(
     present_lengths: &[Option<usize>; TOTAL_SHARDS],
-    requested: impl Iterator<Item = (usize, usize)>,
+    requested_shards: impl Iterator<Item = (usize, usize)>,
 ) -> Result<usize, CodecError> {
     let present_shards = || {
         present_lengths
@@ -37,22 +37,24 @@ pub(super) fn validate_reconstruct(
             .enumerate()
             .filter_map(|(index, bytes)| Some((index, (*bytes)?)))
     };
-    let (_, first_bytes) = present_shards()
+    let (_, first_shard_bytes) = present_shards()
         .next()
         .ok_or(CodecError::TooFewShards { present: 0 })?;
-    let shard_bytes = check_shard_bytes(first_bytes)?;
+    let shard_bytes = check_shard_bytes(first_shard_bytes)?;
     for (index, found_bytes) in present_shards() {
         check_length(index, shard_bytes, found_bytes)?;
     }
-    let mut seen = [false; TOTAL_SHARDS];
-    for (index, found_bytes) in requested {
-        let (Some(seen), Some(shard)) = (seen.get_mut(index), present_lengths.get(index)) else {
+    let mut is_requested = [false; TOTAL_SHARDS];
+    for (index, found_bytes) in requested_shards {
+        let (Some(was_requested), Some(present_length)) =
+            (is_requested.get_mut(index), present_lengths.get(index))
+        else {
             return Err(CodecError::NoSuchShard { index });
         };
-        if shard.is_some() {
+        if present_length.is_some() {
             return Err(CodecError::NotMissing { index });
         }
-        if std::mem::replace(seen, true) {
+        if std::mem::replace(was_requested, true) {
             return Err(CodecError::AskedTwice { index });
         }
         check_length(index, shard_bytes, found_bytes)?;
@@ -68,13 +70,13 @@ pub(super) fn validate_reconstruct(
 
 /// Like `validate_reconstruct`, for shards with block checksums.
 pub(super) fn validate_reconstruct_verified(
-    present: &[Option<Source<'_>>; TOTAL_SHARDS],
-    rebuild: &[Rebuilt<'_>],
+    present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
+    outputs: &[Rebuilt<'_>],
 ) -> Result<usize, CodecError> {
-    let requested = rebuild.iter().map(|shard| (shard.index, shard.bytes.len()));
+    let requested_shards = outputs.iter().map(|shard| (shard.index, shard.bytes.len()));
     let shard_bytes = validate_reconstruct(
-        &present.map(|source| source.map(|source| source.bytes.len())),
-        requested,
+        &present_shards.map(|source| source.map(|source| source.bytes.len())),
+        requested_shards,
     )?;
     if !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
@@ -85,17 +87,17 @@ pub(super) fn validate_reconstruct_verified(
 /// Validates the arguments of `update`, and returns the common shard length.
 pub(super) fn validate_update(
     index: usize,
-    old: &[u8],
-    new: &[u8],
+    old_data: &[u8],
+    new_data: &[u8],
     parity: &[&mut [u8]; PARITY_SHARDS],
 ) -> Result<usize, CodecError> {
     if index >= DATA_SHARDS {
         return Err(CodecError::NotData { index });
     }
-    let shard_bytes = check_shard_bytes(old.len())?;
-    check_length(index, shard_bytes, new.len())?;
-    for (row, shard) in parity.iter().enumerate() {
-        check_length(DATA_SHARDS + row, shard_bytes, shard.len())?;
+    let shard_bytes = check_shard_bytes(old_data.len())?;
+    check_length(index, shard_bytes, new_data.len())?;
+    for (parity_index, shard) in parity.iter().enumerate() {
+        check_length(DATA_SHARDS + parity_index, shard_bytes, shard.len())?;
     }
     Ok(shard_bytes)
 }

@@ -1,8 +1,8 @@
-//! The codec built on our own kernels. It validates arguments, tiles the work for the cache, and
-//! chooses the algorithm and the store type.
+//! The codec built on this crate's kernels. It validates arguments, splits the work into
+//! cache-sized blocks, chooses the algorithm, and chooses between regular and non-temporal stores.
 //!
-//! Invariant: a kernel receives only slices of equal length, a positive multiple of
-//! `SHARD_ALIGN_BYTES`, and non-temporal stores are fenced before a call returns.
+//! Invariants: a kernel receives only slices of equal length, and that length is a positive
+//! multiple of `SHARD_ALIGN_BYTES`. Non-temporal stores are fenced before a call returns.
 
 use std::ops::Range;
 
@@ -16,29 +16,30 @@ use crate::plan::Plan;
 
 /// Minimum number of rebuilt shards at which syndrome decoding is faster than a plain matrix
 /// product.
-const SYNDROME_ROWS_MIN: usize = 2;
+const SYNDROME_OUTPUTS_MIN: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
-    /// Calls that touch more bytes than this use non-temporal stores: their output would not stay
-    /// in the core's private cache anyway, and reading lines before overwriting them costs a fifth
-    /// of the bandwidth. For smaller calls, non-temporal stores are slower.
-    non_temporal_above_bytes: usize,
+    /// Calls that touch more bytes than this use non-temporal stores. The output of such a call
+    /// would not stay in the core's private cache anyway. Regular stores would then waste a fifth
+    /// of the bandwidth on reading cache lines before overwriting them. For smaller calls,
+    /// non-temporal stores are slower.
+    non_temporal_threshold_bytes: usize,
 }
 
 impl KernelCodec {
     pub(crate) fn new(kernel: Box<dyn Kernel>) -> Self {
         Self {
             kernel,
-            non_temporal_above_bytes: private_cache_bytes(),
+            non_temporal_threshold_bytes: private_cache_bytes(),
         }
     }
 
     /// Whether a call that reads ten shards and writes `output_count` shards should use
     /// non-temporal stores.
-    fn use_non_temporal(&self, shard_bytes: usize, output_count: usize) -> bool {
-        shard_bytes.saturating_mul(DATA_SHARDS + output_count) > self.non_temporal_above_bytes
+    fn should_use_non_temporal(&self, shard_bytes: usize, output_count: usize) -> bool {
+        shard_bytes.saturating_mul(DATA_SHARDS + output_count) > self.non_temporal_threshold_bytes
     }
 }
 
@@ -54,14 +55,16 @@ impl Codec for KernelCodec {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         let shard_bytes = check::validate_encode(data, parity, sums.is_some())?;
-        let non_temporal = self.use_non_temporal(shard_bytes, PARITY_SHARDS);
+        let non_temporal = self.should_use_non_temporal(shard_bytes, PARITY_SHARDS);
         if let Some(sums) = sums {
             sums.iter_mut().for_each(BlockSums::clear);
-            for block in blocks(shard_bytes) {
-                let block_crcs = self.kernel.encode_block(data, parity, block, non_temporal);
+            for block_range in block_ranges(shard_bytes) {
+                let block_crcs = self
+                    .kernel
+                    .encode_block(data, parity, block_range, non_temporal);
                 sums.iter_mut()
                     .zip(block_crcs)
-                    .for_each(|(sums, sum)| push_sum(sums, sum));
+                    .for_each(|(sums, crc)| push_block_crc(sums, crc));
             }
         } else {
             self.kernel.encode(data, parity, non_temporal);
@@ -72,39 +75,46 @@ impl Codec for KernelCodec {
 
     fn reconstruct(
         &self,
-        present: &[Option<&[u8]>; TOTAL_SHARDS],
-        rebuild: &mut [(usize, &mut [u8])],
+        present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
+        rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
-        let shard_bytes =
-            check::validate_reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
-        let mut outputs = Outputs::default();
-        rebuild
+        let requested_shards = rebuild_buffers
+            .iter()
+            .map(|(index, buffer)| (*index, buffer.len()));
+        let shard_bytes = check::validate_reconstruct(
+            &present_shards.map(|shard| shard.map(<[u8]>::len)),
+            requested_shards,
+        )?;
+        let mut outputs = OutputShards::default();
+        rebuild_buffers
             .iter_mut()
             .for_each(|(index, buffer)| outputs.add(*index, buffer));
         if outputs.count == 0 {
             return Ok(());
         }
         let plan = Plan::new(
-            present.each_ref().map(Option::is_some),
+            present_shards.each_ref().map(Option::is_some),
             outputs.shard_indices(),
         );
-        let non_temporal = self.use_non_temporal(shard_bytes, outputs.count);
-        if outputs.count < SYNDROME_ROWS_MIN {
-            let sources = plan.sources.map(|index| present[index].unwrap_or_default());
+        let non_temporal = self.should_use_non_temporal(shard_bytes, outputs.count);
+        if outputs.count < SYNDROME_OUTPUTS_MIN {
+            let sources = plan
+                .sources
+                .map(|index| present_shards[index].unwrap_or_default());
             self.kernel
                 .product(&sources, &plan.rows, outputs.buffers(), non_temporal);
-        } else if let Some(partner_plan) = plan.partners(outputs.shard_indices()) {
+        } else if let Some(partner_plan) = plan.partner_plan(outputs.shard_indices()) {
             let sources = partner_plan
                 .sources
-                .map(|index| present[index].unwrap_or_default());
+                .map(|index| present_shards[index].unwrap_or_default());
             let mut buffers = partner_plan
                 .output_indexes
                 .map(|output_index| std::mem::take(&mut outputs.buffers[output_index]));
             self.kernel
                 .correct(&sources, &partner_plan, &mut buffers, non_temporal);
         } else {
-            let (data, stored_parity) = plan.syndrome_inputs(present, outputs.shard_indices());
+            let (data, stored_parity) =
+                plan.syndrome_inputs(present_shards, outputs.shard_indices());
             self.kernel.syndrome(
                 &data,
                 &stored_parity,
@@ -119,12 +129,14 @@ impl Codec for KernelCodec {
 
     fn reconstruct_verified(
         &self,
-        present: &[Option<Source<'_>>; TOTAL_SHARDS],
-        rebuild: &mut [Rebuilt<'_>],
+        present_shards: &[Option<Source<'_>>; TOTAL_SHARDS],
+        shards_to_rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::validate_reconstruct_verified(present, rebuild)?;
-        let (mut outputs, mut sums) = (Outputs::default(), [const { None }; PARITY_SHARDS]);
-        for (slot, Rebuilt { index, bytes, sums }) in sums.iter_mut().zip(rebuild) {
+        let shard_bytes = check::validate_reconstruct_verified(present_shards, shards_to_rebuild)?;
+        let (mut outputs, mut output_sums) =
+            (OutputShards::default(), [const { None }; PARITY_SHARDS]);
+        for (slot, Rebuilt { index, bytes, sums }) in output_sums.iter_mut().zip(shards_to_rebuild)
+        {
             outputs.add(*index, bytes);
             sums.clear();
             *slot = Some(sums);
@@ -133,26 +145,28 @@ impl Codec for KernelCodec {
             return Ok(());
         }
         let plan = Plan::new(
-            present.each_ref().map(Option::is_some),
+            present_shards.each_ref().map(Option::is_some),
             outputs.shard_indices(),
         );
-        let non_temporal = self.use_non_temporal(shard_bytes, outputs.count);
-        let sources = plan.sources.map(|index| present[index].unwrap_or_default());
+        let non_temporal = self.should_use_non_temporal(shard_bytes, outputs.count);
+        let sources = plan
+            .sources
+            .map(|index| present_shards[index].unwrap_or_default());
         let source_bytes = sources.map(|source| source.bytes);
-        for (block_index, block) in blocks(shard_bytes).enumerate() {
+        for (block_index, block_range) in block_ranges(shard_bytes).enumerate() {
             let block_crcs = self.kernel.product_block(
                 &source_bytes,
                 &plan.rows,
                 outputs.buffers(),
-                block,
+                block_range,
                 non_temporal,
             );
-            let is_bad =
-                |(source, sum): &(&Source<'_>, &u64)| source.sums.get(block_index) != Some(sum);
+            let has_wrong_crc =
+                |(source, crc): &(&Source<'_>, &u64)| source.sums.get(block_index) != Some(crc);
             if let Some(bad_position) = sources
                 .iter()
                 .zip(&block_crcs)
-                .position(|pair| is_bad(&pair))
+                .position(|pair| has_wrong_crc(&pair))
             {
                 self.kernel.fence();
                 return Err(CodecError::BadShard {
@@ -160,10 +174,11 @@ impl Codec for KernelCodec {
                     block: block_index,
                 });
             }
-            sums.iter_mut()
+            output_sums
+                .iter_mut()
                 .flatten()
                 .zip(&block_crcs[DATA_SHARDS..])
-                .for_each(|(sums, sum)| push_sum(sums, *sum));
+                .for_each(|(sums, crc)| push_block_crc(sums, *crc));
         }
         self.kernel.fence();
         Ok(())
@@ -172,26 +187,30 @@ impl Codec for KernelCodec {
     fn update(
         &self,
         index: usize,
-        old: &[u8],
-        new: &[u8],
+        old_data: &[u8],
+        new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        check::validate_update(index, old, new, parity)?;
-        self.kernel
-            .update(old, new, PARITY_MATRIX.map(|row| row[index]), parity);
+        check::validate_update(index, old_data, new_data, parity)?;
+        self.kernel.update(
+            old_data,
+            new_data,
+            PARITY_MATRIX.map(|row| row[index]),
+            parity,
+        );
         Ok(())
     }
 }
 
 /// Up to four output shards, in the order requested.
 #[derive(Default)]
-struct Outputs<'a> {
+struct OutputShards<'a> {
     buffers: [&'a mut [u8]; PARITY_SHARDS],
     shard_indices: [usize; PARITY_SHARDS],
     count: usize,
 }
 
-impl<'a> Outputs<'a> {
+impl<'a> OutputShards<'a> {
     fn add(&mut self, index: usize, buffer: &'a mut [u8]) {
         self.shard_indices[self.count] = index;
         self.buffers[self.count] = buffer;
@@ -208,13 +227,16 @@ impl<'a> Outputs<'a> {
 }
 
 /// Returns the ranges of a shard's checksum blocks. The last one may be shorter.
-fn blocks(shard_bytes: usize) -> impl Iterator<Item = Range<usize>> {
+fn block_ranges(shard_bytes: usize) -> impl Iterator<Item = Range<usize>> {
     (0..shard_bytes)
         .step_by(CRC_BLOCK_BYTES)
         .map(move |start| start..shard_bytes.min(start + CRC_BLOCK_BYTES))
 }
 
-fn push_sum(sums: &mut BlockSums, sum: u64) {
-    let pushed = sums.push(sum);
-    debug_assert!(pushed, "the length was checked");
+fn push_block_crc(sums: &mut BlockSums, crc: u64) {
+    let was_pushed = sums.push(crc);
+    debug_assert!(
+        was_pushed,
+        "block CRC list overflowed although the shard length was validated"
+    );
 }

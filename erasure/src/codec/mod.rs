@@ -3,8 +3,8 @@
 //! The kernel is chosen once, when the codec is created, from the processor's feature flags rather
 //! than by measurement.
 //!
-//! Invariant: all codecs produce identical output, and validate their arguments before writing any.
-//! Only corrupt input ([`CodecError::BadShard`]) is detected while writing.
+//! Invariant: all codecs produce identical output, and validate their arguments before writing any
+//! output. Only corrupt input ([`CodecError::BadShard`]) is detected after writing has begun.
 
 mod check;
 mod fast;
@@ -18,7 +18,7 @@ use tenfour_types::limits::{
 };
 
 use crate::checksum::{BadBlock, BlockSums, block_sums, verify_blocks};
-use crate::codec::reference::Reference;
+use crate::codec::reference::ReferenceCodec;
 use crate::kernel;
 use crate::plan::Plan;
 
@@ -47,8 +47,8 @@ pub trait Codec: Send + Sync + Debug {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError>;
 
-    /// Reconstructs each shard in `rebuild` into its buffer, from the `present` shards: any 10 or
-    /// more of the 14.
+    /// Reconstructs each shard listed in `rebuild` into its buffer. `present` must hold at least 10
+    /// of the 14 shards.
     ///
     /// Missing shards that are not requested cost nothing. All slices must have the same length, as
     /// in [`encode`](Codec::encode).
@@ -59,10 +59,11 @@ pub trait Codec: Send + Sync + Debug {
     ) -> Result<(), CodecError>;
 
     /// Like [`reconstruct`](Codec::reconstruct), for shards that may be corrupt. In the same pass,
-    /// it verifies the ten shards that it reads against their checksums, and computes the checksums
-    /// of the rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
+    /// verifies the ten input shards against their checksums and computes the checksums of the
+    /// rebuilt shards. Shards must be at most `SHARD_BYTES_MAX` long.
     ///
-    /// After [`CodecError::BadShard`] the output buffers are invalid; retry without that shard.
+    /// After [`CodecError::BadShard`] the output buffers are invalid; retry without the corrupt
+    /// shard.
     fn reconstruct_verified(
         &self,
         present: &[Option<Source<'_>>; TOTAL_SHARDS],
@@ -130,21 +131,22 @@ pub fn best() -> Arc<dyn Codec> {
     Arc::new(KernelCodec::new(kernel::best()))
 }
 
-/// The codec of that name, if this machine can run it: `gfni512`, `gfni256`, `avx2`, `ssse3`,
-/// `neon`, `scalar` or `reed-solomon-erasure`.
+/// Returns the codec with this name, if this machine can run it. The names are `gfni512`,
+/// `gfni256`, `avx2`, `ssse3`, `neon`, `scalar` and `reed-solomon-erasure`.
 #[must_use]
 pub fn by_name(name: &str) -> Option<Arc<dyn Codec>> {
     all().into_iter().find(|codec| codec.name() == name)
 }
 
-/// Every codec that this machine can run, fastest first, the reference implementation last.
+/// Returns every codec that this machine can run, fastest first. The reference implementation is
+/// last.
 #[must_use]
 pub fn all() -> Vec<Arc<dyn Codec>> {
     let mut codecs: Vec<Arc<dyn Codec>> = kernel::all()
         .into_iter()
         .map(|kernel| Arc::new(KernelCodec::new(kernel)) as Arc<dyn Codec>)
         .collect();
-    codecs.extend(Reference::detect().map(|codec| Arc::new(codec) as Arc<dyn Codec>));
+    codecs.extend(ReferenceCodec::detect().map(|codec| Arc::new(codec) as Arc<dyn Codec>));
     codecs
 }
 
@@ -160,7 +162,7 @@ pub enum CodecError {
         shard_bytes: usize,
     },
     /// The shards differ in length.
-    #[error("shard {index} has {found_bytes} bytes, the others have {expected_bytes}")]
+    #[error("shard {index} has {found_bytes} bytes, but the other shards have {expected_bytes}")]
     UnequalShards {
         /// Index of the shard that differs.
         index: usize,
@@ -170,13 +172,15 @@ pub enum CodecError {
         found_bytes: usize,
     },
     /// Checksums were requested for shards with more blocks than [`BlockSums`] can hold.
-    #[error("a shard of {shard_bytes} bytes has more than {CRC_BLOCKS_MAX} blocks")]
+    #[error(
+        "a shard of {shard_bytes} bytes is too large to checksum: it has more than {CRC_BLOCKS_MAX} blocks"
+    )]
     TooManyBlocks {
         /// The shards' length.
         shard_bytes: usize,
     },
     /// Fewer than 10 shards are present.
-    #[error("too few shards: {present} present, {DATA_SHARDS} required")]
+    #[error("too few shards to reconstruct: {present} present, {DATA_SHARDS} required")]
     TooFewShards {
         /// Number of shards present.
         present: usize,
@@ -205,7 +209,7 @@ pub enum CodecError {
         /// Index of the shard.
         index: usize,
     },
-    /// A shard does not match its checksums, or has too few of them. Retry without it.
+    /// A shard does not match its checksums, or has too few checksums. Retry without that shard.
     #[error("block {block} of shard {index} does not match its checksum")]
     BadShard {
         /// Index of the shard.
@@ -219,7 +223,8 @@ pub enum CodecError {
 }
 
 impl CodecError {
-    /// Whether a retry can succeed, which is only the case with more shards.
+    /// Whether a retry can succeed. True only if too few shards were present, in which case the
+    /// retry needs more shards.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         matches!(self, Self::TooFewShards { .. })

@@ -1,7 +1,9 @@
-//! `reed-solomon-erasure` as a [`Codec`]: the reference against which all others are verified.
+//! `reed-solomon-erasure` as a [`Codec`]: the reference against which all other codecs are
+//! verified.
 //!
-//! Reconstruction copies and allocates, because that crate fills in shards that it owns. This codec
-//! serves tests and benchmarks, and shows that the data on disk can be read without our kernels.
+//! Reconstruction copies and allocates, because `reed-solomon-erasure` requires owned shard
+//! buffers. This codec is used in tests and benchmarks. It also shows that the data on disk can be
+//! read without this crate's kernels.
 
 use reed_solomon_erasure::galois_8::ReedSolomon;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
@@ -10,10 +12,11 @@ use crate::checksum::{BlockSums, block_sums};
 use crate::codec::{Codec, CodecError, check};
 
 #[derive(Debug)]
-pub(super) struct Reference(ReedSolomon);
+pub(super) struct ReferenceCodec(ReedSolomon);
 
-impl Reference {
-    /// The crate's C code is compiled for AVX2 and BMI2 without a runtime check, so check here.
+impl ReferenceCodec {
+    /// Returns `None` on an x86-64 CPU without AVX2 and BMI2. The C code of `reed-solomon-erasure`
+    /// is compiled for those extensions and has no runtime check of its own.
     pub(super) fn detect() -> Option<Self> {
         #[cfg(target_arch = "x86_64")]
         if !(is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi2")) {
@@ -23,7 +26,7 @@ impl Reference {
     }
 }
 
-impl Codec for Reference {
+impl Codec for ReferenceCodec {
     fn name(&self) -> &'static str {
         "reed-solomon-erasure"
     }
@@ -52,16 +55,21 @@ impl Codec for Reference {
 
     fn reconstruct(
         &self,
-        present: &[Option<&[u8]>; TOTAL_SHARDS],
-        rebuild: &mut [(usize, &mut [u8])],
+        present_shards: &[Option<&[u8]>; TOTAL_SHARDS],
+        rebuild_buffers: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
-        check::validate_reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
-        let mut shards = present.map(|shard| shard.map(<[u8]>::to_vec));
+        let requested_shards = rebuild_buffers
+            .iter()
+            .map(|(index, buffer)| (*index, buffer.len()));
+        check::validate_reconstruct(
+            &present_shards.map(|shard| shard.map(<[u8]>::len)),
+            requested_shards,
+        )?;
+        let mut shards = present_shards.map(|shard| shard.map(<[u8]>::to_vec));
         self.0
             .reconstruct(&mut shards)
             .map_err(CodecError::Reference)?;
-        for (index, buffer) in rebuild {
+        for (index, buffer) in rebuild_buffers {
             if let Some(Some(shard)) = shards.get(*index) {
                 buffer.copy_from_slice(shard);
             }
@@ -73,13 +81,17 @@ impl Codec for Reference {
     fn update(
         &self,
         index: usize,
-        old: &[u8],
-        new: &[u8],
+        old_data: &[u8],
+        new_data: &[u8],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
     ) -> Result<(), CodecError> {
-        let shard_bytes = check::validate_update(index, old, new, parity)?;
+        let shard_bytes = check::validate_update(index, old_data, new_data, parity)?;
         let mut data = vec![vec![0; shard_bytes]; DATA_SHARDS];
-        data[index] = old.iter().zip(new).map(|(old, new)| old ^ new).collect();
+        data[index] = old_data
+            .iter()
+            .zip(new_data)
+            .map(|(old_byte, new_byte)| old_byte ^ new_byte)
+            .collect();
         let mut parity_deltas = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         self.0
             .encode_sep(&data, &mut parity_deltas)

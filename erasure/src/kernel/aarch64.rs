@@ -1,12 +1,13 @@
 //! The AArch64 kernel: nibble table lookups with `tbl`, 16 bytes at a time.
 //!
-//! `./check` runs it under emulation; it has not been measured on real hardware.
+//! `./check` runs this kernel under emulation; it has not been measured on real hardware.
 //!
-//! Checksums are computed in a second pass over cached data. That pass uses multiplies as wide as a
-//! fused fold would, so by LLVM's model of Neoverse V2, fusing would gain nothing.
+//! Checksums are computed in a second pass, while the data is still in cache. Fusing the two passes
+//! would not help: the checksum's multiplications would be no wider in the encoding loop, and
+//! LLVM's model of Neoverse V2 predicts no gain.
 //!
-//! There are no non-temporal stores: the architecture's non-temporal pair store is only a hint, and
-//! has no intrinsic.
+//! The kernel uses no non-temporal stores, because the architecture's non-temporal pair store is
+//! only a hint and has no intrinsic.
 
 use std::arch::aarch64::{
     uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8,

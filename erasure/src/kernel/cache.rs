@@ -13,16 +13,18 @@ const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
 /// Returns the size of a core's L2 cache. The result is cached, because in a virtual machine
 /// `cpuid` takes as long as encoding a small stripe.
 pub(crate) fn private_cache_bytes() -> usize {
-    static DETECTED: OnceLock<usize> = OnceLock::new();
-    *DETECTED.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
+    static L2_BYTES: OnceLock<usize> = OnceLock::new();
+    *L2_BYTES.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
-/// Whether the best strategy is to prefetch every line far ahead for input in memory, and not at
-/// all for input in cache. On Intel, far prefetching saves 10% of the time, and prefetching cached
-/// data adds a third. On Zen 4, far prefetching adds up to 50%.
+/// Whether this CPU is fastest with far prefetching. In that mode, every cache line of input from
+/// main memory is prefetched far ahead, and input that is already in cache is not prefetched.
+///
+/// On Intel, far prefetching saves 10% of the time, and prefetching input that is already in cache
+/// costs a third more time. On Zen 4, far prefetching costs up to 50% more time.
 pub(super) fn benefits_from_far_prefetch() -> bool {
-    static DETECTED: OnceLock<bool> = OnceLock::new();
-    *DETECTED.get_or_init(is_intel)
+    static IS_INTEL: OnceLock<bool> = OnceLock::new();
+    *IS_INTEL.get_or_init(is_intel)
 }
 
 #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -43,15 +45,17 @@ fn is_intel() -> bool {
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
 fn prefetch(_from: *const u8) {}
 
-/// Prefetch distance for pairs of lines.
+/// Prefetch distance when cache lines are prefetched in pairs.
 const PREFETCH_DISTANCE_BYTES: usize = 256;
 /// Prefetch distance when every line is prefetched from memory.
 const FAR_PREFETCH_DISTANCE_BYTES: usize = 1536;
 
-/// Prefetches pairs of cache lines (one request fetches both): for the even streams at the first
-/// line of a pair, and for the odd streams at the second. This is needed because checksum
-/// computation keeps the CPU from running far enough ahead. Issuing more requests, issuing them all
-/// at once, or issuing them before the loads is slower.
+/// Prefetches input explicitly. With checksums, the loop has so many instructions that out-of-order
+/// execution does not issue the loads early enough.
+///
+/// One prefetch instruction fetches a pair of cache lines. Even-numbered streams are prefetched
+/// when `offset` is at the first line of a pair, and odd-numbered streams at the second line.
+/// Issuing more prefetches, issuing them all at once, or issuing them before the loads is slower.
 #[inline(always)]
 pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) {
     if offset.is_multiple_of(2 * SHARD_ALIGN_BYTES) {
@@ -64,8 +68,8 @@ pub(super) fn prefetch_ahead(streams: &[*const u8; DATA_SHARDS], offset: usize) 
     }
 }
 
-/// Prefetches a line of every stream far ahead. Only done with non-temporal stores, which imply
-/// that the input comes from memory.
+/// Prefetches one cache line of every stream far ahead. Does so only if non-temporal stores are
+/// used (`STREAM`), since the input then comes from main memory.
 #[inline(always)]
 pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     streams: &[*const u8; DATA_SHARDS],
@@ -77,7 +81,7 @@ pub(super) fn prefetch_far_ahead<V: Vector, const STREAM: bool>(
     }
 }
 
-/// Prefetches a line of every `STEP`th stream.
+/// Prefetches one cache line of every `STEP`th stream, starting with stream `FIRST`.
 #[inline(always)]
 fn prefetch_lines<const FIRST: usize, const STEP: usize>(
     streams: &[*const u8; DATA_SHARDS],

@@ -1,15 +1,19 @@
-//! Dispatches from validated slices to the generic loop for an instruction set, row count and store
-//! type.
+//! Connects the safe kernel interface to the generic loops. Each call validates the slices, then
+//! runs the instance of the loop that matches the instruction set, the number of outputs, and the
+//! kind of stores (regular or non-temporal).
 
 use tenfour_types::limits::{PARITY_SHARDS, SHARD_ALIGN_BYTES};
 
-/// Defines the kernel for an instruction set: wraps the generic loops in functions that enable the
-/// target features, with the checks that make them safe.
+/// Defines the kernel for an instruction set. Wraps the generic loops in functions that enable the
+/// target features, and adds the checks that make those functions safe to call.
 ///
-/// The module must define a vector type `V`, and a type `$kernel` that can only be constructed if
-/// the CPU has the features. If a second feature set is given, it must also define a
-/// [`Checksum`](crate::kernel::vector::Checksum) named `Folded`, and the kernel's field
-/// `$carryless` says whether the CPU has those features.
+/// The calling module must define a vector type `V`, and a type `$kernel` that can only be
+/// constructed if the CPU has the features.
+///
+/// An optional second feature set enables computing checksums in the same pass as the parity. In
+/// that case the module must also define a [`Checksum`](crate::kernel::vector::Checksum) named
+/// `Folded`. The kernel's field `$carryless` must be true only if the CPU has the second feature
+/// set.
 macro_rules! kernel {
     ($kernel:ident, $name:literal $(, #[$enable:meta])? $(; $carryless:ident, #[$enable_sums:meta])?) => {
         mod plain {
@@ -95,13 +99,13 @@ macro_rules! kernel {
                 non_temporal: bool,
             ) -> [u64; 14] {
                 if !self.$carryless {
-                    return $crate::kernel::encode_then_sum(self, data, parity, block);
+                    return $crate::kernel::encode_then_checksum(self, data, parity, block);
                 }
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(data, parity));
                 let inputs = data.map(<[u8]>::as_ptr);
                 let (outputs, aligned) = $crate::kernel::dispatch::places::<V>(parity);
-                // SAFETY: `self` and the field prove CPU support; the block is within all slices;
-                // `&mut` rules out overlap.
+                // SAFETY: `self` and its `$carryless` field prove CPU support; the block is within
+                // all slices; `&mut` rules out overlap.
                 unsafe {
                     if non_temporal && aligned {
                         summed::encode::<true>(&inputs, &outputs, block)
@@ -138,13 +142,13 @@ macro_rules! kernel {
                 non_temporal: bool,
             ) -> [u64; 14] {
                 if !self.$carryless {
-                    return $crate::kernel::product_then_sum(self, sources, rows, outputs, block);
+                    return $crate::kernel::product_then_checksum(self, sources, rows, outputs, block);
                 }
                 $crate::kernel::dispatch::check_block(&block, $crate::kernel::dispatch::common_length(sources, outputs));
                 let inputs = sources.map(<[u8]>::as_ptr);
                 let (places, aligned) = $crate::kernel::dispatch::places::<V>(outputs);
-                // SAFETY: `self` and the field prove CPU support; the block is within all slices;
-                // `&mut` rules out overlap.
+                // SAFETY: `self` and its `$carryless` field prove CPU support; the block is within
+                // all slices; `&mut` rules out overlap.
                 unsafe {
                     $crate::kernel::dispatch::by_rows!(outputs.len(), non_temporal && aligned,
                         summed::product(&inputs, rows, &places, block))
@@ -211,7 +215,8 @@ macro_rules! kernel {
     };
 }
 
-/// Defines the two loops that can also compute checksums, for a vector type and a checksum type.
+/// Defines the `encode` and `product` loops, which can also compute checksums, for a vector type
+/// and a checksum type.
 macro_rules! loops {
     ($vector:ty, $sum:ty $(, #[$enable:meta])?) => {
         $crate::kernel::dispatch::encode_loop!($vector, $sum $(, #[$enable])?);
@@ -244,8 +249,9 @@ macro_rules! encode_loop {
     };
 }
 
-/// Calls the instance of a function for one to four rows. The second form also selects as many
-/// columns as rows if that is enough, and otherwise all four.
+/// Calls the const-generic instance of a function for one to four rows (outputs). The second form
+/// also selects the column count. It uses a square matrix for two or three rows if `$columns` is at
+/// most the row count, and four columns otherwise.
 macro_rules! by_rows {
     ($rows:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
         match ($rows, $stream) {
@@ -281,31 +287,31 @@ macro_rules! by_rows {
 
 pub(super) use {by_rows, encode_loop, kernel, loops};
 
-/// Returns the common length of the slices. Panics if they differ or are not a multiple of 64
-/// bytes.
+/// Returns the common length of the slices. Panics if the lengths differ or are not a multiple of
+/// 64 bytes.
 pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
-    let bytes = inputs.first().map_or(0, |input| input.len());
+    let shard_bytes = inputs.first().map_or(0, |input| input.len());
     assert!(
-        inputs.iter().all(|input| input.len() == bytes),
-        "inputs of unequal length"
+        inputs.iter().all(|input| input.len() == shard_bytes),
+        "input shards differ in length"
     );
     assert!(
-        outputs.iter().all(|output| output.len() == bytes),
-        "outputs of unequal length"
+        outputs.iter().all(|output| output.len() == shard_bytes),
+        "an output shard differs in length from the inputs"
     );
     assert!(
-        bytes.is_multiple_of(SHARD_ALIGN_BYTES),
-        "length is not a multiple of 64 bytes"
+        shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES),
+        "shard length is not a multiple of 64 bytes"
     );
-    bytes
+    shard_bytes
 }
 
 /// Asserts that a checksum block is non-empty, aligned to cache lines, and within the slices.
 #[cfg(target_arch = "x86_64")]
-pub(super) fn check_block(block: &std::ops::Range<usize>, bytes: usize) {
+pub(super) fn check_block(block: &std::ops::Range<usize>, shard_bytes: usize) {
     assert!(
-        block.start < block.end && block.end <= bytes,
-        "block is empty or outside the shards"
+        block.start < block.end && block.end <= shard_bytes,
+        "checksum block is empty or outside the shards"
     );
     assert!(
         block.start.is_multiple_of(SHARD_ALIGN_BYTES),
@@ -337,7 +343,7 @@ pub(super) fn places<V: super::vector::Vector>(
     (output_pointers, is_aligned)
 }
 
-/// Returns the number of columns up to the last non-zero one.
+/// Returns the number of columns of `combine`, not counting trailing columns that are all zero.
 pub(super) fn columns(combine: &[[u8; PARITY_SHARDS]]) -> usize {
     let is_used = |column: usize| combine.iter().any(|row| row[column] != 0);
     (0..PARITY_SHARDS)

@@ -1,10 +1,11 @@
 //! The kernel loops, generic over [`Vector`] and [`Checksum`], and inlined into one function per
 //! instruction set.
 //!
-//! Each step loads one vector from each stream in order, which suits the hardware prefetcher best.
+//! Each iteration loads one vector from each shard in order, which is the best pattern for the
+//! hardware prefetcher.
 //!
-//! Avoid closures here: they would be compiled without the target features of the function that
-//! they are inlined into. The loops do not fence non-temporal stores; the caller must finish with
+//! Avoid closures here: a closure would be compiled without the target features of the function
+//! that it is inlined into. The loops do not fence non-temporal stores; the caller must finish with
 //! [`Vector::fence`].
 
 use std::ops::Range;
@@ -15,9 +16,9 @@ use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_ahead, prefetch_
 use crate::kernel::vector::{Checksum, Vector, load_all, store_all};
 use crate::plan::TERMS;
 
-/// The constants used by the ten-multiplication encoder below.
+/// The multiplication constants of [`compute_parity`].
 #[derive(Clone, Copy)]
-pub(super) struct Constants<V: Vector> {
+pub(super) struct ParityConstants<V: Vector> {
     by_2: V::Factor,
     by_4: V::Factor,
     by_6: V::Factor,
@@ -28,7 +29,7 @@ pub(super) struct Constants<V: Vector> {
     by_12: V::Factor,
 }
 
-impl<V: Vector> Constants<V> {
+impl<V: Vector> ParityConstants<V> {
     /// # Safety
     /// The CPU must support the instruction set.
     #[inline(always)]
@@ -52,16 +53,16 @@ impl<V: Vector> Constants<V> {
 /// Computes four parity vectors from one vector of each data shard, in ten multiplications instead
 /// of forty.
 ///
-/// The code's evaluation points 0 to 13 lie in {0..15}, a subspace over GF(2), so the sums split
-/// into pairs as in an additive FFT (Gao and Mateer, "Additive Fast Fourier Transforms over Finite
-/// Fields", 2010). This holds only for this matrix; a test compares both linear maps on all 80 unit
-/// bits.
+/// The code's evaluation points 0 to 13 lie in {0..15}, which is a subspace over GF(2). The sums
+/// therefore split into pairs, as in an additive FFT (Gao and Mateer, "Additive Fast Fourier
+/// Transforms over Finite Fields", 2010). This shortcut works only for this crate's parity matrix.
+/// A test checks that it matches the matrix product for each of the 80 input bits.
 ///
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
 pub(super) unsafe fn compute_parity<V: Vector>(
-    constants: &Constants<V>,
+    constants: &ParityConstants<V>,
     data: &[V; DATA_SHARDS],
 ) -> [V; PARITY_SHARDS] {
     let [d0, d1, d2, d3, d4, d5, d6, d7, d8, d9] = *data;
@@ -85,12 +86,13 @@ pub(super) unsafe fn compute_parity<V: Vector>(
     }
 }
 
-/// Computes the two missing pairs from five known ones.
+/// Given one value for each of the five pairs of data shards, computes the corresponding values for
+/// the two pairs of parity shards.
 ///
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-unsafe fn extrapolate_pairs<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
+unsafe fn extrapolate_pairs<V: Vector>(constants: &ParityConstants<V>, pairs: [V; 5]) -> [V; 2] {
     let [x0, x1, x2, x3, x4] = pairs;
     // SAFETY: guaranteed by the caller.
     unsafe {
@@ -104,13 +106,14 @@ unsafe fn extrapolate_pairs<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) 
     }
 }
 
-/// Encodes `range` of each shard, and returns the checksums of all 14 shards over it.
+/// Encodes `range` of each shard, and returns the checksum of that range for each of the 14 shards.
+/// `STREAM` selects non-temporal stores.
 ///
 /// # Safety
 /// The CPU must support the instruction set. Both ends of `range` must be multiples of 64.
 /// `range.end` bytes must be readable at each `data` pointer and writable at each `parity` pointer,
-/// and no parity may overlap anything else. With `STREAM`, each `parity` pointer must be aligned to
-/// `V::BYTES`.
+/// and no parity buffer may overlap any other buffer. With `STREAM`, each `parity` pointer must be
+/// aligned to `V::BYTES`.
 #[inline(always)]
 pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     data: &[*const u8; DATA_SHARDS],
@@ -130,19 +133,19 @@ pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
 }
 
 /// # Safety
-/// As [`encode`].
+/// The requirements of [`encode`] apply.
 #[inline(always)]
 unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, const FAR: bool>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: guaranteed by the caller; every line starts at least 64 bytes before the end of the
+    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and the end of the
     // range.
     unsafe {
-        let constants = Constants::<V>::new();
+        let constants = ParityConstants::<V>::new();
         let checksum = S::new();
-        let mut states = [checksum.start(); TOTAL_SHARDS];
+        let mut checksum_states = [checksum.start(); TOTAL_SHARDS];
         let mut offset = range.start;
         while offset < range.end {
             let values = load_all::<V>(data, offset);
@@ -153,11 +156,11 @@ unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, co
             } else if S::NEEDS_PREFETCH {
                 prefetch_ahead(data, offset);
             }
-            fold_all(checksum, &mut states, 0, &values);
-            fold_all(checksum, &mut states, DATA_SHARDS, &parities);
+            update_checksums(checksum, &mut checksum_states, 0, &values);
+            update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &parities);
             offset += V::BYTES;
         }
-        finish_all(checksum, &states)
+        finish_all(checksum, &checksum_states)
     }
 }
 
@@ -173,46 +176,46 @@ pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const
     outputs: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    // SAFETY: guaranteed by the caller; every offset is at least one vector before the end of the
+    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and the end of the
     // range.
     unsafe {
-        let factors = factors::<V, DATA_SHARDS, ROWS>(rows);
+        let factors = prepare_factors::<V, DATA_SHARDS, ROWS>(rows);
         let checksum = S::new();
-        let mut states = [checksum.start(); TOTAL_SHARDS];
+        let mut checksum_states = [checksum.start(); TOTAL_SHARDS];
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = range.start;
         while offset < range.end {
             let first_value = V::load(sources[0].add(offset));
-            states[0] = checksum.fold(states[0], first_value);
+            checksum_states[0] = checksum.fold(checksum_states[0], first_value);
             let mut products = [first_value; ROWS];
             let mut row = 0;
             while row < ROWS {
                 products[row] = first_value.multiply(factors[row][0]);
                 row += 1;
             }
-            let mut source = 1;
-            while source < DATA_SHARDS {
-                let value = V::load(sources[source].add(offset));
-                states[source] = checksum.fold(states[source], value);
+            let mut source_index = 1;
+            while source_index < DATA_SHARDS {
+                let value = V::load(sources[source_index].add(offset));
+                checksum_states[source_index] = checksum.fold(checksum_states[source_index], value);
                 let mut row = 0;
                 while row < ROWS {
-                    products[row] = products[row].add(value.multiply(factors[row][source]));
+                    products[row] = products[row].add(value.multiply(factors[row][source_index]));
                     row += 1;
                 }
-                source += 1;
+                source_index += 1;
             }
-            fold_all(checksum, &mut states, DATA_SHARDS, &products);
+            update_checksums(checksum, &mut checksum_states, DATA_SHARDS, &products);
             store_all::<V, ROWS, STREAM>(&products, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
             offset += V::BYTES;
         }
-        finish_all(checksum, &states)
+        finish_all(checksum, &checksum_states)
     }
 }
 
-/// Computes `outputs[n] = stored_parity[n] + Σ combine[n][q] · (parity(data)[q] +
+/// Computes `outputs[n] = stored_parity[n] + Σ syndrome_matrix[n][q] · (parity(data)[q] +
 /// stored_parity[q])` for the first `ROWS` rows and the first `COLUMNS` parities.
 ///
 /// # Safety
@@ -227,25 +230,25 @@ pub(super) unsafe fn syndrome<
 >(
     data: &[*const u8; DATA_SHARDS],
     stored_parity: &[*const u8; PARITY_SHARDS],
-    combine: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
+    syndrome_matrix: &[[u8; PARITY_SHARDS]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
+    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
     unsafe {
-        let constants = Constants::<V>::new();
-        let factors = factors::<V, PARITY_SHARDS, ROWS>(combine);
+        let constants = ParityConstants::<V>::new();
+        let factors = prepare_factors::<V, PARITY_SHARDS, ROWS>(syndrome_matrix);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
             let mut syndromes = compute_parity(&constants, &load_all::<V>(data, offset));
-            let mut values = [syndromes[0]; ROWS];
+            let mut output_values = [syndromes[0]; ROWS];
             let mut column = 0;
             while column < COLUMNS {
                 let stored_value = V::load(stored_parity[column].add(offset));
                 syndromes[column] = syndromes[column].add(stored_value);
                 if column < ROWS {
-                    values[column] = stored_value;
+                    output_values[column] = stored_value;
                 }
                 column += 1;
             }
@@ -253,12 +256,13 @@ pub(super) unsafe fn syndrome<
             while row < ROWS {
                 let mut column = 0;
                 while column < COLUMNS {
-                    values[row] = values[row].add(syndromes[column].multiply(factors[row][column]));
+                    output_values[row] =
+                        output_values[row].add(syndromes[column].multiply(factors[row][column]));
                     column += 1;
                 }
                 row += 1;
             }
-            store_all::<V, ROWS, STREAM>(&values, outputs, offset);
+            store_all::<V, ROWS, STREAM>(&output_values, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             }
@@ -267,9 +271,10 @@ pub(super) unsafe fn syndrome<
     }
 }
 
-/// Reconstructs four lost shards in four different pairs: `outputs[n]` is its partner
-/// `sources[6 + n]` plus `Σ rows[n][t] · terms[t]`, with the terms described in
-/// [`Partners`](crate::plan::Partners). Loads each source once, and takes 22 multiplications.
+/// Reconstructs four lost shards that belong to four different shard pairs (0 and 1, 2 and 3, and
+/// so on). Each `outputs[n]` is computed as the surviving shard of its pair, `sources[6 + n]`, plus
+/// the correction `Σ rows[n][t] · terms[t]`. [`Partners`](crate::plan::Partners) describes the
+/// terms. The loop loads each source once, and takes 22 multiplications.
 ///
 /// # Safety
 /// As for [`encode`], applied to `sources`, `outputs` and the range from 0 to `bytes`.
@@ -281,13 +286,13 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
+    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
     unsafe {
         let third_pair_factors = [
             V::factor(third_pair_coefficients[0]),
             V::factor(third_pair_coefficients[1]),
         ];
-        let factors = factors::<V, TERMS, PARITY_SHARDS>(rows);
+        let factors = prepare_factors::<V, TERMS, PARITY_SHARDS>(rows);
         let use_far_prefetch = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
@@ -312,17 +317,18 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
                 sum_a.add(sum_c.multiply(third_pair_factors[0])),
                 sum_b.add(sum_c.multiply(third_pair_factors[1])),
             ];
-            let mut values = [w, x, y, z];
+            let mut output_values = [w, x, y, z];
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let mut term = 0;
                 while term < TERMS {
-                    values[row] = values[row].add(terms[term].multiply(factors[row][term]));
+                    output_values[row] =
+                        output_values[row].add(terms[term].multiply(factors[row][term]));
                     term += 1;
                 }
                 row += 1;
             }
-            store_all::<V, PARITY_SHARDS, STREAM>(&values, outputs, offset);
+            store_all::<V, PARITY_SHARDS, STREAM>(&output_values, outputs, offset);
             if use_far_prefetch {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
@@ -331,26 +337,30 @@ pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: boo
     }
 }
 
-/// `parity[q] += column[q] · (old + new)`.
+/// Updates the parity for a changed data shard: `parity[q] += column[q] · (old_data + new_data)`.
 ///
 /// # Safety
-/// As [`encode`], for `old`, `new` and `parity`, which is read too, and the range from 0 to
-/// `bytes`.
+/// As for [`encode`], applied to `old_data`, `new_data`, `parity` and the range from 0 to `bytes`.
+/// The parity must also be readable.
 #[inline(always)]
 pub(super) unsafe fn update<V: Vector>(
-    old: *const u8,
-    new: *const u8,
+    old_data: *const u8,
+    new_data: *const u8,
     column: [u8; PARITY_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
+    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
     unsafe {
-        let factors =
-            factors::<V, 1, PARITY_SHARDS>(&[[column[0]], [column[1]], [column[2]], [column[3]]]);
+        let factors = prepare_factors::<V, 1, PARITY_SHARDS>(&[
+            [column[0]],
+            [column[1]],
+            [column[2]],
+            [column[3]],
+        ]);
         let mut offset = 0;
         while offset < bytes {
-            let delta = V::load(old.add(offset)).add(V::load(new.add(offset)));
+            let delta = V::load(old_data.add(offset)).add(V::load(new_data.add(offset)));
             let mut row = 0;
             while row < PARITY_SHARDS {
                 let pointer = parity[row].add(offset);
@@ -367,7 +377,7 @@ pub(super) unsafe fn update<V: Vector>(
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
+unsafe fn prepare_factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
     matrix: &[[u8; COLUMNS]; PARITY_SHARDS],
 ) -> [[V::Factor; COLUMNS]; ROWS] {
     // SAFETY: guaranteed by the caller.
@@ -389,7 +399,7 @@ unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 /// # Safety
 /// The CPU must support the instruction set.
 #[inline(always)]
-unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
+unsafe fn update_checksums<V: Vector, S: Checksum<V>, const COUNT: usize>(
     checksum: S,
     states: &mut [S::State; TOTAL_SHARDS],
     first_shard: usize,
@@ -411,12 +421,12 @@ unsafe fn finish_all<V: Vector, S: Checksum<V>>(
     checksum: S,
     states: &[S::State; TOTAL_SHARDS],
 ) -> [u64; TOTAL_SHARDS] {
-    let mut sums = [0; TOTAL_SHARDS];
+    let mut checksums = [0; TOTAL_SHARDS];
     let mut shard = 0;
     while shard < TOTAL_SHARDS {
         // SAFETY: guaranteed by the caller.
-        sums[shard] = unsafe { checksum.finish(states[shard]) };
+        checksums[shard] = unsafe { checksum.finish(states[shard]) };
         shard += 1;
     }
-    sums
+    checksums
 }

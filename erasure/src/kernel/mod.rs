@@ -33,11 +33,11 @@ use crate::plan::Partners;
 
 pub(crate) use cache::private_cache_bytes;
 
-/// Erasure coding arithmetic for one instruction set. All slices of a call must have the same
-/// length, a multiple of 64, and there must be one to four outputs; otherwise the call panics.
+/// Erasure coding arithmetic for one instruction set. A call panics unless all its slices have the
+/// same length, that length is a multiple of 64, and there are one to four outputs.
 ///
-/// `non_temporal` bypasses the cache if the outputs are aligned. Call [`fence`](Kernel::fence)
-/// before publishing such output to another thread or device.
+/// With `non_temporal`, stores bypass the cache, provided that the outputs are aligned. Call
+/// [`fence`](Kernel::fence) before publishing such output to another thread or device.
 pub(crate) trait Kernel: Send + Sync + Debug {
     /// The codec's name.
     fn name(&self) -> &'static str;
@@ -50,19 +50,20 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Like [`encode`](Kernel::encode) over a range, and returns the CRC-64/NVME of all 14 shards
-    /// over it. The default implementation makes a second pass while the data is in cache.
+    /// Like [`encode`](Kernel::encode), but only for `block_range`. Returns that range's
+    /// CRC-64/NVME for each of the 14 shards. The default implementation computes the CRCs in a
+    /// second pass, while the data is in cache.
     fn encode_block(
         &self,
         data: &[&[u8]; DATA_SHARDS],
         parity: &mut [&mut [u8]; PARITY_SHARDS],
-        block: Range<usize>,
+        block_range: Range<usize>,
         _non_temporal: bool,
     ) -> [u64; TOTAL_SHARDS] {
-        encode_then_sum(self, data, parity, block)
+        encode_then_checksum(self, data, parity, block_range)
     }
 
-    /// `outputs[n] = Σ rows[n][s] · sources[s]`.
+    /// Multiplies the sources by a matrix: `outputs[n] = Σ rows[n][s] · sources[s]`.
     fn product(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -71,21 +72,21 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Like [`product`](Kernel::product) over a range, and returns the CRC-64/NVME of the ten
-    /// sources and then of the outputs, as [`encode_block`](Kernel::encode_block) does.
+    /// Like [`product`](Kernel::product), but only for `block_range`. Returns that range's
+    /// CRC-64/NVME for each of the ten sources, followed by the CRCs of the outputs.
     fn product_block(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
         rows: &[[u8; DATA_SHARDS]; PARITY_SHARDS],
         outputs: &mut [&mut [u8]],
-        block: Range<usize>,
+        block_range: Range<usize>,
         _non_temporal: bool,
     ) -> [u64; TOTAL_SHARDS] {
-        product_then_sum(self, sources, rows, outputs, block)
+        product_then_checksum(self, sources, rows, outputs, block_range)
     }
 
-    /// `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] + stored[q])`, where `stored`
-    /// holds the stored parity shards.
+    /// Reconstructs shards by syndrome decoding: `outputs[n] = stored[n] + Σ combine[n][q] ·
+    /// (parity(data)[q] + stored[q])`, where `stored` holds the stored parity shards.
     fn syndrome(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -95,8 +96,8 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// Reconstructs four lost shards from their partners. Sources and outputs are in the order
-    /// given by `partners`.
+    /// Reconstructs four lost shards, each from the surviving shard of its pair (see [`Partners`]).
+    /// Sources and outputs are in the order given by `partners`.
     fn correct(
         &self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -105,7 +106,7 @@ pub(crate) trait Kernel: Send + Sync + Debug {
         non_temporal: bool,
     );
 
-    /// `parity[q] += column[q] · (old + new)`.
+    /// Updates the parity for a changed data shard: `parity[q] += column[q] · (old + new)`.
     fn update(
         &self,
         old: &[u8],
@@ -137,45 +138,48 @@ pub(crate) fn best() -> Box<dyn Kernel> {
         .unwrap_or_else(|| Box::new(scalar::Scalar))
 }
 
-fn encode_then_sum<K: Kernel + ?Sized>(
+fn encode_then_checksum<K: Kernel + ?Sized>(
     kernel: &K,
     data: &[&[u8]; DATA_SHARDS],
     parity: &mut [&mut [u8]; PARITY_SHARDS],
-    block: Range<usize>,
+    block_range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    let data = data.map(|shard| &shard[block.clone()]);
-    let mut parity = parity.each_mut().map(|shard| &mut shard[block.clone()]);
+    let data = data.map(|shard| &shard[block_range.clone()]);
+    let mut parity = parity
+        .each_mut()
+        .map(|shard| &mut shard[block_range.clone()]);
     kernel.encode(&data, &mut parity, false);
     checksum_slices(&data, &parity)
 }
 
-fn product_then_sum<K: Kernel + ?Sized>(
+fn product_then_checksum<K: Kernel + ?Sized>(
     kernel: &K,
     sources: &[&[u8]; DATA_SHARDS],
     rows: &[[u8; DATA_SHARDS]; PARITY_SHARDS],
     outputs: &mut [&mut [u8]],
-    block: Range<usize>,
+    block_range: Range<usize>,
 ) -> [u64; TOTAL_SHARDS] {
-    let sources = sources.map(|shard| &shard[block.clone()]);
+    let sources = sources.map(|shard| &shard[block_range.clone()]);
     let mut output_blocks: [&mut [u8]; PARITY_SHARDS] = Default::default();
     let output_count = outputs.len();
     output_blocks
         .iter_mut()
         .zip(outputs)
-        .for_each(|(output_block, output)| *output_block = &mut output[block.clone()]);
+        .for_each(|(output_block, output)| *output_block = &mut output[block_range.clone()]);
     kernel.product(&sources, rows, &mut output_blocks[..output_count], false);
     checksum_slices(&sources, &output_blocks[..output_count])
 }
 
-/// Returns the checksums of the inputs, then of the outputs, padded with zeros.
+/// Returns the checksums of the inputs, followed by those of the outputs. Unused entries are zero.
 fn checksum_slices(inputs: &[&[u8]; DATA_SHARDS], outputs: &[&mut [u8]]) -> [u64; TOTAL_SHARDS] {
-    let mut sums = [0; TOTAL_SHARDS];
+    let mut checksums = [0; TOTAL_SHARDS];
     let slices = inputs
         .iter()
         .copied()
         .chain(outputs.iter().map(|output| &**output));
-    sums.iter_mut()
+    checksums
+        .iter_mut()
         .zip(slices)
-        .for_each(|(sum, slice)| *sum = crc64(slice));
-    sums
+        .for_each(|(checksum, slice)| *checksum = crc64(slice));
+    checksums
 }

@@ -1,7 +1,8 @@
 //! The portable kernel, which processes eight bytes per 64-bit word without special instructions.
 //!
-//! Multiplying by a constant sums the doublings that the constant's bits select. For the constants
-//! of the ten-multiplication form, the compiler removes the unused terms.
+//! Multiplication by a constant uses shift-and-add: the operand is doubled repeatedly, and added to
+//! the product for each set bit of the constant. The encoder's constants are known at compile time,
+//! so the compiler removes the terms for their zero bits.
 
 use crate::kernel::dispatch::kernel;
 use crate::kernel::vector::Vector;
@@ -9,16 +10,17 @@ use crate::kernel::vector::Vector;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Scalar;
 
-const WORDS: usize = 2;
+const WORDS_PER_VECTOR: usize = 2;
 type V = Words;
 
-/// Several words, so that the compiler can vectorize for whatever the target supports.
+/// A vector of several 64-bit words, so that the compiler can use whatever SIMD instructions the
+/// target supports.
 #[derive(Clone, Copy)]
-struct Words([u64; WORDS]);
+struct Words([u64; WORDS_PER_VECTOR]);
 
 const LOW_BIT_OF_EACH_BYTE: u64 = 0x0101_0101_0101_0101;
 
-/// Multiplies every byte by 2: shifts it, and reduces by 0x1d on overflow.
+/// Multiplies every byte by 2 in GF(2^8): shifts the byte left, and XORs it with 0x1d on overflow.
 #[inline(always)]
 fn gf_double(word: u64) -> u64 {
     let carry = (word >> 7) & LOW_BIT_OF_EACH_BYTE;
@@ -30,7 +32,7 @@ fn gf_double(word: u64) -> u64 {
 }
 
 impl Vector for Words {
-    const BYTES: usize = 8 * WORDS;
+    const BYTES: usize = 8 * WORDS_PER_VECTOR;
     /// One mask per bit of the constant: all ones if the bit is set.
     type Factor = [u64; 8];
 
@@ -52,11 +54,11 @@ impl Vector for Words {
     #[inline(always)]
     unsafe fn multiply(self, factor: [u64; 8]) -> Self {
         let mut power = self.0;
-        let mut product = [0; WORDS];
+        let mut product = [0; WORDS_PER_VECTOR];
         let mut bit = 0;
         while bit < 8 {
             let mut word = 0;
-            while word < WORDS {
+            while word < WORDS_PER_VECTOR {
                 product[word] ^= power[word] & factor[bit];
                 power[word] = gf_double(power[word]);
                 word += 1;
@@ -70,7 +72,7 @@ impl Vector for Words {
     unsafe fn add(self, other: Self) -> Self {
         let mut sum = self.0;
         let mut word = 0;
-        while word < WORDS {
+        while word < WORDS_PER_VECTOR {
             sum[word] ^= other.0[word];
             word += 1;
         }
@@ -80,13 +82,13 @@ impl Vector for Words {
     #[inline(always)]
     unsafe fn load(from: *const u8) -> Self {
         // SAFETY: the caller promises `BYTES` readable bytes; the read needs no alignment.
-        Self(unsafe { from.cast::<[u64; WORDS]>().read_unaligned() })
+        Self(unsafe { from.cast::<[u64; WORDS_PER_VECTOR]>().read_unaligned() })
     }
 
     #[inline(always)]
     unsafe fn store(self, to: *mut u8) {
         // SAFETY: the caller promises `BYTES` writable bytes; the write needs no alignment.
-        unsafe { to.cast::<[u64; WORDS]>().write_unaligned(self.0) };
+        unsafe { to.cast::<[u64; WORDS_PER_VECTOR]>().write_unaligned(self.0) };
     }
 
     #[inline(always)]

@@ -1,7 +1,7 @@
 //! The abstractions that the generic loops use: a vector of field elements, and a checksum that is
 //! folded in the same pass.
 //!
-//! All functions are unsafe, at least because they require CPU support.
+//! All functions are unsafe because they require CPU support. Some also dereference raw pointers.
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 
@@ -31,7 +31,8 @@ pub(in crate::kernel) trait Vector: Copy {
     /// # Safety
     /// As for [`Vector::store`], and `to` must be aligned to `BYTES`.
     unsafe fn stream(self, to: *mut u8);
-    /// Orders streamed stores before later ones.
+    /// Orders earlier non-temporal stores before all later stores.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn fence();
@@ -41,8 +42,8 @@ pub(in crate::kernel) trait Vector: Copy {
 pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// The running state.
     type State: Copy;
-    /// Whether folding keeps the processor from running far enough ahead, so that software
-    /// prefetching is needed.
+    /// Whether the loop needs software prefetching. A checksum adds so many instructions that
+    /// out-of-order execution does not issue the loads early enough.
     const NEEDS_PREFETCH: bool = true;
 
     /// Prepares the folding constants.
@@ -62,7 +63,7 @@ pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     unsafe fn finish(self, state: Self::State) -> u64;
 }
 
-/// No checksum.
+/// A checksum that computes nothing, for loops that need no checksums.
 #[derive(Clone, Copy)]
 pub(in crate::kernel) struct Unsummed;
 

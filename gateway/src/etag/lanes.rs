@@ -1,14 +1,16 @@
 //! Threads that compute the MD5 of many streams at once, in SIMD lanes.
 //!
 //! Data is submitted in runs: numbered sequences of chunks, such as the data of one stripe. Hashing
-//! 16 streams takes hardly longer than hashing one, so larger batches cost less CPU. A hash is not
-//! needed while its stripe is still being written to the nodes, so runs stay queued until a caller
-//! awaits one, enough are queued to fill all lanes, or every open stream has a queued run (so a
-//! sole stream is hashed at once). The queued runs are then hashed together, and the batch is
-//! re-formed after every [`SLICE_BYTES`].
+//! 16 streams takes hardly longer than hashing one, so larger batches cost less CPU. A run's hash
+//! is not needed until its stripe has been written to the nodes, so hashing is deferred to build
+//! larger batches.
 //!
-//! The queue needs no limit of its own: chunks live in registered memory, which is bounded, and a
-//! request holds only a few stripes of it.
+//! Hashing starts when a caller awaits a run, when enough runs are queued to fill all lanes, or
+//! when every open stream has a queued run. A single open stream is therefore hashed without delay.
+//! The queued runs are hashed together, and a new batch is formed after every [`SLICE_BYTES`].
+//!
+//! The queue needs no limit of its own: chunks live in the bounded pool of RDMA-registered memory,
+//! and each request holds only a few stripes.
 //!
 //! Invariant: a stream's runs are hashed exactly once, in order of their numbers, and a chunk is
 //! held until its bytes are hashed.
@@ -26,18 +28,18 @@ use tokio::sync::oneshot;
 /// Bytes hashed per stream before the batch is re-formed to include newly queued streams.
 const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
-/// CPUs per hashing thread. Few threads are needed: one thread with all SIMD lanes in use keeps up
-/// with several CPUs that are writing stripes.
-const PROCESSORS_PER_THREAD: usize = 4;
+/// CPUs per hashing thread. Few threads are needed: one thread that uses all SIMD lanes can hash
+/// data as fast as several CPUs write stripes.
+const CPUS_PER_THREAD: usize = 4;
 const THREADS_MAX: usize = 8;
 
-/// The pool of hashing threads. Dropping it stops them.
+/// The pool of hashing threads. Dropping the pool stops the threads.
 pub(crate) struct Md5Threads<P> {
-    shared: Arc<PoolShared<P>>,
+    shared: Arc<PoolState<P>>,
     threads: Vec<JoinHandle<()>>,
 }
 
-struct PoolShared<P> {
+struct PoolState<P> {
     lanes: Md5Lanes,
     counters: Arc<Counters>,
     table: Mutex<StreamTable<P>>,
@@ -47,8 +49,8 @@ struct PoolShared<P> {
 
 struct StreamTable<P> {
     streams: HashMap<u64, StreamState<P>>,
-    /// Streams whose next run is queued, as `(is not awaited, stream id)`, so that awaited streams
-    /// sort first.
+    /// Streams whose next run is queued, as `(not_awaited, stream_id)`. `false` sorts first, so
+    /// awaited streams come first.
     ready_streams: BTreeSet<(bool, u64)>,
     /// Number of streams that are being hashed.
     active_count: usize,
@@ -70,7 +72,7 @@ struct StreamState<P> {
     runs: BTreeMap<usize, Run<P>>,
     /// Number of runs hashed so far.
     hashed_runs: usize,
-    /// Runs with a number below this are being awaited.
+    /// Callers are waiting for all runs whose number is below this value.
     awaited_runs: usize,
 }
 
@@ -90,10 +92,10 @@ struct ActiveStream<P> {
 
 impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
     pub(crate) fn start(counters: Arc<Counters>) -> std::io::Result<Self> {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
         Self::with_lanes(
             Md5Lanes::best(),
-            processors.div_ceil(PROCESSORS_PER_THREAD).min(THREADS_MAX),
+            cpu_count.div_ceil(CPUS_PER_THREAD).min(THREADS_MAX),
             counters,
         )
     }
@@ -110,26 +112,26 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
             next_id: 0,
             stopped: false,
         };
-        let shared = Arc::new(PoolShared {
+        let pool_state = Arc::new(PoolState {
             lanes,
             counters,
             table: Mutex::new(table),
             work_available: Condvar::new(),
         });
         let mut pool = Self {
-            shared: shared.clone(),
+            shared: pool_state.clone(),
             threads: Vec::with_capacity(thread_count),
         };
         for thread_number in 1..=thread_count {
-            let shared = shared.clone();
-            let thread = std::thread::Builder::new().name(format!("md5-{thread_number}"));
-            pool.threads.push(thread.spawn(move || shared.run())?);
+            let pool_state = pool_state.clone();
+            let builder = std::thread::Builder::new().name(format!("md5-{thread_number}"));
+            pool.threads.push(builder.spawn(move || pool_state.run())?);
         }
         Ok(pool)
     }
 
-    /// Opens an empty stream. When a stream is hashed alone, the CRC-64/NVME is computed with the
-    /// MD5 at almost no extra cost.
+    /// Opens an empty stream. `with_crc64` also requests the CRC-64/NVME, which costs almost
+    /// nothing extra when the stream is the only one in its batch.
     pub(crate) fn open(&self, with_crc64: bool) -> Stream<P> {
         let mut table = self.shared.table.lock();
         let id = table.next_id;
@@ -157,7 +159,7 @@ impl<P> Drop for Md5Threads<P> {
         self.shared.table.lock().stopped = true;
         self.shared.work_available.notify_all();
         for thread in self.threads.drain(..) {
-            // A thread that panicked has already reported it.
+            // Ignore the error: the panic hook has already reported a thread's panic.
             let _ = thread.join();
         }
     }
@@ -165,7 +167,7 @@ impl<P> Drop for Md5Threads<P> {
 
 /// The MD5 computation of one object. Dropping it discards the runs that are still queued.
 pub(crate) struct Stream<P> {
-    shared: Arc<PoolShared<P>>,
+    shared: Arc<PoolState<P>>,
     id: u64,
 }
 
@@ -190,8 +192,8 @@ impl<P> Drop for Stream<P> {
     fn drop(&mut self) {
         let mut table = self.shared.table.lock();
         let removed_state = table.remove(self.id);
-        // The remaining streams may have been waiting only for this stream to submit a run.
-        self.shared.wake_if_due(&table);
+        // Other streams may have been deferred only because this stream had no queued run.
+        self.shared.wake_thread_if_needed(&table);
         drop(table);
         drop(removed_state);
     }
@@ -199,7 +201,7 @@ impl<P> Drop for Stream<P> {
 
 /// Submits runs to a stream.
 pub(crate) struct RunSubmitter<P> {
-    shared: Arc<PoolShared<P>>,
+    shared: Arc<PoolState<P>>,
     stream_id: u64,
 }
 
@@ -218,8 +220,8 @@ impl<P> RunSubmitter<P> {
         self.shared.table.lock().streams.len().max(1)
     }
 
-    /// Queues the run with this number, counted from 0. Each run must be submitted once, in any
-    /// order.
+    /// Queues a run. `run_number` counts from 0. Each run must be submitted exactly once, but the
+    /// order does not matter.
     pub(crate) fn submit(
         &self,
         run_number: usize,
@@ -238,7 +240,7 @@ impl<P> RunSubmitter<P> {
             );
             table.update_ready(self.stream_id);
         }
-        self.shared.wake_if_due(&table);
+        self.shared.wake_thread_if_needed(&table);
         PendingHash {
             shared: self.shared.clone(),
             stream_id: self.stream_id,
@@ -250,15 +252,15 @@ impl<P> RunSubmitter<P> {
 
 /// Handle to a submitted run.
 pub(crate) struct PendingHash<P> {
-    shared: Arc<PoolShared<P>>,
+    shared: Arc<PoolState<P>>,
     stream_id: u64,
     run_number: usize,
     completion: oneshot::Receiver<()>,
 }
 
 impl<P> PendingHash<P> {
-    /// Waits until this run and all earlier ones are hashed. Returns false if that will never
-    /// happen.
+    /// Waits until this run and all earlier ones are hashed. Returns false if the run was discarded
+    /// without being hashed.
     pub(crate) async fn wait(mut self) -> bool {
         match self.completion.try_recv() {
             Ok(()) => return true,
@@ -268,7 +270,7 @@ impl<P> PendingHash<P> {
         {
             let mut table = self.shared.table.lock();
             table.mark_awaited(self.stream_id, self.run_number + 1);
-            self.shared.wake_if_due(&table);
+            self.shared.wake_thread_if_needed(&table);
         }
         self.completion.await.is_ok()
     }
@@ -301,7 +303,6 @@ impl<P> StreamTable<P> {
         self.streams.remove(&stream_id)
     }
 
-    /// Returns whether the queued runs should be hashed now.
     fn is_due(&self, lane_count: usize) -> bool {
         let Some((not_awaited, _)) = self.ready_streams.first() else {
             return false;
@@ -340,13 +341,13 @@ impl<P> StreamTable<P> {
         let mut completions = Vec::new();
         self.active_count -= active_streams.len();
         for ActiveStream {
-            stream_id: stream,
+            stream_id,
             checksums,
             run,
         } in active_streams
         {
             // The stream may have been dropped in the meantime.
-            let Some(state) = self.streams.get_mut(&stream) else {
+            let Some(state) = self.streams.get_mut(&stream_id) else {
                 continue;
             };
             state.checksums = Some(checksums);
@@ -356,21 +357,21 @@ impl<P> StreamTable<P> {
             } else {
                 state.runs.insert(state.hashed_runs, run);
             }
-            self.update_ready(stream);
+            self.update_ready(stream_id);
         }
         completions
     }
 }
 
-impl<P> PoolShared<P> {
-    fn wake_if_due(&self, table: &StreamTable<P>) {
+impl<P> PoolState<P> {
+    fn wake_thread_if_needed(&self, table: &StreamTable<P>) {
         if table.is_due(self.lanes.lanes()) {
             self.work_available.notify_one();
         }
     }
 }
 
-impl<P: AsRef<[u8]>> PoolShared<P> {
+impl<P: AsRef<[u8]>> PoolState<P> {
     fn run(&self) {
         let mut table = self.table.lock();
         while !table.stopped {
@@ -379,8 +380,8 @@ impl<P: AsRef<[u8]>> PoolShared<P> {
                 continue;
             }
             let mut active_streams = table.take_ready(self.lanes.lanes());
-            // Enough streams may be left for another thread.
-            self.wake_if_due(&table);
+            // Wake another thread if the remaining streams form a second batch.
+            self.wake_thread_if_needed(&table);
             MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active_streams));
             let completions = table.put_back(active_streams);
             if !completions.is_empty() {
@@ -397,7 +398,7 @@ impl<P: AsRef<[u8]>> PoolShared<P> {
 
     /// Advances each stream by [`SLICE_BYTES`], or until one of the runs ends.
     fn hash_slice(&self, active_streams: &mut [ActiveStream<P>]) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let (mut total_bytes, mut bytes_per_stream) = (0, 0);
         while bytes_per_stream < SLICE_BYTES
             && active_streams
@@ -409,7 +410,7 @@ impl<P: AsRef<[u8]>> PoolShared<P> {
             (total_bytes, bytes_per_stream) =
                 (total_bytes + hashed_bytes, bytes_per_stream + step_bytes);
         }
-        let nanos = started.elapsed().as_nanos() as u64;
+        let nanos = started_at.elapsed().as_nanos() as u64;
         self.counters.hash.add(nanos, nanos);
         self.counters
             .hash_bytes
@@ -419,8 +420,9 @@ impl<P: AsRef<[u8]>> PoolShared<P> {
             .fetch_add(bytes_per_stream as u64, Ordering::Relaxed);
     }
 
-    /// Hashes as many whole blocks as all streams have in their current chunks. A chunk with less
-    /// than a block left is hashed to its end. Returns the step size and the total bytes hashed.
+    /// Advances all streams by the same number of whole blocks, as many as their current chunks
+    /// allow. A chunk with less than a block left is hashed to its end. Returns the step size per
+    /// stream and the total hashed over all streams, both in bytes.
     fn hash_step(
         &self,
         active_streams: &mut [ActiveStream<P>],
@@ -450,11 +452,11 @@ impl<P: AsRef<[u8]>> PoolShared<P> {
         {
             *crc64 = md5.update_summed(run.peek(step_bytes), *crc64);
         } else {
-            let mut lanes: Vec<(&mut Md5, &[u8])> = active_streams
+            let mut lane_inputs: Vec<(&mut Md5, &[u8])> = active_streams
                 .iter_mut()
                 .map(|stream| (&mut stream.checksums.md5, stream.run.peek(step_bytes)))
                 .collect();
-            self.lanes.update(&mut lanes);
+            self.lanes.update(&mut lane_inputs);
             for ActiveStream { checksums, run, .. } in active_streams.iter_mut() {
                 let bytes = run.peek(step_bytes);
                 checksums.crc64 = checksums.crc64.map(|previous_crc| {
@@ -514,12 +516,12 @@ mod tests {
         (::md5::Md5::digest(bytes).into(), Some(crc64(bytes)))
     }
 
-    fn start_threads(lane_count: usize, threads: usize) -> Md5Threads<Vec<u8>> {
+    fn start_threads(lane_count: usize, thread_count: usize) -> Md5Threads<Vec<u8>> {
         let kernel = Md5Lanes::all()
             .into_iter()
             .find(|kernel| kernel.lanes() == lane_count)
             .unwrap();
-        Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap()
+        Md5Threads::with_lanes(kernel, thread_count, Arc::default()).unwrap()
     }
 
     fn hashed_bytes(threads: &Md5Threads<Vec<u8>>) -> u64 {
@@ -589,7 +591,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_lanes_or_dropped_stream_trigger_hashing() {
+    async fn hashing_starts_when_lanes_fill_or_idle_streams_are_dropped() {
         let threads = start_threads(4, 1);
         let mut streams: Vec<_> = (0..6).map(|_| threads.open(true)).collect();
         let object = test_data(200_000, 3);
@@ -614,7 +616,10 @@ mod tests {
         let (other_stream, stream) = (threads.open(true), threads.open(true));
         let pending_hash = stream.submitter().submit(0, [test_data(1000, 1)]);
         let submitter = stream.submitter();
-        assert!(stream.finish().is_none(), "nothing was hashed");
+        assert!(
+            stream.finish().is_none(),
+            "a stream with unhashed runs must have no digest"
+        );
         assert!(!pending_hash.wait().await);
         assert!(!submitter.submit(1, [test_data(10, 1)]).wait().await);
         assert!(threads.shared.table.lock().ready_streams.is_empty());
@@ -633,19 +638,19 @@ mod tests {
                         let threads = threads.clone();
                         tokio::spawn(async move {
                             let lengths: Vec<usize> = (0..seed % 5)
-                                .map(|run| seed * 977 * (run + 1) % 150_000)
+                                .map(|run_number| seed * 977 * (run_number + 1) % 150_000)
                                 .collect();
                             let object = test_data(lengths.iter().sum(), seed);
                             let stream = threads.open(true);
                             let mut offset = 0;
                             let mut runs: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
-                            for (number, length) in lengths.iter().enumerate() {
+                            for (run_number, length) in lengths.iter().enumerate() {
                                 let run = &object[offset..offset + length];
                                 offset += length;
                                 let (first_chunk, second_chunk) =
                                     run.split_at(length / 3 / BLOCK_BYTES * BLOCK_BYTES);
                                 runs.push((
-                                    number,
+                                    run_number,
                                     vec![first_chunk.to_vec(), second_chunk.to_vec()],
                                 ));
                             }
@@ -653,8 +658,8 @@ mod tests {
                                 runs.reverse();
                             }
                             let mut pending_hashes = Vec::new();
-                            for (number, chunks) in runs {
-                                pending_hashes.push(stream.submitter().submit(number, chunks));
+                            for (run_number, chunks) in runs {
+                                pending_hashes.push(stream.submitter().submit(run_number, chunks));
                                 tokio::task::yield_now().await;
                             }
                             for pending_hash in pending_hashes {

@@ -8,8 +8,8 @@
 //! For encrypted objects, all digests are computed over the plaintext ([`plain`]).
 //!
 //! Invariant: a fast ETag ends in `-1`, like a multipart ETag, so that clients do not compare it
-//! with an MD5. A random ETag has the format of an MD5; other headers tell clients not to treat it
-//! as one.
+//! with an MD5. Some encrypted objects get a random ETag. Such an ETag looks like an MD5, but the
+//! response's encryption headers tell clients that it is not one.
 
 mod lanes;
 mod plain;
@@ -119,26 +119,29 @@ impl EtagFactory {
     pub(crate) fn new_hasher(&self, size: u64, options: EtagOptions) -> EtagHasher {
         let EtagOptions {
             needs_md5: md5,
-            needs_crc64: crc64,
+            needs_crc64,
             is_random,
             is_encrypted,
         } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
-        let block_hasher = is_fast.then(|| Box::new(fast_hasher(size)));
-        let has_md5 = md5 || !(is_fast || is_random);
-        let md5_thread_computes_crc = is_encrypted && has_md5 && !is_fast;
-        let md5 = has_md5.then(|| self.md5_threads.open(crc64 && md5_thread_computes_crc));
+        let fast_hasher = is_fast.then(|| Box::new(new_fast_hasher(size)));
+        let computes_md5 = md5 || !(is_fast || is_random);
+        let md5_thread_computes_crc = is_encrypted && computes_md5 && !is_fast;
+        let md5 = computes_md5.then(|| {
+            self.md5_threads
+                .open(needs_crc64 && md5_thread_computes_crc)
+        });
         EtagHasher {
-            crc64: (crc64 && !md5_thread_computes_crc).then_some(0),
-            fast_hasher: block_hasher,
+            crc64: (needs_crc64 && !md5_thread_computes_crc).then_some(0),
+            fast_hasher,
             md5,
             is_random,
             plaintext_queue: PlaintextQueue::default(),
         }
     }
 
-    /// Computes the digests of a fully buffered object. The result is the same as if the object
-    /// were stored in its own stripe.
+    /// Computes the digests of a fully buffered object. The result equals that of an [`EtagHasher`]
+    /// for an object that is stored in a stripe of its own.
     pub(crate) fn digest_bytes(
         &self,
         bytes: &[u8],
@@ -189,8 +192,8 @@ impl EtagHasher {
         self.submitter()
     }
 
-    /// Adds the plaintext of an encrypted object's next package. Waits while too many packages are
-    /// queued for hashing.
+    /// Adds the plaintext of an encrypted object's next package (unit of encryption). Waits while
+    /// too many packages are queued for hashing.
     pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
         if self.crc64.is_some() || self.fast_hasher.is_some() {
             let crc = crc64(package.filled());
@@ -223,11 +226,11 @@ impl EtagHasher {
             .map(|stream| stream.finish().ok_or(HashError))
             .transpose()?;
         let (md5, crc64) = stream_digests.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
-        let block_etag = self.fast_hasher.map(|hasher| fast_etag(&hasher));
+        let fast_etag_value = self.fast_hasher.map(|hasher| fast_etag(&hasher));
         let etag = self
             .is_random
             .then(random_etag)
-            .or(block_etag)
+            .or(fast_etag_value)
             .or(md5.map(|md5| ETag { md5, parts: None }))
             .ok_or(HashError)?;
         Ok(ComputedDigests {
@@ -245,7 +248,7 @@ fn random_etag() -> ETag {
     }
 }
 
-fn fast_hasher(size: u64) -> blake3::Hasher {
+fn new_fast_hasher(size: u64) -> blake3::Hasher {
     let mut hasher = blake3::Hasher::new_derive_key(FAST_ETAG_CONTEXT);
     hasher.update(&size.to_le_bytes());
     hasher
@@ -263,11 +266,11 @@ fn fast_etag(hasher: &blake3::Hasher) -> ETag {
 /// Computes the fast ETag of at most one stripe of data. Data shards are zero-padded, as they are
 /// when stored.
 fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
-    let mut hasher = fast_hasher(bytes.len() as u64);
+    let mut hasher = new_fast_hasher(bytes.len() as u64);
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
-        for shard in 0..DATA_SHARDS {
+        for shard_index in 0..DATA_SHARDS {
             let mut padded_shard = bytes
-                .get(geometry.shard_data(shard))
+                .get(geometry.shard_data(shard_index))
                 .unwrap_or_default()
                 .to_vec();
             padded_shard.resize(geometry.shard_bytes, 0);
@@ -284,8 +287,8 @@ fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
 pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
 
 impl StripeSubmitter {
-    /// Queues the stripe with this number, counted from 0. Each stripe must be submitted once, in
-    /// any order.
+    /// Queues a stripe. `stripe_number` counts from 0. Each stripe must be submitted exactly once,
+    /// but the order does not matter.
     pub(crate) fn submit(&self, stripe_number: usize, stripe: &AddressedStripe) -> PendingHash {
         self.0
             .submit(stripe_number, stripe.object_chunks().map(Chunk::Stripe))
@@ -309,7 +312,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn encrypted_object_has_plaintext_or_random_etag() {
+    async fn encrypted_object_etag_is_plaintext_md5_or_random() {
         let counters = Arc::<Counters>::default();
         let etag_factory = EtagFactory::start(EtagKind::Md5, counters.clone()).unwrap();
         let bytes: Vec<u8> = (0..5_000_000)
@@ -317,15 +320,15 @@ mod tests {
             .collect();
         let expected = etag_factory.digest_bytes(&bytes, WITH_MD5, &counters);
         let (mut seen_etags, pool) = (Vec::new(), BufferPool::new(65_508));
-        for (md5, crc64, is_random) in [
+        for (needs_md5, needs_crc64, is_random) in [
             (false, true, false),
             (true, true, true),
             (false, false, true),
             (false, true, true),
         ] {
             let options = EtagOptions {
-                needs_md5: md5,
-                needs_crc64: crc64,
+                needs_md5,
+                needs_crc64,
                 is_random,
                 is_encrypted: true,
             };
@@ -336,13 +339,13 @@ mod tests {
                 package.advance(chunk.len());
                 hasher.add_plaintext(package).await.unwrap();
                 let pending = hasher.plaintext_queue.pending_packages();
-                assert!(pending <= 136, "{pending} packages");
+                assert!(pending <= 136, "too many packages await hashing: {pending}");
             }
             let digests = hasher.finish().await.unwrap();
-            assert_eq!(digests.crc64, expected.crc64.filter(|_| crc64));
+            assert_eq!(digests.crc64, expected.crc64.filter(|_| needs_crc64));
             assert_eq!(
                 digests.md5,
-                (md5 || !is_random).then_some(expected.etag.md5)
+                (needs_md5 || !is_random).then_some(expected.etag.md5)
             );
             assert_eq!(digests.etag == expected.etag, !is_random);
             assert!(!seen_etags.contains(&digests.etag) && digests.etag.parts.is_none());
@@ -370,7 +373,7 @@ mod tests {
             DomainConfig::new(Provider::Shm, "etag-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();
         let counters = Arc::<Counters>::default();
-        let id = StripeId {
+        let stripe_id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
             counter: 1,
@@ -387,7 +390,9 @@ mod tests {
                 builder.append(&bytes);
                 assert!(builder.is_full());
                 let mut hasher = etag_factory.new_hasher(length as u64, WITH_MD5);
-                let encoded_stripe = builder.encode(id, &*tenfour_erasure::best()).unwrap();
+                let encoded_stripe = builder
+                    .encode(stripe_id, &*tenfour_erasure::best())
+                    .unwrap();
                 let submitter = hasher.add_stripe(&encoded_stripe).unwrap();
                 let stripe = encoded_stripe
                     .write_headers(&[DiskId(1); TOTAL_SHARDS], Epoch(1))

@@ -1,22 +1,25 @@
-//! Queues the plaintext of encrypted objects for the MD5. Stripes contain only ciphertext, so the
-//! plaintext is kept in separate buffers until it is hashed. A package is one unit of encryption,
-//! and a run is a batch of packages.
+//! Queues the plaintext of encrypted objects for MD5 hashing. Stripes contain only ciphertext, so
+//! the plaintext is kept in separate buffers until it is hashed. A package is one unit of
+//! encryption, and a run is a batch of packages.
 //!
-//! Invariant: however many clients are slow, a request holds at most [`PENDING_RUNS_PER_STREAM`]
-//! runs plus the run being filled (1.5 MiB). If there are fewer than eight requests, they share a
-//! budget of [`PENDING_RUNS_TOTAL`] runs (8 MiB) instead.
+//! Invariant: memory use is bounded, however slow the clients are. A request holds at most
+//! [`PENDING_RUNS_PER_STREAM`] runs plus the run being filled (1.5 MiB in all). While fewer than
+//! eight requests are being hashed, each may instead hold an equal share of [`PENDING_RUNS_TOTAL`]
+//! runs (8 MiB).
 
 use super::{Chunk, HashError, PendingHash, StripeSubmitter};
 use crate::memory::buffer_pool::PooledBuffer;
 use std::collections::VecDeque;
 
 /// Packages per run: about 512 KiB.
-const RUN_PACKAGES: usize = 8;
-/// Maximum number of pending runs per request. Beyond the limit, the request waits until only half
-/// are left; those keep the MD5 threads busy while more data is received. Waiting for several runs
-/// at once saves waits, each of which costs two context switches and stalls the client.
+const PACKAGES_PER_RUN: usize = 8;
+/// Maximum number of pending runs per request. A request that exceeds the limit waits until its
+/// pending runs have dropped to half the limit. Those runs keep the MD5 threads busy while more
+/// data is received. Waiting for several runs at once reduces the number of waits; each wait costs
+/// two context switches and stalls the client.
 const PENDING_RUNS_PER_STREAM: usize = 2;
-/// Pending runs shared by all requests, when only a few objects are being hashed.
+/// Limit on pending runs that is divided among all requests while only a few objects are being
+/// hashed.
 const PENDING_RUNS_TOTAL: usize = 16;
 
 /// One object's plaintext packages that await hashing.
@@ -37,12 +40,12 @@ impl PlaintextQueue {
     ) -> Result<(), HashError> {
         self.current_run
             .push(Chunk::Plaintext(package.mark_cross_thread()));
-        if self.current_run.len() == RUN_PACKAGES {
+        if self.current_run.len() == PACKAGES_PER_RUN {
             self.submit_run(submitter);
-            let limit =
+            let max_pending_runs =
                 (PENDING_RUNS_TOTAL / submitter.0.stream_count()).max(PENDING_RUNS_PER_STREAM);
-            if self.pending_runs.len() > limit {
-                self.wait_for_pending(limit / 2).await?;
+            if self.pending_runs.len() > max_pending_runs {
+                self.wait_for_pending(max_pending_runs / 2).await?;
             }
         }
         Ok(())
@@ -81,6 +84,6 @@ impl PlaintextQueue {
     /// Returns an upper bound on the number of packages not yet hashed.
     #[cfg(test)]
     pub(super) fn pending_packages(&self) -> usize {
-        self.pending_runs.len() * RUN_PACKAGES + self.current_run.len()
+        self.pending_runs.len() * PACKAGES_PER_RUN + self.current_run.len()
     }
 }

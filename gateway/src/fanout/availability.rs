@@ -1,10 +1,11 @@
 //! Determines which disks are unavailable for a stripe, and how far the stripe's failure tolerance
 //! may drop as a result.
 //!
-//! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, it is
-//! written to fewer. Full disks may also reduce its tolerance, but not below [`Tolerance::floor`]:
-//! a write that the next node or disk loss would destroy is rejected rather than acknowledged.
-//! Metadata backups are exempt, because a backup with low tolerance is better than none.
+//! A stripe is spread over as many nodes as possible. If nodes are down, slow or failing, the
+//! stripe is written to fewer nodes. Full disks may also reduce the stripe's tolerance, but not
+//! below [`Tolerance::floor`]. A write that would fall below the floor is rejected, because a few
+//! node or disk losses could destroy the data. Metadata backups are exempt, because a backup with
+//! low tolerance is better than none.
 
 use super::FanoutError;
 use crate::nodes::{HealthView, Nodes, RejectReason};
@@ -30,13 +31,13 @@ pub(super) struct UnavailableDisks<'a> {
 
 impl<'a> UnavailableDisks<'a> {
     pub(super) fn current(
-        stripe: StripeId,
+        stripe_id: StripeId,
         map: &'a ClusterMap,
         nodes: &Nodes,
         avoids_degraded_disks: bool,
     ) -> Self {
         Self::with_view(
-            stripe,
+            stripe_id,
             map,
             nodes,
             nodes.view_for_writing(),
@@ -45,13 +46,13 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     pub(super) fn with_view(
-        stripe: StripeId,
+        stripe_id: StripeId,
         map: &'a ClusterMap,
         nodes: &Nodes,
-        view: HealthView,
+        health_view: HealthView,
         avoids_degraded_disks: bool,
     ) -> Self {
-        let min_tolerance_cap = if stripe.meta_group == MetaGroupId::BACKUPS {
+        let min_tolerance_cap = if stripe_id.meta_group == MetaGroupId::BACKUPS {
             Tolerance::default()
         } else {
             Tolerance::MAX
@@ -59,14 +60,14 @@ impl<'a> UnavailableDisks<'a> {
         Self {
             map,
             reject_reasons: nodes.rejecting_disks(),
-            health: view,
+            health: health_view,
             avoids_degraded_disks,
             min_tolerance_cap,
         }
     }
 
-    /// Caps the required tolerance, so that a write that started while a node was briefly silent is
-    /// not rejected when the node returns.
+    /// Caps the required tolerance. Otherwise a node that becomes responsive again could raise the
+    /// requirement in the middle of a write, and make that write fail.
     pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
         self.min_tolerance_cap = self.min_tolerance_cap.min_with(min_tolerance);
         self
@@ -85,7 +86,7 @@ impl<'a> UnavailableDisks<'a> {
             return false;
         };
         if self.avoids_degraded_disks {
-            self.health.is_ready(node, disk) && !self.is_out(disk)
+            self.health.is_ready(node, disk) && !self.is_out_of_service(disk)
         } else {
             self.health.is_connected(node)
         }
@@ -98,13 +99,16 @@ impl<'a> UnavailableDisks<'a> {
             .any(|reason| *reason == RejectReason::Full)
     }
 
-    fn is_out(&self, disk: DiskId) -> bool {
+    fn is_out_of_service(&self, disk: DiskId) -> bool {
         self.reject_reasons.get(&disk) == Some(&RejectReason::Out)
     }
 
-    /// Returns the node and disk losses that the stripe must survive when disks are full. A slow
-    /// disk on a responsive node does not lower this requirement: a shard whose home disk is full
-    /// cannot be moved home later, so the stripe's tolerance would stay low.
+    /// Returns the number of node and disk losses that the stripe must survive when some disks are
+    /// full.
+    ///
+    /// A slow disk on a responsive node does not lower this requirement. A stripe written with low
+    /// tolerance would never regain it, because repair cannot move a shard back to its assigned
+    /// disk while that disk is full.
     pub(super) fn min_tolerance(&self) -> Tolerance {
         let mut disk_counts = self.disks_per_node(|disk| self.is_responsive(disk));
         if disk_counts.len() < Tolerance::NODES_FOR_ANY_FLOOR {
@@ -124,7 +128,7 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     /// Returns the maximum number of the stripe's shards on one disk.
-    pub(super) fn shards_per_disk(&self) -> usize {
+    pub(super) fn max_shards_per_disk(&self) -> usize {
         if self.any_full() {
             self.min_tolerance().max_shards_per_disk()
         } else {
@@ -132,13 +136,16 @@ impl<'a> UnavailableDisks<'a> {
         }
     }
 
-    /// Counts, per node, the disks that are in service and match `predicate`. Stops at
-    /// `NODES_FOR_ANY_FLOOR` nodes, since more make no difference and a cluster may have a
-    /// thousand.
+    /// Counts, per node, the disks that are in service and match `predicate`. Stops after
+    /// `NODES_FOR_ANY_FLOOR` nodes to save time in large clusters, since more nodes do not change
+    /// the required tolerance.
     fn disks_per_node(&self, predicate: impl Fn(DiskId) -> bool) -> BTreeMap<NodeId, usize> {
         let mut disk_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (disk_id, disk) in &self.map.disks {
-            if self.map.accepts_shards(*disk_id) && !self.is_out(*disk_id) && predicate(*disk_id) {
+            if self.map.accepts_shards(*disk_id)
+                && !self.is_out_of_service(*disk_id)
+                && predicate(*disk_id)
+            {
                 *disk_counts.entry(disk.node).or_default() += 1;
             }
             if disk_counts.len() == Tolerance::NODES_FOR_ANY_FLOOR {
@@ -161,8 +168,8 @@ impl<'a> UnavailableDisks<'a> {
                 .fits(&disks_with_space(), self.map.shape())
     }
 
-    /// Returns whether a stripe on these disks meets the minimum tolerance. Each shard without a
-    /// disk yet is assumed to get a node of its own.
+    /// Returns whether a stripe on these disks meets the minimum tolerance. A shard that has no
+    /// disk yet (`None`) is assumed to get a node of its own.
     pub(super) fn meets_min_tolerance(
         &self,
         shard_disks: &[Option<DiskId>; TOTAL_SHARDS],
@@ -182,7 +189,7 @@ impl<'a> UnavailableDisks<'a> {
     }
 
     /// Builds the error for too many full disks, which lists those disks.
-    pub(super) fn full_error(&self) -> FanoutError {
+    pub(super) fn disks_full_error(&self) -> FanoutError {
         let full_disks: Vec<DiskId> = self
             .map
             .disks
@@ -194,14 +201,14 @@ impl<'a> UnavailableDisks<'a> {
             Some(node) => format!("{disk} of {node}"),
             None => disk.to_string(),
         };
-        let mut names = full_disks
+        let mut disk_list = full_disks
             .iter()
             .take(LISTED_DISKS_MAX)
             .map(describe_disk)
             .collect::<Vec<_>>()
             .join(", ");
         if full_disks.len() > LISTED_DISKS_MAX {
-            names += &format!(" and {} more", full_disks.len() - LISTED_DISKS_MAX);
+            disk_list += &format!(" and {} more", full_disks.len() - LISTED_DISKS_MAX);
         }
         let Tolerance { nodes, disks } = self.min_tolerance();
         let format_count = |count, unit| {
@@ -211,9 +218,9 @@ impl<'a> UnavailableDisks<'a> {
                 format!("{count} {unit}s")
             }
         };
-        let risk_message = "another object would not survive the loss of";
+        let risk_message = "a new object would not survive the loss of";
         let reason = match (nodes, disks) {
-            (_, 0) => "there is no space for another object".to_owned(),
+            (_, 0) => "there is no space for a new object".to_owned(),
             (0, _) => format!("{risk_message} {}", format_count(disks, "disk")),
             _ if nodes == disks => format!("{risk_message} {}", format_count(nodes, "node")),
             _ => format!(
@@ -222,7 +229,7 @@ impl<'a> UnavailableDisks<'a> {
                 format_count(disks, "disk")
             ),
         };
-        FanoutError::Full(format!("these disks are full, and {reason}: {names}"))
+        FanoutError::Full(format!("these disks are full, and {reason}: {disk_list}"))
     }
 }
 
@@ -232,7 +239,7 @@ mod tests {
     use tenfour_placement::{Disk, DiskState, Node, NodeState};
 
     #[test]
-    fn returning_node_does_not_reject_write_in_progress() {
+    fn reconnected_node_does_not_raise_tolerance_required_of_running_write() {
         let mut map = ClusterMap::default();
         for id in 0..7 {
             let node = Node {

@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of placement groups tried in search of a group whose nodes are responsive.
 const GROUPS_TRIED_MAX: u64 = 8;
-/// Maximum number of placement groups tried when a fully responsive group has been found, but its
-/// disks are fuller than other disks of the cluster.
-const FULLER_GROUPS_TRIED_MAX: u64 = 64;
+/// Maximum number of placement groups tried in search of emptier disks, once a group with 14
+/// responsive nodes has been found.
+const GROUPS_TRIED_FOR_BALANCE_MAX: u64 = 64;
 /// Retry interval while no placement is available, for up to `PLACEMENT_TIMEOUT`.
 const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,7 +60,8 @@ pub(super) async fn reserve(
         }
         if Instant::now() >= deadline {
             return Err(FanoutError::Unavailable(
-                "timed out waiting for free staging slots".to_owned(),
+                "timed out waiting for free staging slots (write buffers) on the storage nodes"
+                    .to_owned(),
             ));
         }
         sleep(RESERVE_RETRY_DELAY).await;
@@ -88,8 +89,8 @@ impl Placement {
     /// substitutes at once. If too few are healthy, falls back to slow or rejecting disks, and then
     /// retries briefly. Also returns the failure tolerance that the placement had to meet.
     async fn choose(
-        shared: &Shared,
-        stripe: StripeId,
+        gateway_state: &Shared,
+        stripe_id: StripeId,
         shape: Shape,
         map: &ClusterMap,
     ) -> Result<(Self, Tolerance), FanoutError> {
@@ -97,11 +98,15 @@ impl Placement {
         let deadline = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
             for avoids_degraded_disks in [true, false] {
-                let unavailable_disks =
-                    UnavailableDisks::current(stripe, map, &shared.nodes, avoids_degraded_disks);
+                let unavailable_disks = UnavailableDisks::current(
+                    stripe_id,
+                    map,
+                    &gateway_state.nodes,
+                    avoids_degraded_disks,
+                );
                 let (disk_fill, max_per_disk) = (
-                    shared.nodes.disk_fill(),
-                    unavailable_disks.shards_per_disk(),
+                    gateway_state.nodes.disk_fill(),
+                    unavailable_disks.max_shards_per_disk(),
                 );
                 let placement = Self::best_candidate(
                     map,
@@ -120,9 +125,10 @@ impl Placement {
                     return Ok((placement, unavailable_disks.min_tolerance()));
                 }
             }
-            let unavailable_disks = UnavailableDisks::current(stripe, map, &shared.nodes, false);
+            let unavailable_disks =
+                UnavailableDisks::current(stripe_id, map, &gateway_state.nodes, false);
             if !unavailable_disks.has_enough_space() {
-                return Err(unavailable_disks.full_error());
+                return Err(unavailable_disks.disks_full_error());
             }
             if Instant::now() >= deadline {
                 return Err(FanoutError::Unavailable(
@@ -144,7 +150,7 @@ impl Placement {
         seed: u64,
     ) -> Option<Self> {
         let mut best_group: Option<(PlacementGroupId, Vec<ShardIndex>, u64)> = None;
-        for attempt in 0..FULLER_GROUPS_TRIED_MAX {
+        for attempt in 0..GROUPS_TRIED_FOR_BALANCE_MAX {
             if attempt >= GROUPS_TRIED_MAX
                 && best_group
                     .as_ref()
@@ -152,8 +158,8 @@ impl Placement {
             {
                 break;
             }
-            let group = map.choose_group(seed.wrapping_add(attempt))?;
-            let row = map.placement_group(group)?;
+            let group_id = map.choose_group(seed.wrapping_add(attempt))?;
+            let row = map.placement_group(group_id)?;
             let unavailable_shards: Vec<_> = shape
                 .shards()
                 .filter(|index| is_unavailable(row.slot(*index).disk))
@@ -165,19 +171,20 @@ impl Placement {
             let is_ideal = unavailable_shards.is_empty() && excess_fill == 0;
             if best_group
                 .as_ref()
-                .is_none_or(|(_, best_unavailable, best_excess)| {
-                    (unavailable_shards.len(), excess_fill) < (best_unavailable.len(), *best_excess)
+                .is_none_or(|(_, best_unavailable_shards, best_excess)| {
+                    (unavailable_shards.len(), excess_fill)
+                        < (best_unavailable_shards.len(), *best_excess)
                 })
             {
-                best_group = Some((group, unavailable_shards, excess_fill));
+                best_group = Some((group_id, unavailable_shards, excess_fill));
             }
             if is_ideal {
                 break;
             }
         }
-        let (group, mut displaced_shards, _) = best_group?;
+        let (group_id, mut displaced_shards, _) = best_group?;
         let home_disks = map
-            .placement_group(group)?
+            .placement_group(group_id)?
             .slots
             .each_ref()
             .map(|slot| slot.disk);
@@ -221,31 +228,32 @@ impl Placement {
         }
         Some(Self {
             shape,
-            group,
+            group: group_id,
             home_disks,
             initial_disks,
         })
     }
 
     /// Acquires a staging slot for each shard, up to each node's slot count. Returns `None` if a
-    /// node has disconnected or now has fewer slots, a disk is slow, or the deadline has passed.
+    /// node has disconnected or reduced its slot count, if a disk is slow, or if the deadline has
+    /// passed.
     async fn acquire_credits(
         &self,
-        shared: &Shared,
+        gateway_state: &Shared,
         map: &ClusterMap,
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
-        let (nodes, credits) = (&shared.nodes, shared.nodes.credits());
+        let (nodes, credits) = (&gateway_state.nodes, gateway_state.nodes.credits());
         let mut requested_nodes: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
         let mut has_slot = [false; TOTAL_SHARDS];
         for ((_, disk), has_slot) in self.initial_locations().zip(&mut has_slot) {
             let node = map.node_of(disk)?;
-            let earlier_shards = requested_nodes
+            let earlier_shard_count = requested_nodes
                 .iter()
                 .filter(|other| **other == node)
                 .count();
             // Usually this is the node's first shard, which needs no lookup of the slot count.
-            *has_slot = earlier_shards == 0 || earlier_shards < credits.slot_count(node);
+            *has_slot = earlier_shard_count == 0 || earlier_shard_count < credits.slot_count(node);
             if *has_slot {
                 requested_nodes.push(node);
             }
@@ -291,7 +299,7 @@ fn no_placement_reason(map: &ClusterMap) -> &'static str {
         return "no placement groups exist yet: once all nodes have registered, run `tenfour admin \
              lay-groups`";
     }
-    "no disks are registered, or none is responding"
+    "no disks are registered, or too few are responding"
 }
 
 #[cfg(test)]
@@ -301,8 +309,9 @@ mod tests {
     use tenfour_placement::{Disk, DiskState, Node, NodeState, free_capacity, plan};
     use tenfour_types::shard_service::DiskStatus;
 
-    /// Places stripes until disks fill up, and returns how many were spread over 14 nodes.
-    fn count_wide_stripes(
+    /// Places stripes until one spans fewer than 14 nodes. Returns the number of stripes placed
+    /// before that one.
+    fn count_stripes_on_14_nodes(
         map: &ClusterMap,
         capacity: impl Fn(DiskId) -> u64,
         tracks_fill: bool,
@@ -385,10 +394,10 @@ mod tests {
         let optimum =
             free_capacity(&free_bytes, Shape::FULL).full_tolerance_bytes / TOTAL_SHARDS as u64;
         let [untracked_count, tracked_count] =
-            [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
+            [false, true].map(|tracks_fill| count_stripes_on_14_nodes(&map, capacity, tracks_fill));
         assert!(
             tracked_count > optimum * 9 / 10 && tracked_count <= optimum,
-            "{tracked_count} of {optimum} wide stripes with fill tracking, {untracked_count} without"
+            "{tracked_count} of {optimum} possible stripes span 14 nodes with fill tracking, {untracked_count} without"
         );
     }
 

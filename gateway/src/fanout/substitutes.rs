@@ -17,14 +17,15 @@ impl Fanout<'_> {
         .cap_tolerance(self.min_tolerance)
     }
 
-    /// If the shard is listed in `shards_to_retry_at_home`, removes it from that list and returns
-    /// its home disk, provided that the disk is available.
+    /// If the shard is listed in `shards_to_retry_on_home_disk`, removes it from that list. Then
+    /// returns the shard's home disk (the disk that its placement group assigns), if that disk is
+    /// available.
     pub(super) fn take_home_disk(&mut self, index: ShardIndex) -> Option<DiskId> {
         let position = self
-            .shards_to_retry_at_home
+            .shards_to_retry_on_home_disk
             .iter()
             .position(|shard| *shard == index)?;
-        self.shards_to_retry_at_home.swap_remove(position);
+        self.shards_to_retry_on_home_disk.swap_remove(position);
         let home_disk = self.placement.home_disks[index.get()];
         if self.unavailable_disks(true).contains(home_disk) {
             return None;
@@ -33,16 +34,17 @@ impl Fanout<'_> {
         Some(home_disk)
     }
 
-    /// Picks a substitute that keeps the stripe as widely spread as possible. Prefers a responsive
-    /// disk not yet tried for this shard, then any responsive disk, then a slow disk. Returns
-    /// `None` if full disks would leave the stripe below its minimum tolerance.
+    /// Picks a substitute that keeps the stripe as widely spread as possible. In order of
+    /// preference: a responsive disk not yet tried for this shard, any responsive disk, a slow
+    /// disk. Returns `None` if there is no such disk, or if full disks would leave the stripe below
+    /// its minimum tolerance.
     pub(super) fn choose_substitute(&self, index: ShardIndex) -> Option<DiskId> {
         let nodes = &self.shared.nodes;
         let slow_or_unavailable_disks = UnavailableDisks::with_view(
             self.stripe.id(),
             &self.map,
             nodes,
-            nodes.view_while_writing(),
+            nodes.view_for_substitutes(),
             true,
         );
         let unavailable_disks = self.unavailable_disks(false);
@@ -58,7 +60,7 @@ impl Fanout<'_> {
         );
         let mut shard_disks = self.expected_disks();
         shard_disks[index.get()] = None;
-        let max_per_disk = unavailable_disks.shards_per_disk();
+        let max_per_disk = unavailable_disks.max_shards_per_disk();
         let is_at_limit = move |disk| {
             shard_disks
                 .iter()
@@ -110,8 +112,8 @@ impl Fanout<'_> {
             .count()
     }
 
-    /// Returns the disks that hold or may receive the stripe's other shards. Includes disks that
-    /// failed for a reason other than being full, so that their nodes are avoided.
+    /// Returns the disks that hold or may receive the stripe's other shards. Also includes the
+    /// non-full disks on which a write failed, so that the substitute is chosen from other nodes.
     fn other_shard_disks(
         &self,
         index: ShardIndex,
@@ -143,11 +145,11 @@ impl Fanout<'_> {
         for attempt in self.attempts.iter().filter(|attempt| !attempt.is_finished) {
             shard_disks[attempt.index.get()] = Some(attempt.disk);
         }
-        for (expected_disk, holders) in shard_disks
+        for (expected_disk, standby_and_durable) in shard_disks
             .iter_mut()
             .zip(self.standby_copies.iter().zip(&self.durable_copies))
         {
-            let (standby_copy, durable_copy) = holders;
+            let (standby_copy, durable_copy) = standby_and_durable;
             *expected_disk = durable_copy
                 .as_ref()
                 .or(standby_copy.as_ref())
@@ -157,8 +159,8 @@ impl Fanout<'_> {
         shard_disks
     }
 
-    /// Checks the final spread. When disks are full, hedged writes may have left the stripe on too
-    /// few nodes or disks.
+    /// Checks that the disks that finally hold the shards meet the minimum tolerance. When disks
+    /// are full, hedged writes may have left the stripe on too few nodes or disks.
     pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
         if self.shared.nodes.rejecting_disks().is_empty() {
             return Ok(());
@@ -168,7 +170,7 @@ impl Fanout<'_> {
             return Ok(());
         }
         if !unavailable_disks.has_enough_space() {
-            return Err(unavailable_disks.full_error());
+            return Err(unavailable_disks.disks_full_error());
         }
         Err(FanoutError::Unavailable(
             "failed to spread the shards over enough nodes: some nodes were too slow".to_owned(),
@@ -180,7 +182,7 @@ impl Fanout<'_> {
         if unavailable_disks.has_enough_space() {
             self.timeout_error()
         } else {
-            unavailable_disks.full_error()
+            unavailable_disks.disks_full_error()
         }
     }
 

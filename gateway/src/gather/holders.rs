@@ -2,8 +2,8 @@
 //! map, be connected, and not have already failed to supply a good copy.
 //!
 //! A node that is busy or has just disconnected still has its shards. If the stripe cannot be read
-//! without those shards, they are retried briefly before the read fails. A connected but slow node
-//! is awaited until the read's deadline.
+//! without those shards, the fetches are retried briefly before the read fails. If a node is
+//! connected but slow, the read waits for the node until the read's deadline.
 
 use super::{Gather, GatherError};
 use crate::nodes::NodeError;
@@ -28,8 +28,8 @@ pub(super) struct FailedHolder {
 }
 
 impl FailedHolder {
-    /// Returns whether the holder has no good copy. Otherwise it was busy or disconnected, and may
-    /// be retried.
+    /// Returns true if the holder has no good copy, and false if it was only busy or disconnected
+    /// and may be retried.
     fn is_permanent(&self) -> bool {
         !matches!(
             self.reason,
@@ -38,8 +38,8 @@ impl FailedHolder {
     }
 }
 
-/// State of the retries for unavailable shards: first at once with a refreshed map, then with
-/// backoff until a deadline.
+/// State of the retries for unavailable shards. The first retry is immediate and uses a refreshed
+/// map. Later retries back off, up to a deadline.
 #[derive(Default)]
 pub(super) struct RetryState {
     deadline: Option<Instant>,
@@ -60,13 +60,13 @@ impl Gather {
 
     /// Returns the next disk to fetch a shard from, and whether that disk is ready.
     pub(super) fn next_holder(&self, index: ShardIndex) -> Option<(DiskId, bool)> {
-        if self.excluded_parity.contains(&index) {
+        if self.excluded_parity_shards.contains(&index) {
             return None;
         }
         let holders = self
             .map
             .holders(&self.row, index)
-            .chain(self.repaired_home(index));
+            .chain(self.home_disk_fallback(index));
         holders
             .filter(|disk| !self.has_failed(index, *disk))
             .find_map(|disk| {
@@ -81,9 +81,11 @@ impl Gather {
             })
     }
 
-    /// Returns the shard's home disk if its override disk has no copy: repair may have moved the
-    /// shard home since the row was read.
-    fn repaired_home(&self, index: ShardIndex) -> Option<DiskId> {
+    /// Returns the shard's home disk (the disk that the placement group assigns to it) as a
+    /// fallback. Applies only if the stripe row records the shard on a substitute disk, and that
+    /// disk turned out to have no copy. Repair may have moved the shard to its home disk since the
+    /// row was read.
+    fn home_disk_fallback(&self, index: ShardIndex) -> Option<DiskId> {
         self.row
             .override_for(index)
             .filter(|override_disk| self.lacks_copy(index, *override_disk))?;
@@ -104,26 +106,26 @@ impl Gather {
             .any(|failed_holder| (failed_holder.index, failed_holder.disk) == (index, disk))
     }
 
-    /// Returns whether repair has yet to move this shard home, or may have done so since the row
-    /// was read. A missing copy is expected in that case.
+    /// Returns whether repair is moving this shard to its home disk: the move is either pending, or
+    /// may have finished since the row was read. A missing copy is expected in that case.
     fn is_moving(&self, index: ShardIndex) -> bool {
         self.row.override_for(index).is_some()
             || self
                 .map
                 .placement_group(self.row.group)
-                .is_some_and(|row| !row.slot(index).sources.is_empty())
+                .is_some_and(|placement_group| !placement_group.slot(index).sources.is_empty())
     }
 
     /// Returns whether an unavailable shard may soon be available, because the map shows one of its
     /// holders as up.
     fn may_recover(&self, index: ShardIndex) -> bool {
-        if self.excluded_parity.contains(&index) {
+        if self.excluded_parity_shards.contains(&index) {
             return false;
         }
         let holders = self
             .map
             .holders(&self.row, index)
-            .chain(self.repaired_home(index));
+            .chain(self.home_disk_fallback(index));
         holders
             .filter(|disk| !self.lacks_copy(index, *disk))
             .any(|disk| {
@@ -146,14 +148,15 @@ impl Gather {
                 self.map = map;
             }
         } else {
-            let reachable_shards = ShardIndex::all()
+            let reachable_shard_count = ShardIndex::all()
                 .filter(|index| !self.shards[index.get()].is_failed || self.may_recover(*index))
                 .count();
-            if reachable_shards < DATA_SHARDS || Instant::now() >= retry_deadline {
+            if reachable_shard_count < DATA_SHARDS || Instant::now() >= retry_deadline {
                 return false;
             }
-            // Responses that arrive during the backoff may be enough. A rejection does not end the
-            // backoff, because a busy node would be retried at once and reject again.
+            // Stop waiting early if responses that arrive during the backoff make the stripe
+            // readable. A rejection does not end the backoff: a busy node that is retried at once
+            // would only reject the fetch again.
             let (inbox, retry_at) = (self.inbox.clone(), Instant::now() + backoff);
             while self.next_fetches().is_none()
                 && let Ok(responses) = timeout_at(retry_at, inbox.take(1)).await
@@ -172,9 +175,9 @@ impl Gather {
         true
     }
 
-    /// Makes busy and disconnected holders eligible again. Also called while waiting for late
-    /// shards: those may never arrive over an unresponsive link, while other holders may have
-    /// recovered.
+    /// Makes busy and disconnected holders eligible again, since they may have recovered. Also
+    /// called while only late shards are outstanding, because those may never arrive over an
+    /// unresponsive link.
     pub(super) fn recheck_connections(&mut self) {
         self.health_view = self.shared.nodes.view_for_reading();
         self.failed_holders.retain(FailedHolder::is_permanent);
@@ -193,10 +196,10 @@ impl Gather {
         if self.map.epoch > stale_epoch {
             return;
         }
-        let shared = self.shared.clone();
+        let gateway_state = self.shared.clone();
         if let Ok(Some(map)) = timeout(
-            shared.nodes.fetch_hedge_delay(),
-            shared.newer_map(stale_epoch),
+            gateway_state.nodes.fetch_hedge_delay(),
+            gateway_state.newer_map(stale_epoch),
         )
         .await
         {
@@ -210,15 +213,15 @@ impl Gather {
         let reasons: Vec<String> = ShardIndex::all()
             .filter_map(|index| Some(format!("{index}: {}", self.missing_reason(index)?)))
             .collect();
-        let stripe = self.row.id;
-        tracing::warn!(%stripe, reasons = reasons.join("; "), "failed to read a stripe");
+        let stripe_id = self.row.id;
+        tracing::warn!(stripe = %stripe_id, reasons = reasons.join("; "), "failed to read a stripe");
         let available_count = self
             .shards
             .iter()
             .filter(|shard| !shard.is_failed && !shard.is_omitted)
             .count();
         GatherError::Unavailable(format!(
-            "{stripe:?}: only {available_count} shards are available"
+            "cannot read stripe {stripe_id:?}: only {available_count} of its shards are available"
         ))
     }
 
@@ -228,8 +231,11 @@ impl Gather {
         if !shard.is_failed {
             return shard.is_late.then(|| "no response yet".to_owned());
         }
-        if self.excluded_parity.contains(&index) {
-            return Some("excluded because reconstruction from it failed verification".to_owned());
+        if self.excluded_parity_shards.contains(&index) {
+            return Some(
+                "excluded because data reconstructed from this shard failed verification"
+                    .to_owned(),
+            );
         }
         if let Some(FailedHolder { disk, reason, .. }) = self
             .failed_holders
@@ -243,7 +249,7 @@ impl Gather {
             .holders(&self.row, index)
             .find_map(|disk| self.map.node_of(disk));
         Some(node.map_or_else(
-            || "no node holds it".to_owned(),
+            || "no node holds this shard".to_owned(),
             |node| format!("node {node} is not connected"),
         ))
     }
@@ -265,7 +271,7 @@ impl Gather {
                 %index,
                 target = %disk,
                 %error,
-                "bad shard; reading from other shards until it is repaired"
+                "a shard is damaged or missing; reading from the other shards until it is repaired"
             );
         }
         self.mark_failed(FailedHolder {

@@ -1,5 +1,5 @@
-//! Pure functions that decide which blocks of which shards to fetch, given the blocks that are
-//! needed, received, in flight and lost.
+//! Pure functions that decide which blocks of which shards to fetch. The inputs are the blocks that
+//! are needed, received or in flight, and the shards that are unavailable (failed or late).
 
 use std::ops::Range;
 use tenfour_erasure::geometry::{StripeGeometry, whole_blocks};
@@ -12,9 +12,10 @@ pub(super) struct ShardRange {
     pub(super) index: ShardIndex,
     /// The requested range within the shard's payload.
     pub(super) payload_range: Range<usize>,
-    /// The enclosing whole blocks. If all the shard's data is requested, this includes the padding,
-    /// so that the shard can be checked against its digest.
-    pub(super) blocks: Range<usize>,
+    /// The byte range of the whole CRC blocks that cover `payload_range`. If all the shard's data
+    /// is requested, this range includes the padding, so that the shard can be checked against its
+    /// digest.
+    pub(super) block_range: Range<usize>,
 }
 
 /// The state of one shard during a gather.
@@ -77,17 +78,18 @@ pub(super) enum FetchPlan {
 /// Maps a range of a stripe's data to ranges of its data shards.
 pub(super) fn needed_ranges(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
     let to_shard_range = |shard_span: tenfour_erasure::geometry::ShardRange| {
-        let is_whole = shard_span.within == (0..geometry.shard_data(shard_span.shard).len());
-        let byte_range = if is_whole {
+        let covers_all_shard_data =
+            shard_span.within == (0..geometry.shard_data(shard_span.shard).len());
+        let byte_range = if covers_all_shard_data {
             0..geometry.shard_bytes
         } else {
             shard_span.within.clone()
         };
-        let blocks = whole_blocks(byte_range, geometry.shard_bytes);
+        let block_range = whole_blocks(byte_range, geometry.shard_bytes);
         Some(ShardRange {
             index: ShardIndex::new(shard_span.shard)?,
             payload_range: shard_span.within,
-            blocks,
+            block_range,
         })
     };
     geometry.touched(range).filter_map(to_shard_range).collect()
@@ -121,11 +123,9 @@ pub(super) fn blocks_to_rebuild(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
-    covering_range(
-        shard_ranges
-            .iter()
-            .filter(|shard_range| !shards[shard_range.index.get()].has_blocks(&shard_range.blocks)),
-    )
+    covering_range(shard_ranges.iter().filter(|shard_range| {
+        !shards[shard_range.index.get()].has_blocks(&shard_range.block_range)
+    }))
 }
 
 fn covering_range<'a>(
@@ -134,8 +134,8 @@ fn covering_range<'a>(
     let mut range_and_shards: Option<(Range<usize>, Vec<ShardIndex>)> = None;
     for shard_range in shard_ranges {
         let (range, indexes) =
-            range_and_shards.get_or_insert_with(|| (shard_range.blocks.clone(), Vec::new()));
-        *range = union(range, &shard_range.blocks);
+            range_and_shards.get_or_insert_with(|| (shard_range.block_range.clone(), Vec::new()));
+        *range = union(range, &shard_range.block_range);
         indexes.push(shard_range.index);
     }
     range_and_shards
@@ -145,28 +145,29 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.min(b.start)..a.end.max(b.end)
 }
 
-/// Plans the next fetches. If no needed shard is lost, fetches only the needed blocks. Otherwise
-/// fetches the lost range from ten shards, reusing shards that are needed anyway.
+/// Plans the next fetches. If all needed shards are available, fetches only the needed blocks.
+/// Otherwise fetches the range to reconstruct from ten shards, preferring shards that are needed
+/// anyway.
 pub(super) fn plan_fetches(
     shard_ranges: &[ShardRange],
     shards: &[ShardState; TOTAL_SHARDS],
 ) -> FetchPlan {
     let missing_ranges = || {
-        shard_ranges
-            .iter()
-            .filter(|shard_range| !shards[shard_range.index.get()].has_blocks(&shard_range.blocks))
+        shard_ranges.iter().filter(|shard_range| {
+            !shards[shard_range.index.get()].has_blocks(&shard_range.block_range)
+        })
     };
     let should_request = |shard_range: &&ShardRange| {
         !shards[shard_range.index.get()].is_lost()
-            && !shards[shard_range.index.get()].is_in_flight(&shard_range.blocks)
+            && !shards[shard_range.index.get()].is_in_flight(&shard_range.block_range)
     };
-    let Some((range, lost_shards)) = covering_range(
+    let Some((rebuild_range, unavailable_shards)) = covering_range(
         missing_ranges().filter(|shard_range| shards[shard_range.index.get()].is_lost()),
     ) else {
         return FetchPlan::Fetch(
             missing_ranges()
                 .filter(should_request)
-                .map(|shard_range| (shard_range.index, shard_range.blocks.clone()))
+                .map(|shard_range| (shard_range.index, shard_range.block_range.clone()))
                 .collect(),
         );
     };
@@ -180,25 +181,25 @@ pub(super) fn plan_fetches(
     let other_shards = ShardIndex::all().filter(|index| missing_range_of(*index).is_none());
     for index in needed_shards.chain(other_shards) {
         let shard = &shards[index.get()];
-        if shard.has_blocks(&range) {
+        if shard.has_blocks(&rebuild_range) {
             source_count += 1;
             continue;
         }
         if shard.is_lost() {
             continue;
         }
-        let is_in_flight = shard.is_in_flight(&range);
+        let is_in_flight = shard.is_in_flight(&rebuild_range);
         match missing_range_of(index) {
             _ if is_in_flight => source_count += 1,
             Some(shard_range) if source_count < DATA_SHARDS => {
-                fetches.push((index, union(&shard_range.blocks, &range)));
+                fetches.push((index, union(&shard_range.block_range, &rebuild_range)));
                 source_count += 1;
             }
             Some(shard_range) if should_request(&shard_range) => {
-                fetches.push((index, shard_range.blocks.clone()));
+                fetches.push((index, shard_range.block_range.clone()));
             }
             None if source_count < DATA_SHARDS => {
-                fetches.push((index, range.clone()));
+                fetches.push((index, rebuild_range.clone()));
                 source_count += 1;
             }
             _ => {}
@@ -207,26 +208,26 @@ pub(super) fn plan_fetches(
     if source_count >= DATA_SHARDS {
         return FetchPlan::Fetch(fetches);
     }
-    // There are too few sources without the late shards, so request all late shards and wait for
-    // them.
+    // Fewer than ten shards are usable without the late ones, so request the late shards too and
+    // wait for them.
     for index in ShardIndex::all() {
         let shard = &shards[index.get()];
-        if shard.is_failed || !shard.is_late || shard.has_blocks(&range) {
+        if shard.is_failed || !shard.is_late || shard.has_blocks(&rebuild_range) {
             continue;
         }
         source_count += 1;
-        if !shard.is_in_flight(&range) {
+        if !shard.is_in_flight(&rebuild_range) {
             let fetch_range = missing_range_of(index).map_or_else(
-                || range.clone(),
-                |shard_range| union(&shard_range.blocks, &range),
+                || rebuild_range.clone(),
+                |shard_range| union(&shard_range.block_range, &rebuild_range),
             );
             fetches.push((index, fetch_range));
         }
     }
-    let may_arrive = lost_shards
+    let needed_shards_may_arrive = unavailable_shards
         .iter()
         .all(|index| !shards[index.get()].is_failed);
-    if source_count >= DATA_SHARDS || may_arrive {
+    if source_count >= DATA_SHARDS || needed_shards_may_arrive {
         FetchPlan::Fetch(fetches)
     } else {
         FetchPlan::Impossible
@@ -308,7 +309,7 @@ mod tests {
         assert!(
             shard_ranges
                 .iter()
-                .all(|need| need.blocks == (0..shard_bytes)),
+                .all(|need| need.block_range == (0..shard_bytes)),
             "{shard_ranges:?}"
         );
     }
@@ -407,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn unequal_ranges_are_fetched_once_despite_a_loss() {
+    fn partial_read_with_lost_shard_fetches_each_shard_at_most_once() {
         // The end of shard 2, all of shard 3 and the start of shard 4.
         let shard_ranges =
             ranges_of_full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
@@ -429,8 +430,8 @@ mod tests {
     /// Generates the shard ranges of an arbitrary read of a stripe.
     fn any_shard_ranges() -> impl Strategy<Value = Vec<ShardRange>> {
         let data_bytes = prop_oneof![1..100_000_usize, 1..=STRIPE_DATA_BYTES_MAX];
-        (data_bytes, any::<[prop::sample::Index; 2]>()).prop_map(|(data_bytes, ends)| {
-            let [a, b] = ends.map(|end| end.index(data_bytes + 1));
+        (data_bytes, any::<[prop::sample::Index; 2]>()).prop_map(|(data_bytes, bounds)| {
+            let [a, b] = bounds.map(|end| end.index(data_bytes + 1));
             needed_ranges(StripeGeometry::new(data_bytes).unwrap(), a.min(b)..a.max(b))
         })
     }

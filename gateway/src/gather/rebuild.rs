@@ -1,10 +1,10 @@
 //! Reconstructs missing shards from ten others.
 //!
-//! The result can be wrong even though all ten inputs match their digests: parity that was already
-//! corrupt when stored has a matching digest, and a codec may be faulty. Fully reconstructed shards
-//! are therefore checked against their own digests, and on a mismatch a different set of ten is
-//! used. A partially reconstructed shard cannot be checked against a digest, so it is only as
-//! reliable as the inputs and the codec.
+//! The result can be wrong even though all ten inputs match their digests. Parity that was already
+//! corrupt when stored still matches its digest, and a codec may be faulty. A fully reconstructed
+//! shard is therefore checked against its own digest. On a mismatch, the shard is reconstructed
+//! again from a different set of ten shards. A partially reconstructed shard cannot be checked
+//! against a digest, so it is only as reliable as the inputs and the codec.
 
 use super::{Gather, GatherError, plan};
 use bytes::Bytes;
@@ -42,13 +42,13 @@ impl Gather {
             return Ok(Some(missing_shards.into_iter().map(zeros).collect()));
         }
         let mut input_shards: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-        for chunk in self
+        for blocks in self
             .fetched_blocks
             .iter()
-            .filter(|chunk| plan::covers(&chunk.range, &range))
+            .filter(|blocks| plan::covers(&blocks.range, &range))
         {
-            let range_in_chunk = range.start - chunk.range.start..range.end - chunk.range.start;
-            input_shards[chunk.index.get()] = chunk.bytes.get(range_in_chunk);
+            let range_in_blocks = range.start - blocks.range.start..range.end - blocks.range.start;
+            input_shards[blocks.index.get()] = blocks.bytes.get(range_in_blocks);
         }
         let mut buffers: Vec<(usize, Vec<u8>)> = missing_shards
             .iter()
@@ -92,34 +92,35 @@ impl Gather {
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
-    /// Excludes the next parity shard that was used for reconstruction, so that another is fetched
-    /// instead. If too few shards remain, readmits the previously excluded shards, since the newly
-    /// excluded one may be the corrupt one.
+    /// After a failed reconstruction, excludes the next of the parity shards that it used, so that
+    /// another shard is fetched instead. If fewer than ten shards would remain, the previously
+    /// excluded shards are allowed again, since the newly excluded shard may be the only corrupt
+    /// one.
     fn exclude_next_parity(
         &mut self,
         range: &Range<usize>,
         mismatched_index: ShardIndex,
     ) -> Result<(), GatherError> {
-        let last_excluded = self.excluded_parity.last().copied();
+        let last_excluded = self.excluded_parity_shards.last().copied();
         let mut parity_shards = ShardIndex::all()
             .skip(DATA_SHARDS)
             .filter(|index| Some(*index) > last_excluded);
         let suspect_shard = parity_shards.find(|index| self.shards[index.get()].has_blocks(range));
-        let stripe = self.row.id;
+        let stripe_id = self.row.id;
         tracing::error!(
-            %stripe,
+            stripe = %stripe_id,
             index = %mismatched_index,
             suspect = ?suspect_shard,
             "reconstructed shard does not match its digest; retrying with other shards"
         );
         let suspect_shard = suspect_shard.ok_or_else(|| self.unavailable_error())?;
         self.fetched_blocks
-            .retain(|chunk| chunk.index != suspect_shard);
+            .retain(|blocks| blocks.index != suspect_shard);
         self.shards[suspect_shard.get()].clear_blocks();
-        self.excluded_parity.push(suspect_shard);
+        self.excluded_parity_shards.push(suspect_shard);
         self.refresh_holders();
         if self.shards.iter().filter(|shard| !shard.is_failed).count() < DATA_SHARDS {
-            self.excluded_parity = vec![suspect_shard];
+            self.excluded_parity_shards = vec![suspect_shard];
             self.refresh_holders();
         }
         Ok(())

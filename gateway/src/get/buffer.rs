@@ -67,7 +67,7 @@ pub(super) struct ReadStep {
     pub(super) plaintext_bytes: usize,
     /// The range of stored bytes within the stripe.
     pub(super) stored_range: Range<usize>,
-    /// The covering packages, if the object is encrypted.
+    /// If the object is encrypted, the packages (separately encrypted chunks) that cover the range.
     pub(super) packages: Option<PackageRange>,
 }
 

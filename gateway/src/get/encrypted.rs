@@ -1,5 +1,5 @@
-//! Decrypts gathered data as the client consumes it, a few packages (separately authenticated
-//! chunks) at a time, into per-client buffers.
+//! Decrypts gathered data into per-client buffers, a few packages at a time as the client consumes
+//! the plaintext. A package is a separately encrypted and authenticated chunk.
 //!
 //! Invariant: only bytes from successfully authenticated packages are returned.
 
@@ -7,7 +7,7 @@ use crate::memory::buffer_pool::BufferPool;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
-use tenfour_encryption::extent::{Opener, PackageRange};
+use tenfour_encryption::extent::{ExtentDecryptor, PackageRange};
 use tenfour_encryption::{
     DataKey, DecryptError, PACKAGE_BYTES, PACKAGE_PLAINTEXT_BYTES, covering_packages,
 };
@@ -51,7 +51,7 @@ pub(super) struct EncryptedPackages {
     remaining_bytes: usize,
     ciphertext: VecDeque<Bytes>,
     /// Created when the first package is decrypted.
-    opener: Option<Opener>,
+    decryptor: Option<ExtentDecryptor>,
 }
 
 impl EncryptedPackages {
@@ -62,21 +62,21 @@ impl EncryptedPackages {
         ciphertext: Vec<Bytes>,
     ) -> Self {
         let PackageRange {
-            first_package: first,
-            skip_bytes: skipped,
+            first_package: first_package_number,
+            skip_bytes: initial_skip_bytes,
             ..
         } = *package_range;
         Self {
             extent,
-            next_package: first,
-            skip_bytes: skipped,
+            next_package: first_package_number,
+            skip_bytes: initial_skip_bytes,
             remaining_bytes: requested_bytes,
             ciphertext: ciphertext.into(),
-            opener: None,
+            decryptor: None,
         }
     }
 
-    /// Returns an upper bound on the shared read memory that the packages hold.
+    /// Returns an upper bound on the pool memory that the packages hold, in bytes.
     pub(super) fn buffered_bytes(&self) -> usize {
         self.ciphertext.iter().map(Bytes::len).sum()
     }
@@ -117,8 +117,10 @@ impl EncryptedPackages {
         );
         for _ in 0..package_count {
             let package = self.take_package();
-            let opener = self.opener.get_or_insert_with(|| key.opener(&self.extent));
-            let plaintext_len = opener.open(
+            let decryptor = self
+                .decryptor
+                .get_or_insert_with(|| key.extent_decryptor(&self.extent));
+            let plaintext_len = decryptor.open(
                 self.next_package,
                 &package,
                 plaintext.unfilled_space(PACKAGE_PLAINTEXT_BYTES),
@@ -133,7 +135,8 @@ impl EncryptedPackages {
         }
         self.remaining_bytes -= requested_range.len();
         self.skip_bytes = 0;
-        // Copy small results, so that a slow client does not pin whole packages.
+        // Copy a small result, so that a slow client does not keep the whole plaintext buffer
+        // allocated.
         let is_small = requested_range.len() < plaintext.len() / 2;
         Ok(if is_small {
             Bytes::copy_from_slice(plaintext.get(requested_range).unwrap_or_default())
@@ -194,11 +197,12 @@ mod tests {
         let (mut output, mut gathered_bytes) = (Vec::new(), 0);
         let buffer_pool = BufferPool::new(2 * PACKAGE_PLAINTEXT_BYTES);
         while output.len() < range.len() {
-            let rest = range.start + output.len()..range.end;
-            let (step_range, package_range) = limit_to_packages(rest.clone(), max_bytes, extent);
+            let remaining_range = range.start + output.len()..range.end;
+            let (step_range, package_range) =
+                limit_to_packages(remaining_range.clone(), max_bytes, extent);
             assert!(
-                step_range.start == rest.start
-                    && (step_range.len() >= max_bytes || step_range.end == rest.end)
+                step_range.start == remaining_range.start
+                    && (step_range.len() >= max_bytes || step_range.end == remaining_range.end)
             );
             let chunks = ciphertext[package_range.stored_range.clone()]
                 .chunks(chunk_bytes)

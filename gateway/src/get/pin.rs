@@ -1,10 +1,11 @@
 //! Pins the version being read, without blocking garbage collection of other data that is deleted
 //! during the read.
 //!
-//! A read ticket prevents the collection of all data that its metadata group has replaced or
-//! deleted since the ticket was taken, and a client may read for hours. While the version is still
-//! current, a new ticket protects it just as well, so the ticket is renewed periodically. Once the
-//! version is replaced, the last ticket is kept for a bounded time.
+//! A read ticket prevents the garbage collection of all data that the ticket's metadata group has
+//! replaced or deleted since the ticket was taken. A client may read for hours, so one ticket could
+//! keep a lot of garbage from being collected. The ticket is therefore periodically exchanged for a
+//! new one, which is safe as long as the version is still current. Once the version is replaced,
+//! the last ticket is kept for a limited time.
 
 use super::ObjectVersion;
 use crate::gateway::Gateway;
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 
 /// Keeps a version readable until dropped.
 pub(super) struct VersionPin {
-    /// Held here until the first bytes are delivered.
+    /// The initial ticket, held here until the first bytes are delivered.
     ticket: Option<ReadTicket>,
     renewal: Option<Renewal>,
 }
@@ -36,16 +37,17 @@ impl VersionPin {
         }
     }
 
-    /// Called when data is delivered, since the client may be slow from then on. Starts renewing
-    /// the ticket if more data remains to be read, and otherwise releases it.
+    /// Starts renewing the ticket if more data remains to be read, and otherwise releases the
+    /// ticket. Called when data is delivered, because from that point a slow client can prolong the
+    /// read.
     pub(super) fn start_renewal(
         &mut self,
         gateway: &Gateway,
         object: &ObjectVersion,
-        has_more: bool,
+        has_more_data: bool,
     ) {
         if let Some(ticket) = self.ticket.take()
-            && has_more
+            && has_more_data
         {
             let is_renewed = Arc::<AtomicBool>::default();
             let task = tokio::spawn(renew_while_current(
@@ -83,7 +85,7 @@ async fn renew_while_current(
 ) {
     loop {
         sleep(gateway.shared.read_renewal_interval).await;
-        match renew(&gateway, &object).await {
+        match renew_ticket(&gateway, &object).await {
             Ok(Some(new_ticket)) => {
                 is_renewed.store(true, Ordering::Release);
                 ticket = new_ticket;
@@ -94,25 +96,29 @@ async fn renew_while_current(
     }
     sleep(gateway.shared.replaced_read_timeout).await;
     tracing::info!(
-        "time limit reached for reading a replaced or deleted object; releasing its data although \
+        "time limit reached for reading a replaced or deleted object; its data may be garbage collected although \
          the read continues"
     );
     drop(ticket);
 }
 
-/// Returns a new ticket, if the version is still current as of that ticket.
-async fn renew(
+/// Takes a new ticket. Returns `None` if the version has already been replaced or deleted.
+async fn renew_ticket(
     gateway: &Gateway,
-    object: &ObjectVersion,
+    object_version: &ObjectVersion,
 ) -> Result<Option<ReadTicket>, MetadataError> {
     let lease = gateway.lease();
     let (response, ticket) = gateway
         .single_flight
-        .query(&lease, object.group, object.head_query())
+        .query(
+            &lease,
+            object_version.group,
+            object_version.manifest_query(),
+        )
         .await?;
     let is_current = matches!(
         response.response,
-        IndexResponse::Object(Some(view)) if view.manifest.version == object.version_command
+        IndexResponse::Object(Some(view)) if view.manifest.version == object_version.version_command_id
     );
     Ok(is_current.then_some(ticket))
 }

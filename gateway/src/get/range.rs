@@ -4,9 +4,9 @@ use tenfour_metadata_client::api::ObjectView;
 use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_types::Body;
 
-/// Returns the range to look up before the object's size is known. It always covers the requested
-/// bytes.
-pub(super) fn initial_range(requested_range: ReadRange) -> Option<(u64, u64)> {
+/// Returns the range to look up in the metadata before the object's size is known. The result
+/// always covers the requested bytes.
+pub(super) fn lookup_range(requested_range: ReadRange) -> Option<(u64, u64)> {
     match requested_range {
         ReadRange::Head => None,
         ReadRange::All | ReadRange::Suffix(_) | ReadRange::Part(_) => Some((0, u64::MAX)),
@@ -29,12 +29,11 @@ pub(super) fn resolve_range(
     }
 }
 
-/// Returns the byte range of the `number`-th part. An object that was not uploaded in parts has
-/// exactly one part.
-fn part_range(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
+/// Returns the byte range of a part. An object that was not uploaded in parts has exactly one part.
+fn part_range(view: &ObjectView, part_number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {
-        Body::Extents(_) => (number == 1).then_some((0, size)),
+        Body::Extents(_) => (part_number == 1).then_some((0, size)),
         Body::Parts { parts, .. } => {
             let part = parts.first()?;
             let start = view

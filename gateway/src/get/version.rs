@@ -10,7 +10,7 @@ pub(super) struct ObjectVersion {
     pub(super) group: MetaGroupId,
     bucket: BucketId,
     pub(super) key: ObjectKey,
-    pub(super) version_command: CommandId,
+    pub(super) version_command_id: CommandId,
     /// Set only in versioned buckets.
     version_id: Option<VersionId>,
 }
@@ -28,13 +28,13 @@ impl ObjectVersion {
             group: gateway.metadata().group_of(bucket, key),
             bucket,
             key: key.clone(),
-            version_command,
+            version_command_id: version_command,
             version_id,
         }
     }
 
     /// Builds a query for the version's manifest, to check that it still exists.
-    pub(super) fn head_query(&self) -> IndexQuery {
+    pub(super) fn manifest_query(&self) -> IndexQuery {
         let (bucket, key, range) = (self.bucket, self.key.clone(), None);
         match self.version_id {
             None => IndexQuery::Object { bucket, key, range },
@@ -50,7 +50,7 @@ impl ObjectVersion {
 
     /// Builds a query for the segments that cover `range`.
     pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
-        let (bucket, key, version) = (self.bucket, self.key.clone(), self.version_command);
+        let (bucket, key, version) = (self.bucket, self.key.clone(), self.version_command_id);
         match self.version_id {
             None => IndexQuery::Segments {
                 bucket,

@@ -20,12 +20,12 @@ impl Gateway {
         else {
             return Err(unexpected_response());
         };
-        let position = metadata
+        let group_position = metadata
             .index_groups()
             .iter()
             .position(|candidate| *candidate == group)
             .unwrap_or(0);
-        Ok(assigned_gateway(&live_gateways(&status), position) == Some(self.lease().id()))
+        Ok(assigned_gateway(&live_gateways(&status), group_position) == Some(self.lease().id()))
     }
 }
 
@@ -36,13 +36,12 @@ pub(crate) fn unexpected_response() -> MetadataError {
 /// Returns the leases of the live gateways, sorted.
 fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     let is_alive = |lease: &LeaseId| {
-        let since_last_heartbeat = status
+        let heartbeat_age = status
             .holders_silent_ms
             .get(lease)
             .copied()
             .map(Duration::from_millis);
-        since_last_heartbeat
-            .is_none_or(|since_last_heartbeat| since_last_heartbeat < LIVENESS_TIMEOUT.scaled())
+        heartbeat_age.is_none_or(|heartbeat_age| heartbeat_age < LIVENESS_TIMEOUT.scaled())
     };
     let mut live_leases: Vec<LeaseId> = status
         .gateways()
@@ -53,7 +52,8 @@ fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
     live_leases
 }
 
-/// Returns the gateway that is assigned the group at `position`.
+/// Returns the gateway that is responsible for the metadata group at `position` in the list of
+/// groups.
 fn assigned_gateway(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
     live_gateways
         .get(position.checked_rem(live_gateways.len())?)

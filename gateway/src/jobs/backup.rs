@@ -1,10 +1,11 @@
-//! Metadata backups. A consistent snapshot of all groups is read in chunks, and each chunk is
-//! stored as a regular stripe. Most backups are incremental, and hold the changes since an earlier
-//! one; `series.rs` decides when that is possible.
+//! Metadata backups. A consistent snapshot of all metadata groups is read in chunks, and each chunk
+//! is stored as a regular stripe. Most backups are incremental, and hold only the changes since an
+//! earlier backup; `series.rs` decides when that is possible.
 //!
-//! A crash at any step leaves a backup without a catalogue, which cannot be restored; its shards
-//! are removed once a later backup completes. Memory use is one chunk and one stripe, regardless of
-//! the size of the metadata. The snapshots' content is opaque to this module.
+//! A crash before the catalogue (the list of a backup's snapshots) is written leaves a backup that
+//! cannot be restored. That backup's shards are removed once a later backup completes. Memory use
+//! is one chunk and one stripe, regardless of the size of the metadata. The snapshots' content is
+//! opaque to this module.
 
 mod full;
 mod hold;
@@ -16,7 +17,7 @@ pub use scheduler::BackupScheduler;
 use crate::fanout::write_stripe_shards;
 use crate::gateway::Gateway;
 use crate::stripe::{StripeBuilder, buffer_sizes};
-use series::{Series, lost_disks_of_cluster};
+use series::{Series, load_lost_disks};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -65,15 +66,15 @@ impl BackupError {
 }
 
 impl Gateway {
-    /// Takes a metadata backup now. On success it is restorable, and contains everything that was
-    /// acknowledged before the call.
+    /// Takes a metadata backup now. On success, the backup is restorable and contains everything
+    /// that was acknowledged before the call.
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
         // Unlimited retention: expiring old backups is left to the schedulers.
         let series = Series::read(self, Duration::MAX).await?;
         if let Some(backup) = self.back_up_incremental(&series).await? {
             return Ok(backup);
         }
-        // Reread, because the incremental attempt may have consumed a backup number.
+        // Read the state again, because the incremental attempt may have used up a backup number.
         let series = Series::read(self, Duration::MAX).await?;
         self.back_up_full(&series, None, &AtomicU64::default())
             .await
@@ -89,8 +90,8 @@ impl Gateway {
         }
     }
 
-    /// Allocates a unique backup number; rejected if another backup has been started in the
-    /// meantime. A crash leaves the number unused.
+    /// Allocates a unique backup number. Fails if another backup has been started since the
+    /// `last_known_number` in `command`. A crash leaves the allocated number unused.
     async fn start_backup(&self, command: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster_command(command).await?? {
             ClusterSuccess::Backup(number) => Ok(number),
@@ -111,7 +112,7 @@ impl Gateway {
         let Some((newest_backup, base_positions)) = series.increment_base() else {
             return Ok(None);
         };
-        let number = self
+        let backup_number = self
             .start_backup(ClusterCommand::StartBackup {
                 last_known_number: series.state.backups.last_started,
             })
@@ -121,80 +122,89 @@ impl Gateway {
             return Ok(None);
         };
         let (series_id, retention) = (series.state.full.series, series.retention);
-        let backup = PendingBackup {
-            number,
+        let pending_backup = PendingBackup {
+            number: backup_number,
             series_id,
             base_number: newest_backup.number,
             lost_disks: None,
             retention,
         };
-        let backup = self.store_backup(backup, exports, None).await?;
-        // The next increment needs only the changes from here on.
+        let backup = self.store_backup(pending_backup, exports, None).await?;
+        // The next incremental backup needs only the changes made after this one.
         self.metadata()
             .trim_change_logs(&backup_positions(&backup))
             .await;
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, limited to `rate_limit` bytes per second if given. Stores its number in
-    /// `started_number`.
+    /// Takes a full backup, limited to `rate_limit` bytes per second if given. Sets
+    /// `started_number` to the backup's number as soon as that is allocated.
     async fn back_up_full(
         &self,
         series: &Series,
         rate_limit: Option<u64>,
         started_number: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
-        let (last_started, retention) = (series.state.backups.last_started, series.retention);
+        let (last_started_number, retention) =
+            (series.state.backups.last_started, series.retention);
         if !series.supports_increments {
-            let number = self
+            let backup_number = self
                 .start_backup(ClusterCommand::StartBackup {
-                    last_known_number: last_started,
+                    last_known_number: last_started_number,
                 })
                 .await?;
-            started_number.store(number, Ordering::Relaxed);
+            started_number.store(backup_number, Ordering::Relaxed);
             hold::acquire(self).await?;
-            let backup = PendingBackup {
-                number,
+            let pending_backup = PendingBackup {
+                number: backup_number,
                 series_id: 0,
                 base_number: 0,
                 lost_disks: None,
                 retention,
             };
             return self
-                .store_backup(backup, self.metadata().export_all().await?, rate_limit)
+                .store_backup(
+                    pending_backup,
+                    self.metadata().export_all().await?,
+                    rate_limit,
+                )
                 .await;
         }
-        // Read before the snapshot, because disks that are lost later may hold chunks of this
-        // backup.
-        let lost_disks = lost_disks_of_cluster(self).await?;
-        let number = self
+        // Read the lost disks before taking the snapshot. A disk that is lost later may hold chunks
+        // of this backup, so it must count as a new loss.
+        let lost_disks = load_lost_disks(self).await?;
+        let backup_number = self
             .start_backup(ClusterCommand::StartFullBackup {
-                last_known_number: last_started,
+                last_known_number: last_started_number,
             })
             .await?;
-        started_number.store(number, Ordering::Relaxed);
+        started_number.store(backup_number, Ordering::Relaxed);
         hold::acquire(self).await?;
         let series_id = match series.state.full.series {
             0 => rand::random_range(1..=u128::MAX),
             series_id => series_id,
         };
-        let backup = PendingBackup {
-            number,
+        let pending_backup = PendingBackup {
+            number: backup_number,
             series_id,
             base_number: 0,
             lost_disks: Some(lost_disks),
             retention,
         };
-        self.store_backup(backup, self.metadata().export_all().await?, rate_limit)
-            .await
+        self.store_backup(
+            pending_backup,
+            self.metadata().export_all().await?,
+            rate_limit,
+        )
+        .await
     }
 
     /// Stores a backup whose number has just been allocated. Data that is overwritten after the
-    /// backup starts stays readable; after a crash, it stays readable until a later backup
-    /// completes.
+    /// backup starts stays readable. If this gateway crashes, that data is kept until a later
+    /// backup completes.
     async fn store_backup(
         &self,
-        backup: PendingBackup,
+        pending_backup: PendingBackup,
         exports: Vec<Export>,
         rate_limit: Option<u64>,
     ) -> Result<BackupInfo, BackupError> {
@@ -204,7 +214,7 @@ impl Gateway {
             base_number,
             lost_disks,
             retention,
-        } = backup;
+        } = pending_backup;
         let taken_ms = now_ms();
         // 1. Write the snapshots in chunks, and the catalogue last. A crash leaves chunks that no
         //    catalogue references.
@@ -214,7 +224,7 @@ impl Gateway {
             number,
             shape: self.metadata().map().shape(),
             next_chunk: 1,
-            rate_limit,
+            max_bytes_per_second: rate_limit,
         };
         let base_positions = exports
             .iter()
@@ -237,10 +247,10 @@ impl Gateway {
             applied: catalogue
                 .snapshots
                 .iter()
-                .map(|part| (part.group, part.applied))
+                .map(|snapshot| (snapshot.group, snapshot.applied))
                 .collect(),
         };
-        let (catalogue, finish_command) = if series_id == 0 {
+        let (catalogue_bytes, finish_command) = if series_id == 0 {
             (
                 catalogue.to_bytes(),
                 ClusterCommand::FinishBackup {
@@ -267,9 +277,11 @@ impl Gateway {
                 ClusterCommand::FinishSeriesBackup(finished_backup),
             )
         };
-        writer.write(chunk_stripe_id(number, 0), catalogue).await?;
-        // 2. The backup is now restorable, even before it is recorded. A crash here leaves a backup
-        //    that `status` does not show.
+        writer
+            .write(chunk_stripe_id(number, 0), catalogue_bytes)
+            .await?;
+        // 2. Record the backup in metadata group 0. The backup is already restorable, so a crash
+        //    here leaves a valid backup that `tenfour status` does not show.
         self.metadata().cluster_command(finish_command).await??;
         tracing::info!(
             number,
@@ -284,7 +296,8 @@ impl Gateway {
 /// A backup that has been started.
 struct PendingBackup {
     number: u64,
-    /// Id of the backup series; 0 below cluster feature level 3.
+    /// Id of the backup series (a chain of full and incremental backups). Always 0 below cluster
+    /// feature level 3.
     series_id: u128,
     /// For an incremental backup, the number of the backup that it builds on; otherwise 0.
     base_number: u64,
@@ -312,10 +325,8 @@ struct BackupWriter<'a> {
     number: u64,
     /// The shape of all chunks.
     shape: Shape,
-    /// Number of the next chunk.
     next_chunk: u64,
-    /// Rate limit in bytes per second.
-    rate_limit: Option<u64>,
+    max_bytes_per_second: Option<u64>,
 }
 
 impl BackupWriter<'_> {
@@ -338,13 +349,13 @@ impl BackupWriter<'_> {
             while buffer.len() >= chunk_bytes || (is_end && !buffer.is_empty()) {
                 let rest = buffer.split_off(buffer.len().min(chunk_bytes));
                 let content = std::mem::replace(&mut buffer, rest);
-                let min_write_duration = self.rate_limit.map(|rate_limit| {
+                let min_write_duration = self.max_bytes_per_second.map(|rate_limit| {
                     Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
                 });
                 let next_write_at = Instant::now() + min_write_duration.unwrap_or_default();
                 self.write(chunk_stripe_id(self.number, self.next_chunk), content)
                     .await?;
-                // Pace each chunk separately, so that delays are not made up for in a burst.
+                // Pace each chunk separately, so that a slow write is not followed by a burst.
                 sleep_until(next_write_at).await;
                 self.next_chunk += 1;
                 snapshot.chunk_count += 1;
@@ -369,8 +380,9 @@ impl BackupWriter<'_> {
             .take(&buffer_sizes(geometry))
             .await
             .map_err(|error| store_error(&error))?;
-        let mut builder = StripeBuilder::new(buffers, geometry)
-            .ok_or_else(|| BackupError::Store("no buffer is available".to_owned()))?;
+        let mut builder = StripeBuilder::new(buffers, geometry).ok_or_else(|| {
+            BackupError::Store("the memory pool did not return 14 shard buffers".to_owned())
+        })?;
         builder.append(&ciphertext);
         let encode_result = builder.encode_yielding(stripe, &*shared.codec).await;
         let encoded_stripe = encode_result.map_err(|error| store_error(&error))?;

@@ -20,7 +20,7 @@ use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use tenfour_ops::{Backend as _, OpError, reading};
-use tenfour_types::level::ENCRYPT_IN_PLACE;
+use tenfour_types::level::ENCRYPT_IN_PLACE_LEVEL;
 use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{Checksum, ObjectKey, Scaled, VersionRef};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -37,11 +37,11 @@ pub struct EncryptionScope {
     pub prefix: String,
     /// Only keys after this one.
     pub start_after: Option<String>,
-    /// Rate limit in bytes per second.
-    pub rate_limit: Option<u64>,
+    /// Rate limit. `None` or 0 means unlimited.
+    pub max_bytes_per_second: Option<u64>,
 }
 
-/// Progress of a run. Current and noncurrent versions count alike; delete markers do not count.
+/// Progress of a run. The counts include current and noncurrent versions, but not delete markers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncryptionProgress {
     /// Versions encrypted by this run.
@@ -57,30 +57,32 @@ pub struct EncryptionProgress {
 }
 
 impl Gateway {
-    /// Encrypts a bucket's plaintext versions with its default encryption, or with SSE-S3 if it has
-    /// none. `on_progress` is called after each version, with the error if that version failed.
+    /// Encrypts a bucket's plaintext versions with the bucket's default encryption, or with SSE-S3
+    /// if no default is set. `on_progress` is called after each version, with the error if that
+    /// version failed.
     pub async fn encrypt_bucket(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         scope: &EncryptionScope,
         mut on_progress: impl FnMut(&EncryptionProgress, &VersionEntry, Option<OpError>),
     ) -> Result<EncryptionProgress, OpError> {
-        let level_check = self.metadata().require_level(ENCRYPT_IN_PLACE).await;
+        let level_check = self.metadata().require_level(ENCRYPT_IN_PLACE_LEVEL).await;
         level_check.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
         let config = self.refresh_config().await?;
-        let bucket = access.resolve_bucket(self).await?;
+        let bucket = access_request.resolve_bucket(self).await?;
         let encryption_request = Rule::from_settings(&config.bucket_settings(bucket.id))
             .unwrap_or_default()
             .to_request();
-        let (started, mut progress) = (Instant::now(), EncryptionProgress::default());
-        let request = PageRequest {
+        let (started_at, mut progress) = (Instant::now(), EncryptionProgress::default());
+        let page_request = PageRequest {
             prefix: scope.prefix.clone(),
             limit: LIST_KEYS_MAX as u32,
             ..PageRequest::default()
         };
         let mut marker = scope.start_after.clone().map(|key| (key, None));
         loop {
-            let page = listing::list_versions(self, access, &request, marker.clone()).await?;
+            let page =
+                listing::list_versions(self, access_request, &page_request, marker.clone()).await?;
             let is_last_page = !page.is_truncated || page.entries.is_empty();
             for entry in page.entries {
                 let VersionListEntry::Version(entry) = entry else {
@@ -97,7 +99,7 @@ impl Gateway {
                     continue;
                 }
                 let outcome = self
-                    .encrypt_with_retries(access, &encryption_request, &entry)
+                    .encrypt_with_retries(access_request, &encryption_request, &entry)
                     .await;
                 match outcome {
                     Ok(true) => {
@@ -108,11 +110,13 @@ impl Gateway {
                     Err(_) => progress.failed_versions += 1,
                 }
                 on_progress(&progress, &entry, outcome.err());
-                if let Some(bandwidth) = scope.rate_limit.filter(|bandwidth| *bandwidth > 0) {
+                if let Some(bytes_per_second) =
+                    scope.max_bytes_per_second.filter(|limit| *limit > 0)
+                {
                     sleep_until(
-                        started
+                        started_at
                             + Duration::from_secs_f64(
-                                progress.encrypted_bytes as f64 / bandwidth as f64,
+                                progress.encrypted_bytes as f64 / bytes_per_second as f64,
                             ),
                     )
                     .await;
@@ -127,7 +131,7 @@ impl Gateway {
     /// Returns false if the version was skipped.
     async fn encrypt_with_retries(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
@@ -137,7 +141,7 @@ impl Gateway {
         let (mut attempt, mut backoff) = (1, FIRST_BACKOFF.scaled());
         loop {
             match self
-                .encrypt_version(access, encryption_request, entry)
+                .encrypt_version(access_request, encryption_request, entry)
                 .await
             {
                 Err(error) if is_replaced_or_deleted(&error) => return Ok(false),
@@ -152,7 +156,7 @@ impl Gateway {
 
     async fn encrypt_version(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         encryption_request: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
@@ -164,17 +168,17 @@ impl Gateway {
         } else {
             VersionRef::Id(version_id)
         };
-        // The null version may have been overwritten since it was listed, possibly with plaintext
-        // again.
-        let head = self
-            .get_version(access, &key, Some(version), ReadRange::Head)
+        // Look the version up again: the null version may have been overwritten since it was
+        // listed, with either encrypted or plaintext data.
+        let object_metadata = self
+            .get_version(access_request, &key, Some(version), ReadRange::Head)
             .await?;
-        let source_id = head.manifest.version;
-        if head.attributes.encryption.is_some() {
+        let source_command_id = object_metadata.manifest.version;
+        if object_metadata.attributes.encryption.is_some() {
             return Ok(false);
         }
         // The rows of all new stripes must fit into one Raft entry.
-        if head.manifest.size > PUT_BYTES_MAX {
+        if object_metadata.manifest.size > PUT_BYTES_MAX {
             return Err(OpError::Invalid(
                 "objects of more than 5 GiB cannot be encrypted in place".to_owned(),
             ));
@@ -183,15 +187,18 @@ impl Gateway {
         // Size and checksums of each part. Parts are written separately, since an extent cannot
         // span two parts.
         let mut parts: Vec<(u64, Vec<Checksum>)> = Vec::new();
-        let (mut part_number_marker, mut has_more) = (0, head.part_count.is_some());
+        let (mut part_number_marker, mut has_more) = (0, object_metadata.part_count.is_some());
         if !has_more {
-            parts.push((head.manifest.size, head.manifest.checksums.clone()));
+            parts.push((
+                object_metadata.manifest.size,
+                object_metadata.manifest.checksums.clone(),
+            ));
         }
         while has_more {
-            let source_version = (source_id, head.attributes.id);
+            let source_version = (source_command_id, object_metadata.attributes.id);
             let page = reading::list_parts(
                 self,
-                access,
+                access_request,
                 &key,
                 source_version,
                 part_number_marker,
@@ -210,14 +217,14 @@ impl Gateway {
                     .map(|part| (part.size, part.checksums)),
             );
         }
-        drop(head);
+        drop(object_metadata);
 
         let write_encryption =
-            WriteEncryption::new(self, access, Some(encryption_request.clone())).await?;
+            WriteEncryption::new(self, access_request, Some(encryption_request.clone())).await?;
         let encryption = write_encryption
             .encryption()
             .ok_or_else(|| OpError::unexpected("a data key request"))?;
-        let authorizer = write_encryption.guard(access);
+        let authorizer = write_encryption.guard(access_request);
         let authorization = self.authorize(&authorizer).await.map_err(ReadError::from)?;
         let bucket_id = authorization.bucket.id;
         let group = self.metadata().group_of(bucket_id, &key);
@@ -225,8 +232,10 @@ impl Gateway {
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
             let range = ReadRange::From(offset, Some(offset + size));
             offset += size;
-            let opened_object = self.get_version(access, &key, Some(version), range).await?;
-            if opened_object.manifest.version != source_id {
+            let opened_object = self
+                .get_version(access_request, &key, Some(version), range)
+                .await?;
+            if opened_object.manifest.version != source_command_id {
                 return Err(OpError::PreconditionFailed);
             }
             let mut relay = RelaySource::new(
@@ -242,8 +251,8 @@ impl Gateway {
                 )
                 .await;
             let (summary, part_data) = outcome.map_err(|error| relay.root_cause(error))?;
-            // Verify the checksums, because the plaintext is the only other copy and is about to be
-            // released.
+            // Verify the checksums now. The commit releases the plaintext, after which the
+            // encrypted data is the only copy.
             if summary.checksums != checksums {
                 return Err(OpError::ChecksumMismatch("checksum"));
             }
@@ -257,7 +266,7 @@ impl Gateway {
             ..
         } = written_data;
         let encrypted_copy = EncryptedCopy {
-            source: source_id,
+            source: source_command_id,
             encryption: encryption.clone(),
             extents,
             stripes,

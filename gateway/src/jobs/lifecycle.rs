@@ -1,10 +1,10 @@
 //! Lifecycle expiration. Each gateway scans its share of the metadata groups in the background, at
 //! a throttled rate.
 //!
-//! Each group is scanned once a day, in a round that starts at midnight, since objects expire only
-//! then. The group stores the round's progress, so another gateway can resume the round. Two
-//! gateways scanning the same group waste reads but do no harm, because each removal is conditional
-//! on the entry being unchanged.
+//! Each group is scanned once a day. The scan starts at midnight, since objects expire only at
+//! midnight. The group stores the scan's progress, so another gateway can resume the scan. If two
+//! gateways scan the same group, they waste reads but do no harm, because each removal is
+//! conditional on the entry being unchanged.
 //!
 //! Expiry uses cluster time and never a gateway's clock. While cluster time is unknown, nothing
 //! expires.
@@ -20,7 +20,7 @@ use removal::BucketWithRules;
 use round::Round;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::index::LifecycleScanProgress;
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_ops::lifecycle::{RulesCache, midnight_before};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
@@ -33,14 +33,14 @@ use tokio::time::{Instant, sleep};
 const POLLS_PER_DAY: u32 = 50;
 const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(100), Duration::from_secs(60));
-/// Any gateway may take over a round that has made no progress for a day divided by this, clamped
-/// to `TAKEOVER_TIMEOUT_RANGE`. This is needed because the assigned gateway may not run lifecycle
-/// scans at all.
+/// Any gateway may take over a scan that has made no progress for this fraction (1/N) of a day,
+/// clamped to `TAKEOVER_TIMEOUT_RANGE`. Takeover is needed because the assigned gateway may not run
+/// lifecycle scans at all.
 const TAKEOVER_DAY_DIVISOR: u32 = 24;
 const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) =
     (Duration::from_secs(2), Duration::from_secs(900));
 /// Maximum number of groups that one gateway scans at once.
-const CONCURRENT_ROUNDS_MAX: usize = 4;
+const CONCURRENT_SCANS_MAX: usize = 4;
 
 /// Handle to the background lifecycle task, which stops when this is dropped.
 pub struct LifecycleTask(JoinHandle<()>);
@@ -58,22 +58,22 @@ impl Gateway {
             gateway: self.clone(),
             day_length: self.shared.lifecycle_day,
             rules_cache: RulesCache::default(),
-            permits: Semaphore::new(CONCURRENT_ROUNDS_MAX),
+            permits: Semaphore::new(CONCURRENT_SCANS_MAX),
         };
         LifecycleTask(tokio::spawn(async move { scanner.run().await }))
     }
 }
 
-/// Why a round stopped early. The remaining rows are scanned later.
+/// Why a scan stopped early. The remaining rows are scanned later.
 #[derive(Debug, Error)]
-enum RoundError {
+enum ScanError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error("metadata commit failed: {0}")]
     Commit(String),
     #[error("the bucket's lifecycle rules have changed")]
     RulesChanged,
-    #[error("another gateway has taken over the scan")]
+    #[error("another gateway has taken over the lifecycle scan")]
     TakenOver,
 }
 
@@ -94,7 +94,7 @@ impl LifecycleScanner {
                     group_tasks.push(self.run_group(group));
                 }
             }
-            // Check periodically for new groups, which splits create.
+            // Check periodically for new metadata groups, which are created when a group is split.
             tokio::select! {
                 Some(()) = group_tasks.next() => {}
                 () = sleep(POLL_INTERVAL_RANGE.1.scaled()) => {}
@@ -115,7 +115,7 @@ impl LifecycleScanner {
             }
             match self.scan_if_due(group, &mut stall_detector).await {
                 Ok(()) => {}
-                Err(RoundError::TakenOver) => {
+                Err(ScanError::TakenOver) => {
                     tracing::debug!(%group, "another gateway has taken over the lifecycle scan");
                 }
                 Err(error) => {
@@ -129,20 +129,20 @@ impl LifecycleScanner {
         }
     }
 
-    /// Runs or resumes the group's round if it is due, and is assigned to this gateway or has
-    /// stalled.
+    /// Runs or resumes the group's daily scan if the scan is due. The group must be assigned to
+    /// this gateway, unless the assigned gateway's scan has stalled.
     async fn scan_if_due(
         &self,
         group: MetaGroupId,
         stall_detector: &mut StallDetector,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ScanError> {
         // The semaphore is closed only at shutdown.
         let Ok(_permit) = self.permits.acquire().await else {
             return Ok(());
         };
         let now_ms = self.cluster_time(group).await?;
-        // The local clock only triggers a refresh of cluster time, which takes effect at the next
-        // poll.
+        // If the local clock has passed midnight but cluster time has not, refresh cluster time.
+        // The new value is used at the next poll; the local clock itself never expires anything.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day_length) {
             self.gateway.metadata().refresh_time().await;
         }
@@ -162,9 +162,9 @@ impl LifecycleScanner {
         {
             return Ok(());
         }
-        let is_new_round = saved_progress.is_done || saved_progress.midnight_ms == 0;
-        let progress = if is_new_round {
-            LifecycleRound {
+        let is_new_scan = saved_progress.is_done || saved_progress.midnight_ms == 0;
+        let progress = if is_new_scan {
+            LifecycleScanProgress {
                 midnight_ms,
                 ..Default::default()
             }
@@ -186,11 +186,11 @@ impl LifecycleScanner {
     fn next_bucket_with_rules(&self, min_id: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with_document(tenfour_ops::lifecycle::DOCUMENT_NAME);
-        buckets.range(min_id..).find_map(|(bucket, ())| {
-            let settings = config.settings.get(bucket)?;
-            let rules = self.rules_cache.get(*bucket, settings)?;
+        buckets.range(min_id..).find_map(|(bucket_id, ())| {
+            let settings = config.settings.get(bucket_id)?;
+            let rules = self.rules_cache.get(*bucket_id, settings)?;
             let has_enabled_rule = rules.rules.iter().any(|rule| rule.is_enabled);
-            let bucket = has_enabled_rule.then(|| config.bucket_by_id(*bucket))??;
+            let bucket = has_enabled_rule.then(|| config.bucket_by_id(*bucket_id))??;
             Some(BucketWithRules {
                 bucket: bucket.clone(),
                 settings: settings.clone(),
@@ -212,7 +212,10 @@ impl LifecycleScanner {
         }
     }
 
-    async fn read_progress(&self, group: MetaGroupId) -> Result<LifecycleRound, MetadataError> {
+    async fn read_progress(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<LifecycleScanProgress, MetadataError> {
         match self
             .gateway
             .metadata()
@@ -220,21 +223,26 @@ impl LifecycleScanner {
             .await?
             .response
         {
-            IndexResponse::Lifecycle(round) => Ok(round),
+            IndexResponse::Lifecycle(progress) => Ok(progress),
             _ => Err(unexpected_response()),
         }
     }
 }
 
-/// Detects a lack of progress in a round that is assigned to another gateway.
+/// Detects that a scan assigned to another gateway is making no progress.
 #[derive(Default)]
-struct StallDetector(Option<(LifecycleRound, Instant)>);
+struct StallDetector(Option<(LifecycleScanProgress, Instant)>);
 
 impl StallDetector {
-    /// Returns whether the round's progress has been unchanged for `timeout`.
-    fn is_stalled(&mut self, progress: &LifecycleRound, now: Instant, timeout: Duration) -> bool {
+    /// Returns whether the scan's progress has been unchanged for `timeout`.
+    fn is_stalled(
+        &mut self,
+        progress: &LifecycleScanProgress,
+        now: Instant,
+        timeout: Duration,
+    ) -> bool {
         match &self.0 {
-            Some((previous, unchanged_since)) if previous == progress => {
+            Some((previous_progress, unchanged_since)) if previous_progress == progress => {
                 now - *unchanged_since >= timeout
             }
             _ => {
@@ -250,31 +258,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_round_can_be_taken_over() {
-        let (mut stall_detector, timeout, started) = (
+    fn scan_without_progress_is_detected_as_stalled() {
+        let (mut stall_detector, timeout, start_time) = (
             StallDetector::default(),
             Duration::from_secs(900),
             Instant::now(),
         );
-        let round = LifecycleRound {
+        let initial_progress = LifecycleScanProgress {
             midnight_ms: 1,
-            ..LifecycleRound::default()
+            ..LifecycleScanProgress::default()
         };
-        let advanced_round = LifecycleRound {
+        let advanced_progress = LifecycleScanProgress {
             rows: 7,
-            ..round.clone()
+            ..initial_progress.clone()
         };
         for (progress, seconds, is_stalled) in [
-            (&round, 0, false),
-            (&round, 899, false),
-            (&advanced_round, 900, false),
-            (&advanced_round, 1799, false),
-            (&advanced_round, 1800, true),
+            (&initial_progress, 0, false),
+            (&initial_progress, 899, false),
+            (&advanced_progress, 900, false),
+            (&advanced_progress, 1799, false),
+            (&advanced_progress, 1800, true),
         ] {
             assert_eq!(
                 stall_detector.is_stalled(
                     progress,
-                    started + Duration::from_secs(seconds),
+                    start_time + Duration::from_secs(seconds),
                     timeout
                 ),
                 is_stalled,

@@ -1,12 +1,15 @@
-//! Repacks small objects into full stripes. Candidates are objects that were written alone and are
-//! spread over many nodes, and objects that pin the space of a mostly deleted stripe.
+//! Repacks small objects into full stripes. There are two kinds of candidates. The first are
+//! objects that were written in a stripe of their own, and are therefore spread over many nodes.
+//! The second are objects that keep a mostly deleted stripe from being freed.
 //!
-//! Once a day, the gateway assigned to a metadata group scans it slowly for candidates. Candidates
-//! are batched by size until a batch fills a stripe; leftovers wait for the next round. Clients are
-//! unaffected: an object is pointed at its new location only if it has not moved since it was read,
-//! and the old location stays readable for reads in progress. It is safe for two gateways to repack
-//! the same group. Repacking is skipped while the disks are nearly full, because new space is used
-//! before the old is freed.
+//! Once a day, the gateway assigned to a metadata group slowly scans the group for candidates.
+//! Candidates of similar size are batched until a batch fills a stripe; leftover candidates wait
+//! for the next day's scan. Repacking is skipped while the disks are nearly full, because it uses
+//! new space before it frees the old.
+//!
+//! Clients are unaffected: an object's metadata is switched to the new location only if the object
+//! has not moved since it was read, and the old location stays readable for reads in progress. It
+//! is safe for two gateways to repack the same group.
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
@@ -34,7 +37,7 @@ use thiserror::Error;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// The delay from the gateway's start to the first round is a day divided by this.
+/// The first scan starts this fraction (1/N) of a day after the gateway has started.
 const START_DELAY_DAY_DIVISOR: u32 = 24;
 /// Rows scanned per query.
 const ROWS_PER_PAGE: u32 = 1000;
@@ -44,9 +47,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of concurrent object reads.
 const CONCURRENT_READS_MAX: usize = 16;
 
-/// Repacking requires more than the total capacity divided by this to be free. A disk with less
-/// than that share free accepts no shards that could be placed elsewhere
-/// (`node/src/repair/spread.rs`).
+/// Repacking requires more than this fraction (1/N) of the total capacity to be free. A disk with
+/// less free space than that accepts no shards that could be placed elsewhere (see
+/// `node/src/repair/spread.rs`).
 const MIN_FREE_DIVISOR: u64 = 16;
 
 /// Repacks small objects until dropped.
@@ -91,12 +94,12 @@ impl Gateway {
     /// Starts daily repacking of the groups assigned to this gateway. `backup_interval` is the
     /// interval of automatic metadata backups, or zero if they are disabled.
     pub fn start_repacking(&self, backup_interval: Duration) -> Repacker {
-        let (gateway, day) = (self.clone(), self.shared.lifecycle_day);
+        let (gateway, day_length) = (self.clone(), self.shared.lifecycle_day);
         Repacker(tokio::spawn(async move {
-            let mut pause = day / START_DELAY_DAY_DIVISOR;
+            let mut pause = day_length / START_DELAY_DAY_DIVISOR;
             loop {
                 sleep(pause).await;
-                pause = day;
+                pause = day_length;
                 for group in gateway.metadata().index_groups() {
                     if let Err(error) = gateway
                         .repack_if_assigned(group, !backup_interval.is_zero())
@@ -139,13 +142,13 @@ impl Gateway {
         Ok(())
     }
 
-    /// Repacks a metadata group's eligible small objects, as far as they fill stripes. Returns the
-    /// number moved.
+    /// Repacks a metadata group's eligible small objects, except those that are too few to fill a
+    /// stripe. Returns the number of objects moved.
     pub async fn repack(&self, group: MetaGroupId) -> Result<usize, MetadataError> {
         let mut batches: BTreeMap<u32, Vec<Repackable>> = BTreeMap::new();
         let (mut marker, mut moved_count) = (None, 0);
         loop {
-            let started = Instant::now();
+            let started_at = Instant::now();
             if self.is_nearly_full(MIN_FREE_DIVISOR).await? {
                 tracing::warn!(
                     %group,
@@ -182,7 +185,7 @@ impl Gateway {
                 return Ok(moved_count);
             }
             marker = next_marker;
-            sleep((started.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+            sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
         }
     }
 
@@ -218,16 +221,16 @@ impl Gateway {
             return 0;
         }
         let handles = self.packer.write_together(group, small_objects);
-        let rebinds = objects
+        let commits = objects
             .into_iter()
             .zip(handles)
             .map(|(object, handle)| async move {
-                let rebind_result = self.rebind(&object, handle).await;
-                rebind_result
+                let commit_result = self.commit_new_location(&object, handle).await;
+                commit_result
                     .inspect_err(|error| log_skipped(&object, error))
                     .is_ok()
             });
-        join_all(rebinds)
+        join_all(commits)
             .await
             .into_iter()
             .filter(|was_moved| *was_moved)
@@ -240,7 +243,7 @@ impl Gateway {
             .get_version(
                 &authorizer,
                 &object.key,
-                Some(version_of(object)),
+                Some(version_ref(object)),
                 ReadRange::All,
             )
             .await?;
@@ -262,15 +265,15 @@ impl Gateway {
             .reserve(size, data_key.as_ref())
             .await?
             .ok_or(WriteError::Overloaded)?;
-        let mut rest = small_object.bytes.as_mut_slice();
+        let mut unfilled_bytes = small_object.bytes.as_mut_slice();
         while let Some(bytes) = opened_object.body.next().await.transpose()? {
-            let (destination, remainder) = std::mem::take(&mut rest)
+            let (destination, remainder) = std::mem::take(&mut unfilled_bytes)
                 .split_at_mut_checked(bytes.len())
                 .ok_or(RepackError::Changed)?;
             destination.copy_from_slice(&bytes);
-            rest = remainder;
+            unfilled_bytes = remainder;
         }
-        if !rest.is_empty() {
+        if !unfilled_bytes.is_empty() {
             return Err(RepackError::Changed);
         }
         // Do not persist data that was corrupted in memory after it was verified.
@@ -288,8 +291,12 @@ impl Gateway {
         }
     }
 
-    /// Rebinds an object to its new extent.
-    async fn rebind(&self, object: &Repackable, handle: PackHandle) -> Result<(), RepackError> {
+    /// Waits until the object's new stripe is durable, and then points the object's metadata at it.
+    async fn commit_new_location(
+        &self,
+        object: &Repackable,
+        handle: PackHandle,
+    ) -> Result<(), RepackError> {
         let PackedObject {
             ticket,
             row,
@@ -302,17 +309,17 @@ impl Gateway {
         let make_command = |bucket: &AuthorizedBucket, _| IndexCommand::Repack {
             bucket: bucket.id,
             key: object.key.clone(),
-            version: version_of(object),
+            version: version_ref(object),
             from: vec![object.extent],
             to: vec![extent],
             stripes: vec![row.clone()],
         };
-        let bucket = Some(object.bucket);
+        let expected_bucket_id = Some(object.bucket);
         self.commit_stripes(
             &authorizer,
             authorization,
             &object.key,
-            bucket,
+            expected_bucket_id,
             vec![ticket],
             make_command,
         )
@@ -344,7 +351,7 @@ fn log_skipped(object: &Repackable, error: &RepackError) {
     );
 }
 
-fn version_of(object: &Repackable) -> VersionRef {
+fn version_ref(object: &Repackable) -> VersionRef {
     if object.id.is_null() {
         VersionRef::Null
     } else {
@@ -362,7 +369,7 @@ mod tests {
 
     #[test]
     fn repacking_stops_when_at_most_a_sixteenth_is_free() {
-        let (node, id) = (NodeId(1), DiskId(1));
+        let (node, disk_id) = (NodeId(1), DiskId(1));
         let is_nearly_full_at = |used_bytes, healthy| {
             let mut map = ClusterMap::default();
             let state = NodeState::Up;
@@ -375,14 +382,14 @@ mod tests {
                 },
             );
             map.disks.insert(
-                id,
+                disk_id,
                 Disk {
                     node,
                     weight: 1,
                     state: DiskState::Up,
                 },
             );
-            let (disk, capacity_bytes) = (id, 1600);
+            let (disk, capacity_bytes) = (disk_id, 1600);
             let status = DiskStatus {
                 disk,
                 healthy,
@@ -404,7 +411,7 @@ mod tests {
         assert!(is_nearly_full_at(1500, true) && !is_nearly_full_at(1499, true));
         assert!(
             !is_nearly_full_at(1600, false),
-            "the usage of an unhealthy disk is unknown"
+            "an unhealthy disk must be ignored, since its usage is unknown"
         );
         assert!(!is_nearly_full(&ClusterStatus::default(), MIN_FREE_DIVISOR));
     }

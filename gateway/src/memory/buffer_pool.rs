@@ -1,5 +1,6 @@
 //! A pool of ordinary (unregistered) buffers for plaintext before encryption or after decryption.
-//! Fresh memory must be faulted in and zeroed, which can cost half as much as the encryption.
+//! Buffers are reused because new memory must be faulted in and zeroed, which can cost half as much
+//! as the encryption.
 //!
 //! Invariant: a buffer may contain another request's data, so it exposes only the bytes that its
 //! current owner has marked as filled.
@@ -8,14 +9,15 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Maximum size of the idle buffers in one pool.
+/// Maximum total size of the idle buffers in one pool.
 const IDLE_BYTES_MAX: usize = 16 << 20;
 
 /// A pool of equally sized buffers. Clones share the pool.
 #[derive(Clone)]
 pub(crate) struct BufferPool {
     buffer_bytes: usize,
-    /// Used in LIFO order, since the last buffer is the most likely to be in the CPU cache.
+    /// Buffers are reused in LIFO order, since the most recently freed one is the most likely to be
+    /// in the CPU cache.
     idle_buffers: Arc<Mutex<VecDeque<Box<[u8]>>>>,
 }
 
@@ -35,8 +37,9 @@ impl BufferPool {
         }
     }
 
-    /// Returns an empty buffer for `bytes` bytes. Much smaller or larger requests get an exact,
-    /// unpooled allocation, so that a small long-lived buffer wastes no memory.
+    /// Returns an empty buffer for `bytes` bytes. A request for more than `buffer_bytes`, or for
+    /// less than three quarters of it, gets an unpooled buffer of the exact size. This keeps a
+    /// small, long-lived buffer from wasting memory.
     pub(crate) fn take(&self, bytes: usize) -> PooledBuffer {
         let is_poolable = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle_buffer = is_poolable
@@ -76,8 +79,8 @@ impl PooledBuffer {
         self.filled_bytes = self.memory.len().min(self.filled_bytes + bytes);
     }
 
-    /// Marks the buffer as read by another thread. It is then reused as late as possible, because
-    /// writing to memory in another core's cache is slow.
+    /// Marks that another thread will read the buffer. The buffer is then reused as late as
+    /// possible, because writing to memory that is in another core's cache is slow.
     pub(crate) fn mark_cross_thread(mut self) -> Self {
         self.is_cross_thread = true;
         self
@@ -116,21 +119,21 @@ mod tests {
     #[test]
     fn reused_buffer_exposes_no_old_data() {
         let pool = BufferPool::new(100);
-        let mut first = pool.take(100);
-        first.unfilled_space(60).fill(7);
-        first.advance(60);
+        let mut first_buffer = pool.take(100);
+        first_buffer.unfilled_space(60).fill(7);
+        first_buffer.advance(60);
         assert_eq!(
-            (first.unfilled_space(60).len(), first.filled()),
+            (first_buffer.unfilled_space(60).len(), first_buffer.filled()),
             (40, &[7; 60][..])
         );
-        let address = first.filled().as_ptr();
-        drop(first);
-        let mut second = pool.take(90);
-        assert!(second.filled().is_empty());
-        second.unfilled_space(2).fill(1);
-        second.advance(2);
+        let address = first_buffer.filled().as_ptr();
+        drop(first_buffer);
+        let mut second_buffer = pool.take(90);
+        assert!(second_buffer.filled().is_empty());
+        second_buffer.unfilled_space(2).fill(1);
+        second_buffer.advance(2);
         assert_eq!(
-            (second.filled(), second.filled().as_ptr()),
+            (second_buffer.filled(), second_buffer.filled().as_ptr()),
             (&[1, 1][..], address)
         );
     }

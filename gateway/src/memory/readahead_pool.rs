@@ -30,16 +30,16 @@ pub(crate) struct ReadaheadPool {
 #[derive(Default)]
 struct Entries {
     next_sequence: u64,
-    by_age: BTreeMap<EntryKey, Arc<dyn Reclaim>>,
+    entries_by_age: BTreeMap<EntryKey, Arc<dyn Evictable>>,
 }
 
 /// An entry that can be evicted.
-trait Reclaim: Send + Sync {
+trait Evictable: Send + Sync {
     /// Drops the data, and returns its size in bytes.
     fn reclaim(&self) -> usize;
 }
 
-impl<T: Readahead> Reclaim for Mutex<Option<T>> {
+impl<T: Readahead> Evictable for Mutex<Option<T>> {
     fn reclaim(&self) -> usize {
         let data = self.lock().take();
         data.map_or(0, |data| data.bytes())
@@ -50,7 +50,7 @@ impl<T: Readahead> Reclaim for Mutex<Option<T>> {
 pub(crate) struct ReadaheadHandle<T> {
     pool: Arc<ReadaheadPool>,
     key: EntryKey,
-    readahead: Arc<Mutex<Option<T>>>,
+    buffered_data: Arc<Mutex<Option<T>>>,
 }
 
 impl Default for ReadaheadPool {
@@ -63,22 +63,22 @@ impl Default for ReadaheadPool {
 }
 
 impl ReadaheadPool {
-    /// Adds an entry. A reader that puts back a remainder passes the original `gathered_at`, so
-    /// that the entry's age is not reset.
+    /// Adds an entry. A reader that puts back unsent data passes the data's original fetch time as
+    /// `gathered_at`, so that the entry's age is not reset.
     pub(crate) fn put<T: Readahead>(
         self: &Arc<Self>,
-        readahead: T,
+        buffered_data: T,
         gathered_at: Instant,
     ) -> ReadaheadHandle<T> {
-        let readahead = Arc::new(Mutex::new(Some(readahead)));
+        let buffered_data = Arc::new(Mutex::new(Some(buffered_data)));
         let mut entries = self.entries.lock();
         entries.next_sequence += 1;
         let key = (gathered_at, entries.next_sequence);
-        entries.by_age.insert(key, readahead.clone());
+        entries.entries_by_age.insert(key, buffered_data.clone());
         ReadaheadHandle {
             pool: self.clone(),
             key,
-            readahead,
+            buffered_data,
         }
     }
 
@@ -86,7 +86,7 @@ impl ReadaheadPool {
     pub(crate) fn reclaim_oldest(&self) -> Option<usize> {
         let oldest_entry = {
             let mut entries = self.entries.lock();
-            let oldest_entry = entries.by_age.first_entry()?;
+            let oldest_entry = entries.entries_by_age.first_entry()?;
             (oldest_entry.key().0.elapsed() >= self.min_retention).then(|| oldest_entry.remove())?
         };
         Some(oldest_entry.reclaim())
@@ -96,13 +96,13 @@ impl ReadaheadPool {
 impl<T> ReadaheadHandle<T> {
     /// Takes the data back, unless it has been evicted.
     pub(crate) fn take(self) -> Option<T> {
-        self.readahead.lock().take()
+        self.buffered_data.lock().take()
     }
 }
 
 impl<T> Drop for ReadaheadHandle<T> {
     fn drop(&mut self) {
-        self.pool.entries.lock().by_age.remove(&self.key);
+        self.pool.entries.lock().entries_by_age.remove(&self.key);
     }
 }
 
@@ -119,15 +119,15 @@ mod tests {
     #[test]
     fn oldest_entry_is_reclaimed_first_after_min_retention() {
         let mut pool = Arc::new(ReadaheadPool::default());
-        let hour = Duration::from_secs(3600);
-        Arc::get_mut(&mut pool).unwrap().min_retention = hour;
+        let one_hour = Duration::from_secs(3600);
+        Arc::get_mut(&mut pool).unwrap().min_retention = one_hour;
         let now = Instant::now();
         drop(pool.put(0_u32, now));
         let handle = pool.put(1_u32, now);
         assert_eq!(pool.reclaim_oldest(), None);
         assert_eq!(handle.take(), Some(1));
         let [new_entry, hour_old_entry, oldest_entry] =
-            [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * hour));
+            [0, 1, 2].map(|hours: u32| pool.put(hours, now - hours * one_hour));
         assert_eq!(
             (
                 pool.reclaim_oldest(),

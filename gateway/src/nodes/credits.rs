@@ -1,9 +1,9 @@
-//! Staging credits: tracks which staging slots (buffers on a node that receive shard writes) may be
-//! written to.
+//! Tracks which staging slots are free. A staging slot is a buffer on a node that receives one
+//! shard, and a credit is the right to write to a slot once.
 //!
 //! A request takes all its credits at once, or waits without holding any
-//! ([`Credits::acquire_all`]), so requests cannot deadlock. Granted credits must be used at once or
-//! dropped, which returns them.
+//! ([`Credits::acquire_all`]), so requests cannot deadlock. A granted credit must be used
+//! immediately or dropped, which frees its slot.
 //!
 //! Invariant: a slot is either free, held by one `Credit`, or written to and awaiting the node's
 //! response. The credits of a closed connection are discarded.
@@ -35,20 +35,21 @@ struct NodeCredits {
     link_state: LinkState,
     /// Number of slots that the node granted on its last connection.
     slot_count: usize,
-    /// Used in FIFO order. Older nodes revoke a slot's grant after 7 idle days, and close the
-    /// connection if the slot is then written to. Rotating through the slots prevents this, as long
-    /// as more records than slots are written in that time.
+    /// Slots are used in FIFO order. Nodes that run an older release revoke access to a slot that
+    /// is unused for 7 days, and close the connection if the slot is then written to. Rotating
+    /// through the slots prevents this, as long as every slot gets written within those 7 days.
     free_slots: VecDeque<(u16, Remote)>,
 }
 
 enum LinkState {
     Connected(Arc<Link>),
-    /// Connected on demand, when its slots are requested. Until then no slot is free.
+    /// The node is connected only on demand, and currently has no connection or free slots. A
+    /// request for its slots starts the connection.
     Dormant(Arc<Dormancy>),
 }
 
 impl LinkState {
-    fn is_link(&self, link: &Link) -> bool {
+    fn is_connected_by(&self, link: &Link) -> bool {
         matches!(self, Self::Connected(current_link) if current_link.id() == link.id())
     }
 }
@@ -69,8 +70,9 @@ pub(crate) struct Credit {
 pub(crate) struct NodeUnavailable;
 
 impl Credits {
-    /// Waits until one credit per entry of `nodes` is free at once, and returns them in that order.
-    /// `nodes` must not be empty, and may repeat a node. Dropping the future leaves the queue.
+    /// Waits until a credit is free for every entry of `nodes` at the same time, and returns the
+    /// credits in that order. `nodes` must not be empty, and may repeat a node. Dropping the future
+    /// removes the request from the queue.
     pub(crate) async fn acquire_all(
         self: &Arc<Self>,
         nodes: &[NodeId],
@@ -95,7 +97,7 @@ impl Credits {
                 table.serve_waiters(self, nodes.to_vec()),
             )
         };
-        deliver(allocations);
+        deliver_credits(allocations);
         let _guard = QueueGuard {
             credits: self,
             ticket,
@@ -132,7 +134,7 @@ impl Credits {
             );
             table.serve_waiters(self, vec![node])
         };
-        deliver(allocations);
+        deliver_credits(allocations);
     }
 
     /// Marks a node as dormant until its slots are requested. Returns false, and changes nothing,
@@ -158,12 +160,13 @@ impl Credits {
         true
     }
 
-    /// Handles a closed connection: fails the node's waiters, which may unblock later waiters.
+    /// Handles a closed connection: fails the requests that wait for the node's slots. Removing
+    /// them may unblock requests that are queued behind them.
     pub(super) fn close(self: &Arc<Self>, link: &Link) {
-        self.remove_node(link.node(), |state| state.is_link(link));
+        self.remove_node(link.node(), |state| state.is_connected_by(link));
     }
 
-    /// Handles a failure to reconnect a dormant node, like a closed connection.
+    /// Handles a failure to connect to a dormant node, in the same way as a closed connection.
     pub(super) fn handle_wake_failure(self: &Arc<Self>, node: NodeId) {
         self.remove_node(node, |state| matches!(state, LinkState::Dormant(_)));
     }
@@ -189,7 +192,7 @@ impl Credits {
             }
             table.serve_waiters(self, changed_nodes)
         };
-        deliver(allocations);
+        deliver_credits(allocations);
     }
 
     /// Returns a slot to the free list.
@@ -199,14 +202,14 @@ impl Credits {
             match table
                 .nodes
                 .get_mut(&link.node())
-                .filter(|node_credits| node_credits.link_state.is_link(link))
+                .filter(|node_credits| node_credits.link_state.is_connected_by(link))
             {
                 Some(node_credits) => node_credits.free_slots.push_back((slot, remote)),
                 None => return,
             }
             table.serve_waiters(self, vec![link.node()])
         };
-        deliver(allocations);
+        deliver_credits(allocations);
     }
 
     /// Returns the number of free credits on all nodes.
@@ -235,21 +238,22 @@ impl Drop for QueueGuard<'_> {
             };
             table.serve_waiters(self.credits, cancelled_entry.nodes)
         };
-        deliver(allocations);
+        deliver_credits(allocations);
     }
 }
 
-/// Must be called outside the lock: if a waiter is gone, its credits are dropped, which takes the
-/// lock.
-fn deliver(allocations: Vec<Allocation>) {
+/// Sends credits to their waiters. Must be called without the table's lock: if a waiter is gone,
+/// its credits are dropped, and dropping a credit takes that lock.
+fn deliver_credits(allocations: Vec<Allocation>) {
     for (sender, credits) in allocations {
         drop(sender.send(credits));
     }
 }
 
 impl CreditTable {
-    /// Serves the waiters of `changed_nodes`, the nodes at which credits were returned or a waiter
-    /// left. A waiter that can never be satisfied fails, so that it does not block others.
+    /// Grants credits to the waiters of `changed_nodes`, the nodes at which credits were returned
+    /// or a waiter left the queue. A waiter that needs more slots than a node has in total gets an
+    /// error, so that it does not block others.
     fn serve_waiters(
         &mut self,
         owner: &Arc<Credits>,
@@ -272,8 +276,8 @@ impl CreditTable {
         allocations
     }
 
-    /// Returns whether each node has as many slots as requested, free or not. A new connection may
-    /// have fewer than the previous one.
+    /// Returns whether each node has at least as many slots as requested, free or not. After a
+    /// reconnect, a node may grant fewer slots than before.
     fn has_slots_for(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().all(|node| {
             let requested_slots = nodes.iter().filter(|other| *other == node).count();
@@ -293,7 +297,7 @@ fn take_credits(
     owner: &Arc<Credits>,
 ) -> Option<Vec<Credit>> {
     let has_enough = nodes.iter().enumerate().all(|(position, node)| {
-        let earlier_requests = nodes
+        let earlier_request_count = nodes
             .get(..position)
             .unwrap_or_default()
             .iter()
@@ -301,7 +305,7 @@ fn take_credits(
             .count();
         credits_by_node
             .get(node)
-            .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_requests)
+            .is_some_and(|node_credits| node_credits.free_slots.len() > earlier_request_count)
     });
     if !has_enough {
         return None;
@@ -330,8 +334,8 @@ impl Credit {
         self.link.provider()
     }
 
-    /// Writes a record for `disk` into the slot. The response or failure is delivered to `inbox`
-    /// under `tag`. An error here means that posting failed.
+    /// Writes a record for `disk` into the slot. The node's response, or a later failure, is
+    /// delivered to `inbox` under `tag`. Returns an error only if the write could not be posted.
     pub(crate) fn post(
         mut self,
         disk: DiskId,
@@ -482,7 +486,7 @@ mod tests {
         let credits = Arc::new(Credits::default());
         let dormancy = Arc::new(Dormancy::new(&Arc::default()));
         connect_node(&credits, 2, 1).await;
-        dormancy.enter();
+        dormancy.mark_dormant();
         assert!(credits.set_dormant(NodeId(1), &dormancy));
         let mut two_node_request = Box::pin(credits.acquire_all(&[NodeId(1), NodeId(2)]));
         assert!(poll!(&mut two_node_request).is_pending());

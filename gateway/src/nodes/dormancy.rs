@@ -5,8 +5,8 @@
 //! cannot use. In a small cluster all nodes stay connected.
 //!
 //! Invariant: a dormant node counts as responsive, so placement and reads do not avoid it.
-//! Acquiring staging slots or reading a shard wakes the node, which counts as unavailable only if
-//! connecting fails.
+//! Acquiring staging slots or reading a shard wakes the node (starts a connection). The node counts
+//! as unavailable only if connecting fails.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// In clusters of up to this many nodes, all stay connected.
-pub(super) const ALWAYS_CONNECTED_MAX: usize = 64;
+/// In clusters of up to this many nodes, the gateway stays connected to all of them.
+pub(super) const ALWAYS_CONNECTED_NODES_MAX: usize = 64;
 /// A connection that is unused for this long is closed.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 
@@ -23,7 +23,7 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 pub(super) struct Dormancy {
     state: Mutex<State>,
     wake_notify: Notify,
-    /// Number of dormant nodes, shared by all of them.
+    /// Number of dormant nodes. All nodes share this counter.
     dormant_count: Arc<AtomicUsize>,
 }
 
@@ -44,13 +44,14 @@ impl Dormancy {
         }
     }
 
-    pub(super) fn enter(&self) {
+    pub(super) fn mark_dormant(&self) {
         if std::mem::replace(&mut *self.state.lock(), State::Dormant) == State::Awake {
             self.dormant_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Called when connecting has succeeded or failed. Returns whether the node was dormant.
+    /// Ends the dormancy, once connecting has succeeded or failed. Returns whether the node was
+    /// dormant.
     pub(super) fn leave(&self) -> bool {
         let was_dormant: bool =
             std::mem::replace(&mut *self.state.lock(), State::Awake) != State::Awake;
@@ -102,8 +103,8 @@ mod tests {
             !dormancy.is_dormant() && poll!(pin!(dormancy.wait_until_woken())).is_ready(),
             "a new node must not be dormant"
         );
-        dormancy.enter();
-        dormancy.enter();
+        dormancy.mark_dormant();
+        dormancy.mark_dormant();
         assert_eq!(dormant_count.load(Ordering::Relaxed), 1);
         let mut wake_future = pin!(dormancy.wait_until_woken());
         assert!(poll!(&mut wake_future).is_pending() && !dormancy.is_late(Duration::ZERO));

@@ -1,9 +1,10 @@
-//! Tracks how full the disks are, as their nodes report to the metadata service. Placement uses
-//! this as a hint, so that no disk fills up long before the others.
+//! Tracks how full the disks are, based on what their nodes report to the metadata service.
+//! Placement uses the fill levels as a hint, so that no disk fills up long before the others.
 //!
-//! Placement groups give each disk slots by weight, but disks still fill unevenly: weights are
-//! whole GiB, placement is random, and a disk may hold other data. Only disks that are clearly
-//! fuller than average are avoided; otherwise a few placement groups would get all the load.
+//! Disks are assigned to placement groups in proportion to their weight, but still fill unevenly:
+//! weights are whole GiB, placement is random, and a disk may hold other data. Only disks that are
+//! clearly fuller than average are avoided; otherwise a few placement groups would get all the
+//! load.
 
 use super::Nodes;
 use std::collections::HashMap;
@@ -11,17 +12,18 @@ use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_types::backoff::jitter;
-use tenfour_types::level::CLUSTER_QUERIES;
+use tenfour_types::level::CLUSTER_QUERY_COUNTS;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{DiskId, Scaled};
 use tokio::time::{sleep, timeout};
 
-/// Maximum interval between refreshes. The response lists every disk in the cluster.
+/// Maximum interval between refreshes. It is long because each response lists every disk in the
+/// cluster.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum interval between refreshes. A disk that rejects a write as full triggers an early
 /// refresh.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
-/// Fill is measured in this many units per disk.
+/// Fill is measured in units of 1/N of a disk's capacity.
 const FILL_UNITS: u64 = 64;
 /// A disk may be this many units above the cluster average before it is avoided.
 const TOLERATED_EXCESS_UNITS: u64 = 2;
@@ -45,8 +47,8 @@ impl DiskFill {
                 .map(field)
                 .fold(0, u64::saturating_add)
         };
-        let to_units = |used: u64, capacity: u64| {
-            (u128::from(used) * u128::from(FILL_UNITS) / u128::from(capacity.max(1)))
+        let to_units = |used_bytes: u64, capacity_bytes: u64| {
+            (u128::from(used_bytes) * u128::from(FILL_UNITS) / u128::from(capacity_bytes.max(1)))
                 .min(FILL_UNITS.into()) as u64
         };
         let average_units = to_units(
@@ -73,7 +75,8 @@ impl DiskFill {
         }
     }
 
-    /// Returns a disk's free space in units. At least 1, because the data may be stale.
+    /// Returns a disk's free space in units. Never returns 0, because a disk that was reported as
+    /// full may have space by now.
     pub(crate) fn free_units(&self, disk: DiskId) -> u64 {
         self.free_units.get(&disk).copied().unwrap_or(FILL_UNITS)
     }
@@ -98,11 +101,11 @@ pub(super) async fn refresh_fill_periodically(nodes: Nodes, metadata: Metadata) 
     }
 }
 
-/// Fetches the fill levels. During an upgrade, falls back to the full cluster status, which is much
-/// larger.
+/// Fetches the fill levels. If the cluster's feature level does not support the `DiskStatuses`
+/// query yet, uses the full cluster status, which is much larger.
 async fn fetch_disk_fill(metadata: &Metadata) -> Option<DiskFill> {
     let is_supported: bool =
-        CLUSTER_QUERIES.level_of(&ClusterQuery::DiskStatuses) <= metadata.level();
+        CLUSTER_QUERY_COUNTS.level_of(&ClusterQuery::DiskStatuses) <= metadata.level();
     let query = if is_supported {
         ClusterQuery::DiskStatuses
     } else {

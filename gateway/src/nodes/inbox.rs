@@ -1,8 +1,9 @@
 //! Collects the responses of one fan-out or gather.
 //!
-//! The waiter states how many responses it needs, so fourteen responses wake it once rather than
-//! fourteen times. Only a failure wakes it earlier. Invariant: no delivered response is lost, even
-//! if a wait is cancelled.
+//! The waiter states how many responses it needs, so that 14 responses wake it once rather than 14
+//! times. Only an urgent response (a failure) wakes it earlier.
+//!
+//! Invariant: no delivered response is lost, even if a wait is cancelled.
 
 use parking_lot::Mutex;
 use std::future::poll_fn;
@@ -15,8 +16,8 @@ pub(crate) struct Inbox<T> {
 
 struct State<T> {
     responses: Vec<T>,
-    has_urgent: bool,
-    threshold: usize,
+    has_urgent_response: bool,
+    min_responses: usize,
     waker: Option<Waker>,
 }
 
@@ -24,8 +25,8 @@ impl<T> Inbox<T> {
     pub(crate) fn new() -> Arc<Self> {
         let state = State {
             responses: Vec::new(),
-            has_urgent: false,
-            threshold: 1,
+            has_urgent_response: false,
+            min_responses: 1,
             waker: None,
         };
         Arc::new(Self {
@@ -38,7 +39,7 @@ impl<T> Inbox<T> {
         let waker = {
             let mut state = self.state.lock();
             state.responses.push(response);
-            state.has_urgent |= is_urgent;
+            state.has_urgent_response |= is_urgent;
             if state.is_due() {
                 state.waker.take()
             } else {
@@ -54,9 +55,9 @@ impl<T> Inbox<T> {
     pub(crate) async fn take(&self, min_responses: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
-            state.threshold = min_responses.max(1);
+            state.min_responses = min_responses.max(1);
             if state.is_due() {
-                state.has_urgent = false;
+                state.has_urgent_response = false;
                 return Poll::Ready(std::mem::take(&mut state.responses));
             }
             if !state
@@ -74,14 +75,15 @@ impl<T> Inbox<T> {
     /// Takes all responses that have arrived, without waiting.
     pub(crate) fn take_now(&self) -> Vec<T> {
         let mut state = self.state.lock();
-        state.has_urgent = false;
+        state.has_urgent_response = false;
         std::mem::take(&mut state.responses)
     }
 }
 
 impl<T> State<T> {
     fn is_due(&self) -> bool {
-        self.responses.len() >= self.threshold || (self.has_urgent && !self.responses.is_empty())
+        self.responses.len() >= self.min_responses
+            || (self.has_urgent_response && !self.responses.is_empty())
     }
 }
 

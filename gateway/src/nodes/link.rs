@@ -1,7 +1,8 @@
 //! A live connection to a node: tracks requests in flight and delivers their responses.
 //!
-//! An abandoned request stays here until its response arrives, because it owns memory that the node
-//! may still write to. Revoking that grant under a late write would break the whole connection.
+//! A request stays registered until its response arrives, even if the caller has given up. The
+//! request owns memory that the node may still write to. If the node's access to that memory were
+//! revoked, a late write would break the whole connection.
 
 use super::Inbox;
 use super::outstanding::{Lateness, OutstandingRequests, RequestKind};
@@ -16,7 +17,7 @@ use tenfour_rdma::{
     Buffer, Completion, Connection, Frozen, Grant, OperationError, Provider, Remote,
     WHILE_CONNECTED,
 };
-use tenfour_types::level::VERIFY_AT_READER;
+use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::shard_service::{FromNode, ShardError, ShardRef, ShardTable, ToNode};
 use tenfour_types::{DiskId, Epoch, Level, NodeId, Wire};
 use tokio::sync::oneshot;
@@ -45,7 +46,8 @@ pub(crate) struct StoreResponse {
     pub(crate) result: Result<StoreAck, NodeError>,
 }
 
-/// The response to a fetch: the memory that the node wrote to, and the table to verify it with.
+/// The response to a fetch: the memory that the node wrote to, and the block checksums with which
+/// to verify it.
 pub(crate) struct FetchResponse {
     pub(crate) tag: usize,
     pub(crate) result: Result<(Grant, ShardTable), NodeError>,
@@ -65,7 +67,7 @@ struct State {
     /// Time of the last request other than a probe.
     last_used: Instant,
     is_probing: bool,
-    is_dead: bool,
+    is_closed: bool,
 }
 
 struct PendingStore {
@@ -73,8 +75,8 @@ struct PendingStore {
     inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     sent_at: Instant,
-    /// Held but not awaited: the node's response also shows that the write has completed, at lower
-    /// cost.
+    /// The write's completion handle, which is held but never awaited. The node's response also
+    /// proves that the write has completed, and waiting only for the response is cheaper.
     _completion: Option<Completion<()>>,
 }
 
@@ -116,7 +118,7 @@ impl Link {
             outstanding_requests: OutstandingRequests::new(slot_count),
             last_used: Instant::now(),
             is_probing: false,
-            is_dead: false,
+            is_closed: false,
         };
         Self {
             node,
@@ -196,8 +198,8 @@ impl Link {
             };
             state.stores.insert(slot, store);
         }
-        // `None` means that the send queue is full, which happens only if the node has stopped
-        // draining it.
+        // `None` means that the connection's send queue is full, which happens only if the node has
+        // stopped receiving.
         let post_result = self
             .connection
             .post_write(record, remote, Some(u32::from(slot)))
@@ -214,7 +216,9 @@ impl Link {
         };
         // If the entry is gone, the connection has just failed and the inbox was already notified.
         let mut state = self.state.lock();
-        state.outstanding_requests.cancel(RequestKind::Store(disk));
+        state
+            .outstanding_requests
+            .remove_request(RequestKind::Store(disk));
         if state.stores.remove(&slot).is_some() {
             Err(failure)
         } else {
@@ -223,8 +227,8 @@ impl Link {
     }
 
     /// Asks the node to write a range of a shard's payload to the start of `buffer`. `epoch` is the
-    /// epoch of the map used, and `feature_level` selects the message format. The data may arrive
-    /// unverified.
+    /// version of the cluster map by which the shard was located, and `feature_level` selects the
+    /// message format. The caller must verify the data, because the node may send it unverified.
     pub(crate) fn fetch(
         &self,
         shard: ShardRef,
@@ -235,8 +239,8 @@ impl Link {
         tag: usize,
     ) -> Result<(), NodeError> {
         let (offset, bytes) = (range.start as u32, range.len() as u32);
-        // The grant has no deadline: a disk may hang indefinitely, and the node writes once it
-        // recovers.
+        // The node's write access has no deadline: a disk may hang for any length of time, and the
+        // node writes the data once the disk recovers.
         let grant = self
             .connection
             .grant_write(buffer, 0..range.len(), WHILE_CONNECTED);
@@ -254,7 +258,7 @@ impl Link {
             tag,
         };
         self.send_request(RequestKind::Fetch(shard.disk), waiter, |request_id| {
-            if feature_level >= VERIFY_AT_READER {
+            if feature_level >= VERIFY_AT_READER_LEVEL {
                 ToNode::FetchUnverified {
                     epoch,
                     request: request_id,
@@ -300,8 +304,10 @@ impl Link {
             return;
         }
         // If the probe cannot be sent, the node is already known to be unresponsive.
-        let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request| ToNode::Status {
-            request,
+        let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request_id| {
+            ToNode::Status {
+                request: request_id,
+            }
         });
     }
 
@@ -347,7 +353,7 @@ impl Link {
             Some(Err(_)) => NodeError::Disconnected,
         };
         let mut state = self.state.lock();
-        state.outstanding_requests.cancel(kind);
+        state.outstanding_requests.remove_request(kind);
         if state.requests.remove(&request_id).is_some() {
             Err(failure)
         } else {
@@ -448,16 +454,16 @@ impl Link {
             .collect();
         removed_requests
             .iter()
-            .for_each(|(_, pending)| state.outstanding_requests.cancel(pending.kind));
+            .for_each(|(_, pending)| state.outstanding_requests.remove_request(pending.kind));
         drop(state);
         drop(removed_requests);
     }
 
-    /// Marks the connection dead and fails all outstanding requests.
+    /// Marks the connection as closed, and fails all outstanding requests.
     pub(super) fn fail_all_requests(&self) {
         let (stores, requests) = {
             let mut state = self.state.lock();
-            state.is_dead = true;
+            state.is_closed = true;
             (
                 std::mem::take(&mut state.stores),
                 std::mem::take(&mut state.requests),
@@ -488,7 +494,7 @@ impl Link {
 
 impl State {
     fn check_alive(&self) -> Result<(), NodeError> {
-        if self.is_dead {
+        if self.is_closed {
             Err(NodeError::Disconnected)
         } else {
             Ok(())

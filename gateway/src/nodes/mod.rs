@@ -1,6 +1,6 @@
-//! This gateway's view of the storage nodes. It maintains one connection per node in the
-//! background, holds the staging credits, and tracks which nodes are currently disconnected, late
-//! (overdue with responses) or full.
+//! This gateway's view of the storage nodes. Maintains one connection per node in the background,
+//! holds the credits for the nodes' staging slots, and tracks which nodes are currently
+//! disconnected, late (overdue with responses) or full.
 //!
 //! This view is independent of the cluster map: a node that the map shows as up is unavailable to
 //! this gateway while there is no connection. Shard placement is not decided here.
@@ -26,7 +26,7 @@ pub(crate) use rejections::RejectReason;
 use crate::latency::LatencyTracker;
 use arc_swap::ArcSwap;
 use credits::Credits;
-use dormancy::ALWAYS_CONNECTED_MAX;
+use dormancy::ALWAYS_CONNECTED_NODES_MAX;
 use parking_lot::{Mutex, RwLock};
 use peer::Peer;
 use rejections::RecentRejections;
@@ -45,19 +45,20 @@ use tokio::task::JoinHandle;
 
 /// Interval at which the map is polled for added or removed nodes, and late nodes are probed.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long requests share a cached health view in a large cluster. Otherwise each request would
-/// lock a thousand connections.
+/// How long requests share a cached health view in a large cluster. Without the cache, each request
+/// would lock every connection, of which there may be a thousand.
 const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
 /// How long a read waits for dormant nodes to connect before it proceeds without them.
 const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
 const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Time limit for establishing a connection, and for receiving its slots.
+/// Time limit for establishing a connection, and for receiving the node's staging slots.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct NodesConfig {
     pub(crate) cluster: ClusterId,
-    pub(crate) down_after: Duration,
-    /// Interval at which better endpoints are retried for a node that is connected over a fallback.
+    pub(crate) node_down_timeout: Duration,
+    /// Interval at which preferred endpoints are retried for a node that is connected over a
+    /// fallback endpoint.
     pub(crate) upgrade_interval: Duration,
     pub(crate) store_latency: LatencyTracker,
     pub(crate) fetch_latency: LatencyTracker,
@@ -71,19 +72,18 @@ pub(crate) struct HealthView(Arc<HealthSnapshot>);
 #[derive(Default)]
 struct HealthSnapshot {
     connected_nodes: Vec<NodeId>,
-    /// Nodes that have been silent for longer than the hedge threshold.
+    /// Nodes whose responses are overdue.
     late_nodes: Vec<NodeId>,
-    /// Disks that have been silent for longer than the hedge threshold, even if their nodes
-    /// respond.
+    /// Disks whose responses are overdue, even if their nodes respond to other requests.
     late_disks: Vec<DiskId>,
     /// Number of nodes that are late or have late disks.
     slow_node_count: usize,
 }
 
 impl HealthView {
-    /// Whether a disk should be tried first. Lateness is ignored if the number of slow nodes
-    /// exceeds both the parity count and a third of all nodes, since the cause then lies outside
-    /// the nodes.
+    /// Whether a disk's node is connected, and neither the node nor the disk is late. Lateness is
+    /// ignored if more than `PARITY_SHARDS` nodes and more than a third of all nodes are slow. The
+    /// cause is then probably this gateway or the network.
     pub(crate) fn is_ready(&self, node: NodeId, disk: DiskId) -> bool {
         let snapshot: &HealthSnapshot = &self.0;
         let is_late = snapshot.late_nodes.binary_search(&node).is_ok()
@@ -117,7 +117,7 @@ pub(crate) struct Shared {
     config: NodesConfig,
     /// Random offset into a node's equivalent endpoints, so that gateways spread over the network
     /// links.
-    link_offset: usize,
+    endpoint_offset: usize,
     domain: Domain,
     credits: Arc<Credits>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
@@ -128,7 +128,7 @@ pub(crate) struct Shared {
     rejections: RecentRejections,
     disk_fill: ArcSwap<DiskFill>,
     disk_full_notify: Notify,
-    recheck_sender: mpsc::Sender<recheck::Suspect>,
+    recheck_sender: mpsc::Sender<recheck::SuspectShard>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -136,11 +136,11 @@ impl Shared {
     fn new(
         config: NodesConfig,
         domain: Domain,
-        recheck_sender: mpsc::Sender<recheck::Suspect>,
+        recheck_sender: mpsc::Sender<recheck::SuspectShard>,
     ) -> Self {
         Self {
             config,
-            link_offset: usize::from(rand::random::<u16>()),
+            endpoint_offset: usize::from(rand::random::<u16>()),
             domain,
             credits: Arc::new(Credits::default()),
             peers: RwLock::default(),
@@ -157,12 +157,12 @@ impl Shared {
 
 impl Nodes {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
-        let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECTS_MAX);
-        let shared = Arc::new(Shared::new(config, domain, recheck_sender));
-        let nodes = Self { shared };
+        let (recheck_sender, recheck_receiver) = mpsc::channel(recheck::SUSPECT_SHARDS_MAX);
+        let state = Arc::new(Shared::new(config, domain, recheck_sender));
+        let nodes = Self { shared: state };
         nodes.apply_map(&metadata.map());
         let tasks = [
-            tokio::spawn(monitor(nodes.clone(), metadata.clone())),
+            tokio::spawn(monitor_nodes(nodes.clone(), metadata.clone())),
             tokio::spawn(fill::refresh_fill_periodically(nodes.clone(), metadata)),
             tokio::spawn(recheck::run(nodes.clone(), recheck_receiver)),
         ];
@@ -188,10 +188,10 @@ impl Nodes {
     }
 
     pub(crate) fn ready_count(&self) -> usize {
-        let down_after: Duration = self.shared.config.down_after;
+        let down_timeout: Duration = self.shared.config.node_down_timeout;
         let is_responsive = |peer: &&Arc<Peer>| match peer.link() {
-            Some(link) => !link.lateness(down_after, true).is_node_late,
-            None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_after),
+            Some(link) => !link.lateness(down_timeout, true).is_node_late,
+            None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_timeout),
         };
         self.shared
             .peers
@@ -201,10 +201,10 @@ impl Nodes {
             .count()
     }
 
-    /// Wakes the dormant nodes that hold a stripe's shards, and waits up to `WAKE_TIMEOUT` for them
-    /// to connect.
-    pub(crate) async fn wake_holders(&self, map: &ClusterMap, row: &StripeRow) {
-        let dormant_peers = self.start_waking(map, row);
+    /// Starts connecting to the dormant nodes (see `dormancy.rs`) that hold a stripe's shards, and
+    /// waits up to `WAKE_TIMEOUT` for the connections.
+    pub(crate) async fn wake_holders(&self, map: &ClusterMap, stripe_row: &StripeRow) {
+        let dormant_peers = self.start_waking(map, stripe_row);
         let deadline = Instant::now() + WAKE_TIMEOUT.scaled();
         while dormant_peers
             .iter()
@@ -216,15 +216,15 @@ impl Nodes {
     }
 
     /// Like `wake_holders`, but does not wait. Returns `true` if no holder is dormant.
-    pub(crate) fn are_holders_awake(&self, map: &ClusterMap, row: &StripeRow) -> bool {
-        self.start_waking(map, row).is_empty()
+    pub(crate) fn try_wake_holders(&self, map: &ClusterMap, stripe_row: &StripeRow) -> bool {
+        self.start_waking(map, stripe_row).is_empty()
     }
 
-    fn start_waking(&self, map: &ClusterMap, row: &StripeRow) -> Vec<Arc<Peer>> {
+    fn start_waking(&self, map: &ClusterMap, stripe_row: &StripeRow) -> Vec<Arc<Peer>> {
         if self.shared.dormant_count.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
-        let holders = ShardIndex::all().filter_map(|index| map.holders(row, index).next());
+        let holders = ShardIndex::all().filter_map(|index| map.holders(stripe_row, index).next());
         let dormant_peers: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
             let holder_peers = holders.filter_map(|disk| peers.get(&map.node_of(disk)?));
@@ -249,16 +249,16 @@ impl Nodes {
         link
     }
 
-    /// Returns the view for writes. A node is late after two hedge delays of silence with a request
-    /// outstanding.
+    /// Returns the health view for writes. A node counts as late if it has a request outstanding
+    /// and has been silent for twice the hedge delay.
     pub(crate) fn view_for_writing(&self) -> HealthView {
-        let late_after: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
-        self.cached_view(0, || self.compute_view(late_after, true))
+        let late_threshold: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
+        self.cached_view(0, || self.compute_view(late_threshold, true))
     }
 
-    /// Returns the view during a fan-out. Healthy nodes have responded by then, so half a hedge
-    /// delay of silence counts as late.
-    pub(crate) fn view_while_writing(&self) -> HealthView {
+    /// Returns the health view for choosing a substitute disk during a write. Healthy nodes have
+    /// already responded by that point, so a node counts as late after only half the hedge delay.
+    pub(crate) fn view_for_substitutes(&self) -> HealthView {
         self.compute_view(self.store_hedge_delay() / 2, true)
     }
 
@@ -267,45 +267,53 @@ impl Nodes {
         self.cached_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
     }
 
-    fn cached_view(&self, cache_index: usize, compute: impl FnOnce() -> HealthView) -> HealthView {
-        if self.shared.peers.read().len() <= ALWAYS_CONNECTED_MAX {
-            return compute();
+    fn cached_view(
+        &self,
+        cache_index: usize,
+        compute_view: impl FnOnce() -> HealthView,
+    ) -> HealthView {
+        if self.shared.peers.read().len() <= ALWAYS_CONNECTED_NODES_MAX {
+            return compute_view();
         }
         // Hold the lock while computing, so that concurrent callers share the result.
         let mut cached_view = self.shared.cached_views[cache_index].lock();
         match &*cached_view {
             Some((computed_at, view)) if computed_at.elapsed() < VIEW_CACHE_TTL => view.clone(),
-            _ => cached_view.insert((Instant::now(), compute())).1.clone(),
+            _ => cached_view
+                .insert((Instant::now(), compute_view()))
+                .1
+                .clone(),
         }
     }
 
-    /// `late_after` is capped at `down_after`, so a node that is considered down is always late
-    /// until it responds.
-    fn compute_view(&self, late_after: Duration, include_stores: bool) -> HealthView {
-        let late_after = late_after.min(self.shared.config.down_after);
-        let mut view = HealthSnapshot::default();
+    /// Computes a health view. `late_threshold` is capped at `node_down_timeout`, so that a node
+    /// that is considered down always counts as late until it responds.
+    fn compute_view(&self, late_threshold: Duration, include_stores: bool) -> HealthView {
+        let late_threshold = late_threshold.min(self.shared.config.node_down_timeout);
+        let mut snapshot = HealthSnapshot::default();
         for (node, peer) in self.shared.peers.read().iter() {
             let Some(link) = peer.link() else {
                 if peer.dormancy().is_dormant() {
-                    let is_late: bool = peer.dormancy().is_late(late_after);
-                    view.connected_nodes.push(*node);
-                    view.late_nodes.extend(is_late.then_some(*node));
-                    view.slow_node_count += usize::from(is_late);
+                    let is_late: bool = peer.dormancy().is_late(late_threshold);
+                    snapshot.connected_nodes.push(*node);
+                    snapshot.late_nodes.extend(is_late.then_some(*node));
+                    snapshot.slow_node_count += usize::from(is_late);
                 }
                 continue;
             };
-            let lateness = link.lateness(late_after, include_stores);
-            view.connected_nodes.push(*node);
-            view.slow_node_count +=
+            let lateness = link.lateness(late_threshold, include_stores);
+            snapshot.connected_nodes.push(*node);
+            snapshot.slow_node_count +=
                 usize::from(lateness.is_node_late || !lateness.disks.is_empty());
-            view.late_nodes
+            snapshot
+                .late_nodes
                 .extend(lateness.is_node_late.then_some(*node));
-            view.late_disks.extend(lateness.disks);
+            snapshot.late_disks.extend(lateness.disks);
         }
-        view.connected_nodes.sort_unstable();
-        view.late_nodes.sort_unstable();
-        view.late_disks.sort_unstable();
-        HealthView(Arc::new(view))
+        snapshot.connected_nodes.sort_unstable();
+        snapshot.late_nodes.sort_unstable();
+        snapshot.late_disks.sort_unstable();
+        HealthView(Arc::new(snapshot))
     }
 
     pub(crate) fn credits(&self) -> &Arc<Credits> {
@@ -366,15 +374,16 @@ impl Nodes {
         }
     }
 
-    /// Starts peers for added nodes, and drops those of removed ones.
+    /// Starts a `Peer` for each node that is new in the map, and shuts down the peers of removed
+    /// nodes.
     fn apply_map(&self, map: &ClusterMap) {
         let mut peers = self.shared.peers.write();
-        let may_go_dormant: bool = map.nodes.len() > ALWAYS_CONNECTED_MAX;
+        let allows_dormancy: bool = map.nodes.len() > ALWAYS_CONNECTED_NODES_MAX;
         for (id, node) in &map.nodes {
             match peers.get(id) {
                 Some(peer) => peer.update(node),
                 None => {
-                    peers.insert(*id, Peer::start(*id, node, &self.shared, may_go_dormant));
+                    peers.insert(*id, Peer::start(*id, node, &self.shared, allows_dormancy));
                 }
             }
         }
@@ -388,9 +397,9 @@ impl Nodes {
     }
 }
 
-/// Follows the map and probes late nodes. A node that responds is ready again, except for its
-/// unresponsive disks.
-async fn monitor(nodes: Nodes, metadata: Metadata) {
+/// Applies changes of the cluster map, and probes late nodes. A node that responds to a probe is
+/// ready again, but its unresponsive disks stay late.
+async fn monitor_nodes(nodes: Nodes, metadata: Metadata) {
     let mut applied_epoch: Option<Epoch> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

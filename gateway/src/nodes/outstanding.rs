@@ -5,8 +5,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tenfour_types::DiskId;
 
-/// Stores and fetches are tracked separately, since a disk that hangs in a flush may still serve
-/// reads.
+/// The kind of an outstanding request. Stores and fetches are tracked separately, since a disk that
+/// hangs in a flush may still serve reads.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) enum RequestKind {
     Store(DiskId),
@@ -17,7 +17,8 @@ pub(super) enum RequestKind {
 
 struct PendingCount {
     count: usize,
-    /// Time of the last response of this kind, or of the request that ended an idle period.
+    /// Time of the last response of this kind. If there has been none since `count` was last zero,
+    /// the time of the first request since then.
     last_progress_at: Instant,
 }
 
@@ -61,11 +62,11 @@ impl OutstandingRequests {
         if let Some(pending) = self.pending_by_kind.get_mut(&kind) {
             pending.last_progress_at = now;
         }
-        self.cancel(kind);
+        self.remove_request(kind);
     }
 
     /// Removes one outstanding request without counting it as a response.
-    pub(super) fn cancel(&mut self, kind: RequestKind) {
+    pub(super) fn remove_request(&mut self, kind: RequestKind) {
         if let Some(pending) = self.pending_by_kind.get_mut(&kind) {
             pending.count -= 1;
             if pending.count == 0 {
@@ -83,9 +84,10 @@ impl OutstandingRequests {
         })
     }
 
-    /// Reports whether the node, and which disks, have been silent for `threshold`. Stores count
-    /// only if `include_stores` is set. The node itself is late if it has sent nothing since an
-    /// overdue request, or if overdue stores hold all its slots.
+    /// Reports whether the node is late, and which of its disks have had requests without a
+    /// response for `threshold`. Stores count only if `include_stores` is set. The node itself is
+    /// late if it has sent no response at all since an overdue request was made, or if overdue
+    /// stores occupy all its staging slots.
     pub(super) fn lateness(
         &self,
         threshold: Duration,
@@ -93,7 +95,7 @@ impl OutstandingRequests {
         now: Instant,
     ) -> Lateness {
         let mut lateness = Lateness::default();
-        let mut used_slots = 0;
+        let mut overdue_store_count = 0;
         for (kind, pending) in &self.pending_by_kind {
             let is_store = matches!(kind, RequestKind::Store(_));
             if now.duration_since(pending.last_progress_at) < threshold
@@ -109,10 +111,10 @@ impl OutstandingRequests {
                 RequestKind::Node => {}
             }
             if is_store {
-                used_slots += pending.count;
+                overdue_store_count += pending.count;
             }
         }
-        lateness.is_node_late |= used_slots > 0 && used_slots >= self.slot_count;
+        lateness.is_node_late |= overdue_store_count > 0 && overdue_store_count >= self.slot_count;
         lateness
     }
 }
@@ -134,81 +136,82 @@ mod tests {
 
     #[test]
     fn node_is_late_without_any_response_since_request() {
-        let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
-        outstanding.record_request(RequestKind::Store(HUNG_DISK), start);
+        let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + THRESHOLD / 2),
+            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD / 2),
             lateness(false, &[])
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
+            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD),
             lateness(true, &[HUNG_DISK])
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, false, start + THRESHOLD),
+            outstanding.lateness(THRESHOLD, false, started_at + THRESHOLD),
             lateness(false, &[]),
             "a hung store must not affect reads"
         );
         assert_eq!(
             [THRESHOLD / 2, THRESHOLD]
-                .map(|elapsed| outstanding.is_silent(THRESHOLD, start + elapsed)),
+                .map(|elapsed| outstanding.is_silent(THRESHOLD, started_at + elapsed)),
             [false, true]
         );
         // The node responds to a probe, so only the disk is late.
-        outstanding.record_request(RequestKind::Node, start + THRESHOLD);
-        outstanding.record_response(RequestKind::Node, start + THRESHOLD);
+        outstanding.record_request(RequestKind::Node, started_at + THRESHOLD);
+        outstanding.record_response(RequestKind::Node, started_at + THRESHOLD);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + 9 * THRESHOLD),
+            outstanding.lateness(THRESHOLD, true, started_at + 9 * THRESHOLD),
             lateness(false, &[HUNG_DISK])
         );
-        assert!(!outstanding.is_silent(THRESHOLD, start + 9 * THRESHOLD));
+        assert!(!outstanding.is_silent(THRESHOLD, started_at + 9 * THRESHOLD));
         // The node is late again once another request gets no response.
-        outstanding.record_request(RequestKind::Fetch(HEALTHY_DISK), start + 2 * THRESHOLD);
+        outstanding.record_request(RequestKind::Fetch(HEALTHY_DISK), started_at + 2 * THRESHOLD);
         assert!(
             outstanding
-                .lateness(THRESHOLD, false, start + 3 * THRESHOLD)
+                .lateness(THRESHOLD, false, started_at + 3 * THRESHOLD)
                 .is_node_late
         );
-        outstanding.record_response(RequestKind::Fetch(HEALTHY_DISK), start + 3 * THRESHOLD);
-        outstanding.record_response(RequestKind::Store(HUNG_DISK), start + 3 * THRESHOLD);
+        outstanding.record_response(RequestKind::Fetch(HEALTHY_DISK), started_at + 3 * THRESHOLD);
+        outstanding.record_response(RequestKind::Store(HUNG_DISK), started_at + 3 * THRESHOLD);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + 9 * THRESHOLD),
+            outstanding.lateness(THRESHOLD, true, started_at + 9 * THRESHOLD),
             lateness(false, &[])
         );
     }
 
     #[test]
     fn slow_but_steady_node_is_not_late() {
-        let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
-        (0..3).for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY_DISK), start));
-        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), start + THRESHOLD);
+        let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(16));
+        (0..3)
+            .for_each(|_| outstanding.record_request(RequestKind::Store(HEALTHY_DISK), started_at));
+        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), started_at + THRESHOLD);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + THRESHOLD * 3 / 2),
+            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD * 3 / 2),
             lateness(false, &[])
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + 2 * THRESHOLD),
+            outstanding.lateness(THRESHOLD, true, started_at + 2 * THRESHOLD),
             lateness(true, &[HEALTHY_DISK])
         );
     }
 
     #[test]
     fn node_is_late_when_hung_disk_holds_all_slots() {
-        let (start, mut outstanding) = (Instant::now(), OutstandingRequests::new(2));
-        outstanding.record_request(RequestKind::Store(HUNG_DISK), start);
-        outstanding.record_request(RequestKind::Store(HEALTHY_DISK), start);
-        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), start + THRESHOLD);
+        let (started_at, mut outstanding) = (Instant::now(), OutstandingRequests::new(2));
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at);
+        outstanding.record_request(RequestKind::Store(HEALTHY_DISK), started_at);
+        outstanding.record_response(RequestKind::Store(HEALTHY_DISK), started_at + THRESHOLD);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
+            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD),
             lateness(false, &[HUNG_DISK])
         );
-        outstanding.record_request(RequestKind::Store(HUNG_DISK), start + THRESHOLD);
+        outstanding.record_request(RequestKind::Store(HUNG_DISK), started_at + THRESHOLD);
         assert_eq!(
-            outstanding.lateness(THRESHOLD, true, start + THRESHOLD),
+            outstanding.lateness(THRESHOLD, true, started_at + THRESHOLD),
             lateness(true, &[HUNG_DISK])
         );
         assert_eq!(
-            outstanding.lateness(THRESHOLD, false, start + THRESHOLD),
+            outstanding.lateness(THRESHOLD, false, started_at + THRESHOLD),
             lateness(false, &[])
         );
     }

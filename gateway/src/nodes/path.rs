@@ -1,15 +1,16 @@
 //! Chooses which of a node's endpoints to use: the first reachable one in the node's order of
-//! preference. Endpoints of one provider use different links; connections to the nodes are spread
-//! over them, and fail over between them.
+//! preference. If a node has several endpoints of the same provider (transport), they belong to
+//! different network links. Connections to the nodes are spread over those links, and fail over
+//! between them.
 //!
 //! An endpoint that failed is tried last for a while, so that a dead NIC costs one timeout rather
-//! than one per reconnection. Afterwards it is retried. Each change of endpoint is logged once,
-//! with the reasons why better ones failed. The node's identity is proved by the handshake and its
-//! hello, never by the address.
+//! than one per reconnection. Each change of endpoint is logged once, with the reasons why the
+//! preferred endpoints failed. A node is identified by the handshake and its `Hello` message, never
+//! by its address.
 //!
-//! An unreachable address must not delay a node that is reachable at another. So endpoints that
-//! have alternatives get a short first timeout, and after a node restarts, the link that worked
-//! before is tried ahead of those that failed.
+//! An unreachable address must not delay the connection to a node that is reachable at another
+//! address. The first attempt at an endpoint that has alternatives therefore has a short timeout.
+//! After a node restarts, the endpoint that worked before is tried ahead of those that failed.
 
 use super::CONNECT_TIMEOUT;
 use std::time::{Duration, Instant};
@@ -20,20 +21,20 @@ use tokio::time::timeout;
 
 /// A connection that breaks sooner than this counts as a failure of its endpoint.
 const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
-/// Timeout of the first attempt at an endpoint whose provider has another link.
+/// Timeout of the first attempt at an endpoint, if the same provider has another endpoint to try.
 const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for an endpoint that failed before, while the node is expected back on the link that
-/// worked.
+/// Timeout for an endpoint that failed recently. Applies only if another endpoint worked until its
+/// connection broke, since the node is more likely to come back on that one.
 const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum number of failed endpoints remembered per node.
 const FAILED_ENDPOINTS_MAX: usize = 16;
 
 /// Why no endpoint of a node works.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PathError {
+pub(super) enum NodeConnectError {
     #[error("none of the node's endpoints ({}) is usable from this gateway", .0.join(", "))]
     NoUsableEndpoint(Vec<String>),
-    /// The last endpoint that was tried.
+    /// The last endpoint that was tried, and its error.
     #[error("{0}: {1}")]
     Failed(Endpoint, AttemptError),
 }
@@ -45,13 +46,15 @@ pub(super) enum AttemptError {
     Connect(#[from] ConnectError),
     #[error("connection attempt timed out")]
     Timeout,
-    #[error("the peer is a different node, or belongs to a different cluster")]
+    #[error(
+        "the process at this address is not the expected node, or belongs to a different cluster"
+    )]
     WrongNode,
     #[error("the node granted no staging slots")]
     NoSlots,
-    #[error("the node's first message is not a slot grant")]
+    #[error("protocol error: the node's first message does not list its staging slots")]
     UnexpectedMessage,
-    #[error("the node did not send its slot grant")]
+    #[error("the node accepted the connection, but did not send its list of staging slots")]
     NoSlotGrant,
 }
 
@@ -66,13 +69,13 @@ pub(super) struct NodeConnection {
 /// Connection history of one node's endpoints.
 pub(super) struct EndpointSelector {
     node: NodeId,
-    /// Selects the preferred one of several equivalent links.
+    /// Offset that selects which of several equivalent network links is preferred.
     link_offset: usize,
-    avoid_duration: Duration,
-    /// Endpoints that failed, with the reason.
+    failure_ttl: Duration,
+    /// Endpoints that failed, with the time and reason.
     failed_endpoints: Vec<(Endpoint, Instant, String)>,
     /// The last endpoint that worked until its connection broke.
-    last_broken: Option<BrokenEndpoint>,
+    last_broken_endpoint: Option<BrokenEndpoint>,
     /// The endpoint that was last logged.
     logged_endpoint: Option<Endpoint>,
     /// Whether the node's rejection of this gateway has been logged.
@@ -84,17 +87,17 @@ struct BrokenEndpoint {
     endpoint: Endpoint,
     broken_at: Instant,
     /// Whether a reconnection attempt has failed since the connection broke.
-    has_failed: bool,
+    has_reconnect_failed: bool,
 }
 
 impl EndpointSelector {
-    pub(super) fn new(node: NodeId, link_offset: usize, avoid_duration: Duration) -> Self {
+    pub(super) fn new(node: NodeId, link_offset: usize, failure_ttl: Duration) -> Self {
         Self {
             node,
             link_offset,
-            avoid_duration,
+            failure_ttl,
             failed_endpoints: Vec::new(),
-            last_broken: None,
+            last_broken_endpoint: None,
             logged_endpoint: None,
             has_logged_rejection: false,
         }
@@ -106,12 +109,12 @@ impl EndpointSelector {
         advertised_endpoints: &[String],
         domain: &Domain,
         hello: &Hello,
-    ) -> Result<NodeConnection, PathError> {
+    ) -> Result<NodeConnection, NodeConnectError> {
         let usable_endpoints = domain.candidate_endpoints(advertised_endpoints, self.link_offset);
         self.failed_endpoints
             .retain(|(endpoint, ..)| usable_endpoints.contains(endpoint));
         let ordered_endpoints = self.order_by_preference(&usable_endpoints);
-        let mut last_error = PathError::NoUsableEndpoint(advertised_endpoints.to_vec());
+        let mut last_error = NodeConnectError::NoUsableEndpoint(advertised_endpoints.to_vec());
         for (index, endpoint) in ordered_endpoints.iter().copied().enumerate() {
             let attempt_timeout = self
                 .connect_timeout(endpoint, ordered_endpoints.get(index + 1).copied())
@@ -124,7 +127,7 @@ impl EndpointSelector {
                 }
                 Err(reason) => {
                     self.record_failure(endpoint, reason.to_string());
-                    last_error = PathError::Failed(endpoint.clone(), reason);
+                    last_error = NodeConnectError::Failed(endpoint.clone(), reason);
                 }
             }
         }
@@ -132,21 +135,28 @@ impl EndpointSelector {
     }
 
     /// Orders the endpoints for connection attempts. Failed endpoints come last. An endpoint whose
-    /// connection broke comes after its provider's other links, but before other providers.
+    /// connection broke comes after the other endpoints of its provider, but before the endpoints
+    /// of less preferred providers.
     fn order_by_preference<'a>(&self, usable_endpoints: &'a [Endpoint]) -> Vec<&'a Endpoint> {
-        let broken_endpoint = self.recently_broken();
-        let is_broken =
-            |link: &Endpoint| broken_endpoint.is_some_and(|broken| broken.endpoint == *link);
-        let was_retried = broken_endpoint.is_some_and(|broken| broken.has_failed);
-        let has_failed =
-            |link: &&Endpoint| self.has_failed_recently(link) && (was_retried || !is_broken(link));
+        let broken_endpoint = self.recently_broken_endpoint();
+        let is_broken = |endpoint: &Endpoint| {
+            broken_endpoint.is_some_and(|broken_entry| broken_entry.endpoint == *endpoint)
+        };
+        let has_reconnect_failed =
+            broken_endpoint.is_some_and(|broken_entry| broken_entry.has_reconnect_failed);
+        let has_failed = |endpoint: &&Endpoint| {
+            self.has_failed_recently(endpoint) && (has_reconnect_failed || !is_broken(endpoint))
+        };
         let (mut failed_endpoints, mut preferred_endpoints): (Vec<&Endpoint>, Vec<&Endpoint>) =
             usable_endpoints.iter().partition(has_failed);
-        for links in preferred_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider()) {
-            links.sort_by_key(|link| is_broken(link));
+        for provider_endpoints in
+            preferred_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider())
+        {
+            provider_endpoints.sort_by_key(|endpoint| is_broken(endpoint));
         }
-        for links in failed_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider()) {
-            links.sort_by_key(|link| !is_broken(link));
+        for provider_endpoints in failed_endpoints.chunk_by_mut(|a, b| a.provider() == b.provider())
+        {
+            provider_endpoints.sort_by_key(|endpoint| !is_broken(endpoint));
         }
         preferred_endpoints.extend(failed_endpoints);
         preferred_endpoints
@@ -156,27 +166,27 @@ impl EndpointSelector {
     fn connect_timeout(&self, endpoint: &Endpoint, next_endpoint: Option<&Endpoint>) -> Duration {
         let is_alternative =
             |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
-        let is_expected_elsewhere = self
-            .recently_broken()
-            .is_some_and(|link| is_alternative(&link.endpoint));
+        let alternative_worked_recently = self
+            .recently_broken_endpoint()
+            .is_some_and(|broken_endpoint| is_alternative(&broken_endpoint.endpoint));
         match self.has_failed_recently(endpoint) {
-            true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
+            true if alternative_worked_recently => RETRY_ATTEMPT_TIMEOUT,
             false if next_endpoint.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
-            // One timeout for connecting, and one for the slot grant.
+            // Allow one timeout for connecting, and one for receiving the list of staging slots.
             _ => CONNECT_TIMEOUT * 2,
         }
     }
 
-    fn recently_broken(&self) -> Option<&BrokenEndpoint> {
-        self.last_broken
+    fn recently_broken_endpoint(&self) -> Option<&BrokenEndpoint> {
+        self.last_broken_endpoint
             .as_ref()
-            .filter(|broken| broken.broken_at.elapsed() < self.avoid_duration)
+            .filter(|broken_endpoint| broken_endpoint.broken_at.elapsed() < self.failure_ttl)
     }
 
-    /// Tries to connect over an endpoint that is preferred to `current`.
+    /// Tries to connect over an endpoint that is preferred to `current_endpoint`.
     pub(super) async fn try_upgrade(
         &mut self,
-        current: &Endpoint,
+        current_endpoint: &Endpoint,
         advertised_endpoints: &[String],
         domain: &Domain,
         hello: &Hello,
@@ -184,26 +194,32 @@ impl EndpointSelector {
         let usable_endpoints = domain.candidate_endpoints(advertised_endpoints, self.link_offset);
         let current_index = usable_endpoints
             .iter()
-            .position(|endpoint| endpoint == current)
+            .position(|endpoint| endpoint == current_endpoint)
             .unwrap_or(usable_endpoints.len());
         let connection = self
-            .connect_first(usable_endpoints.get(..current_index)?, domain, hello)
+            .connect_to_first_reachable(usable_endpoints.get(..current_index)?, domain, hello)
             .await?;
         self.log_endpoint(&connection.endpoint, &usable_endpoints);
         Some(connection)
     }
 
-    /// Tries to connect over another link, after `current` has stopped responding.
+    /// Tries to connect over another endpoint of the same provider, after `current_endpoint` has
+    /// stopped responding.
     pub(super) async fn fail_over(
         &mut self,
-        current: &Endpoint,
+        current_endpoint: &Endpoint,
         advertised_endpoints: &[String],
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
-        let alternatives = self.alternatives(current, advertised_endpoints, domain);
-        let connection = self.connect_first(&alternatives, domain, hello).await?;
-        self.record_failure(current, "the connection stopped responding".to_owned());
+        let alternatives = self.alternatives(current_endpoint, advertised_endpoints, domain);
+        let connection = self
+            .connect_to_first_reachable(&alternatives, domain, hello)
+            .await?;
+        self.record_failure(
+            current_endpoint,
+            "the connection stopped responding".to_owned(),
+        );
         self.log_endpoint(
             &connection.endpoint,
             &domain.candidate_endpoints(advertised_endpoints, self.link_offset),
@@ -211,7 +227,7 @@ impl EndpointSelector {
         Some(connection)
     }
 
-    async fn connect_first(
+    async fn connect_to_first_reachable(
         &mut self,
         endpoints: &[Endpoint],
         domain: &Domain,
@@ -233,27 +249,33 @@ impl EndpointSelector {
     /// Returns the other endpoints of the same provider.
     pub(super) fn alternatives(
         &self,
-        current: &Endpoint,
+        current_endpoint: &Endpoint,
         advertised_endpoints: &[String],
         domain: &Domain,
     ) -> Vec<Endpoint> {
         let mut usable_endpoints =
             domain.candidate_endpoints(advertised_endpoints, self.link_offset);
-        usable_endpoints
-            .retain(|endpoint| endpoint.provider() == current.provider() && endpoint != current);
+        usable_endpoints.retain(|endpoint| {
+            endpoint.provider() == current_endpoint.provider() && endpoint != current_endpoint
+        });
         usable_endpoints
     }
 
-    /// Opens another connection to `current`, and returns it if the node grants it more than
-    /// `slot_count` slots.
+    /// Opens another connection to `current_endpoint`, and returns it if the node grants it more
+    /// than `slot_count` slots.
     pub(super) async fn connect_with_more_slots(
-        current: &Endpoint,
+        current_endpoint: &Endpoint,
         slot_count: usize,
         domain: &Domain,
         hello: &Hello,
     ) -> Option<NodeConnection> {
-        let connection = domain.connect(current, connect_options(hello)).await.ok()?;
-        let new_connection = finish_handshake(connection, current, hello).await.ok()?;
+        let connection = domain
+            .connect(current_endpoint, connect_options(hello))
+            .await
+            .ok()?;
+        let new_connection = finish_handshake(connection, current_endpoint, hello)
+            .await
+            .ok()?;
         if new_connection.slots.len() > slot_count {
             return Some(new_connection);
         }
@@ -285,21 +307,21 @@ impl EndpointSelector {
         finish_handshake(connect_result?, endpoint, hello).await
     }
 
-    /// Whether any endpoint is preferred to `current`.
+    /// Whether any endpoint is preferred to `current_endpoint`.
     pub(super) fn can_upgrade(
         &self,
-        current: &Endpoint,
+        current_endpoint: &Endpoint,
         advertised_endpoints: &[String],
         domain: &Domain,
     ) -> bool {
         domain
             .candidate_endpoints(advertised_endpoints, self.link_offset)
             .first()
-            .is_some_and(|best| best != current)
+            .is_some_and(|best_endpoint| best_endpoint != current_endpoint)
     }
 
-    /// Records a broken connection. The next connection uses another link if possible, since
-    /// detecting a dead link may take a full timeout.
+    /// Records a broken connection. The next connection uses another network link if possible,
+    /// since finding out that this link is dead may take a full timeout.
     pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,
@@ -324,10 +346,10 @@ impl EndpointSelector {
     /// Moves `endpoint` behind the other links of its provider.
     fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
         self.record_failure(endpoint, reason);
-        self.last_broken = Some(BrokenEndpoint {
+        self.last_broken_endpoint = Some(BrokenEndpoint {
             endpoint: endpoint.clone(),
             broken_at: Instant::now(),
-            has_failed: false,
+            has_reconnect_failed: false,
         });
     }
 
@@ -335,19 +357,19 @@ impl EndpointSelector {
         self.failed_endpoints
             .iter()
             .any(|(failed_endpoint, failed_at, _)| {
-                failed_endpoint == endpoint && failed_at.elapsed() < self.avoid_duration
+                failed_endpoint == endpoint && failed_at.elapsed() < self.failure_ttl
             })
     }
 
     fn record_failure(&mut self, endpoint: &Endpoint, reason: String) {
         self.failed_endpoints
             .retain(|(failed_endpoint, ..)| failed_endpoint != endpoint);
-        if let Some(broken) = self
-            .last_broken
+        if let Some(broken_endpoint) = self
+            .last_broken_endpoint
             .as_mut()
-            .filter(|broken| broken.endpoint == *endpoint)
+            .filter(|broken_endpoint| broken_endpoint.endpoint == *endpoint)
         {
-            broken.has_failed = true;
+            broken_endpoint.has_reconnect_failed = true;
         }
         if self.failed_endpoints.len() < FAILED_ENDPOINTS_MAX {
             self.failed_endpoints
@@ -362,7 +384,7 @@ impl EndpointSelector {
         }
         let preferred_endpoints = usable_endpoints
             .iter()
-            .take_while(|better| *better != endpoint);
+            .take_while(|candidate| *candidate != endpoint);
         let reasons: Vec<String> = preferred_endpoints
             .filter_map(|endpoint| {
                 self.failed_endpoints
@@ -372,7 +394,7 @@ impl EndpointSelector {
             .map(|(endpoint, _, reason)| format!("{endpoint}: {reason}"))
             .collect();
         if reasons.is_empty() {
-            tracing::info!(node = %self.node, %endpoint, "connected");
+            tracing::info!(node = %self.node, %endpoint, "connected to the node");
         } else {
             tracing::warn!(
                 node = %self.node,
@@ -402,7 +424,8 @@ async fn finish_handshake(
     }
     match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
         Ok(Ok(Received::Message(message))) => match FromNode::from_bytes(&message) {
-            // Older nodes accept connections even when they have no staging memory free.
+            // Nodes that run an older release accept connections even when they have no free
+            // staging memory.
             Ok(FromNode::Slots { slots, .. }) if slots.is_empty() => Err(AttemptError::NoSlots),
             Ok(FromNode::Slots { slots, .. }) => Ok(NodeConnection {
                 connection,
@@ -438,13 +461,18 @@ mod tests {
         let mut selector = EndpointSelector::new(NodeId(1), 0, Duration::from_secs(3600));
         let full_timeout = CONNECT_TIMEOUT * 2;
         let connection_plan = |selector: &EndpointSelector| {
-            let order = selector.order_by_preference(&usable_endpoints);
-            let next_endpoints = order.iter().copied().skip(1).map(Some).chain([None]);
-            let timeouts = order
+            let ordered_endpoints = selector.order_by_preference(&usable_endpoints);
+            let next_endpoints = ordered_endpoints
+                .iter()
+                .copied()
+                .skip(1)
+                .map(Some)
+                .chain([None]);
+            let timeouts = ordered_endpoints
                 .iter()
                 .zip(next_endpoints)
-                .map(|(link, next)| selector.connect_timeout(link, next));
-            (timeouts.collect::<Vec<_>>(), order)
+                .map(|(endpoint, next_endpoint)| selector.connect_timeout(endpoint, next_endpoint));
+            (timeouts.collect::<Vec<_>>(), ordered_endpoints)
         };
         assert_eq!(
             connection_plan(&selector),

@@ -1,7 +1,7 @@
 //! Keeps one node connected for as long as it is in the map: connects, dispatches responses and
 //! reconnects. In a large cluster, the node stays connected only while it is in use ([`Dormancy`]).
 
-use super::dormancy::{ALWAYS_CONNECTED_MAX, Dormancy, IDLE_TIMEOUT};
+use super::dormancy::{ALWAYS_CONNECTED_NODES_MAX, Dormancy, IDLE_TIMEOUT};
 use super::link::{Link, ResponseLatency};
 use super::path::{EndpointSelector, NodeConnection};
 use super::{Shared, credits::Credits};
@@ -12,7 +12,7 @@ use tenfour_placement::{Node, NodeState};
 use tenfour_rdma::{Domain, Endpoint, Received};
 use tenfour_types::Scaled;
 use tenfour_types::backoff::{Backoff, jitter};
-use tenfour_types::limits::SLOTS_PER_PEER;
+use tenfour_types::limits::STAGING_SLOTS_PER_PEER;
 use tenfour_types::shard_service::{FromNode, Hello};
 use tenfour_types::{NodeId, Wire};
 use tokio::task::JoinHandle;
@@ -27,11 +27,12 @@ const DORMANT_POLL_INTERVAL: Duration = Duration::from_mins(1);
 const RECONNECT_BACKOFF_RANGE: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(640));
 /// Poll interval and timeout for draining a replaced connection.
-const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETIRE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between liveness checks of a link, and the time allowed for a probe's response.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of polls for a better endpoint between two requests for more slots.
+/// Maximum interval between attempts to get more staging slots, as a multiple of
+/// `upgrade_interval`.
 const SLOT_REQUEST_BACKOFF_MAX: u64 = 16;
 
 pub(super) struct Peer {
@@ -43,24 +44,25 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// With `starts_dormant`, the node is connected on first use or after a random delay.
+    /// With `starts_dormant`, the node is connected on first use or after a random delay, whichever
+    /// comes first.
     pub(super) fn start(
-        id: NodeId,
+        node_id: NodeId,
         node: &Node,
-        shared: &Arc<Shared>,
+        nodes_state: &Arc<Shared>,
         starts_dormant: bool,
     ) -> Arc<Self> {
         let peer = Arc::new(Self {
-            id,
+            id: node_id,
             node: Mutex::new(node.clone()),
             link: Mutex::new(None),
-            dormancy: Arc::new(Dormancy::new(&shared.dormant_count)),
+            dormancy: Arc::new(Dormancy::new(&nodes_state.dormant_count)),
             task: Mutex::new(None),
         });
         if starts_dormant {
-            peer.try_go_dormant(&shared.credits);
+            peer.try_make_dormant(&nodes_state.credits);
         }
-        let task = tokio::spawn(keep_connected(peer.clone(), Arc::downgrade(shared)));
+        let task = tokio::spawn(keep_connected(peer.clone(), Arc::downgrade(nodes_state)));
         *peer.task.lock() = Some(task);
         peer
     }
@@ -74,8 +76,8 @@ impl Peer {
     }
 
     /// Makes the peer dormant. Returns `false` if a request needs it now.
-    fn try_go_dormant(&self, credits: &Credits) -> bool {
-        self.dormancy.enter();
+    fn try_make_dormant(&self, credits: &Credits) -> bool {
+        self.dormancy.mark_dormant();
         let is_dormant: bool = credits.set_dormant(self.id, &self.dormancy);
         if !is_dormant {
             self.dormancy.leave();
@@ -116,8 +118,8 @@ impl Peer {
     }
 }
 
-/// The shared state that a peer's task needs. It is reacquired for each connection, so that the
-/// task ends with the gateway.
+/// The shared state that a peer's task needs. The task rebuilds the context from a weak reference
+/// for each new connection, and therefore ends once the gateway has been dropped.
 struct PeerContext {
     domain: Domain,
     credits: Arc<Credits>,
@@ -128,26 +130,26 @@ struct PeerContext {
 }
 
 impl PeerContext {
-    fn new(peer: &Peer, shared: &Weak<Shared>) -> Option<Self> {
-        let shared = shared.upgrade()?;
+    fn new(peer: &Peer, nodes_state: &Weak<Shared>) -> Option<Self> {
+        let nodes_state = nodes_state.upgrade()?;
         Some(Self {
-            domain: shared.domain.clone(),
-            credits: shared.credits.clone(),
+            domain: nodes_state.domain.clone(),
+            credits: nodes_state.credits.clone(),
             hello: Hello {
-                cluster: shared.config.cluster,
+                cluster: nodes_state.config.cluster,
                 node: peer.id,
                 will_store: true,
             },
-            link_offset: shared.link_offset + peer.id.0 as usize,
-            upgrade_interval: shared.config.upgrade_interval,
-            down_after: shared.config.down_after,
+            link_offset: nodes_state.endpoint_offset + peer.id.0 as usize,
+            upgrade_interval: nodes_state.config.upgrade_interval,
+            down_after: nodes_state.config.node_down_timeout,
         })
     }
 }
 
-async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
+async fn keep_connected(peer: Arc<Peer>, nodes_state: Weak<Shared>) {
     let mut backoff = Backoff::new(RECONNECT_BACKOFF_RANGE.0, RECONNECT_BACKOFF_RANGE.1);
-    let Some(context) = PeerContext::new(&peer, &shared) else {
+    let Some(context) = PeerContext::new(&peer, &nodes_state) else {
         return;
     };
     let mut selector =
@@ -165,9 +167,9 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
         while timeout(DORMANT_POLL_INTERVAL, peer.dormancy.wait_until_woken())
             .await
             .is_err()
-            && shared.strong_count() > 0
+            && nodes_state.strong_count() > 0
         {}
-        let Some(context) = PeerContext::new(&peer, &shared) else {
+        let Some(context) = PeerContext::new(&peer, &nodes_state) else {
             return;
         };
         match selector
@@ -178,8 +180,14 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
                 backoff.reset();
                 let mut next_connection = Some(node_connection);
                 while let Some(node_connection) = next_connection {
-                    next_connection =
-                        serve(&peer, &context, &shared, &mut selector, node_connection).await;
+                    next_connection = serve_connection(
+                        &peer,
+                        &context,
+                        &nodes_state,
+                        &mut selector,
+                        node_connection,
+                    )
+                    .await;
                 }
             }
             Err(reason) => {
@@ -202,7 +210,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
 
 /// Serves a connection until it breaks, stays unused for too long, or is replaced. Returns the
 /// replacement connection, if any.
-async fn serve(
+async fn serve_connection(
     peer: &Peer,
     context: &PeerContext,
     shared: &Weak<Shared>,
@@ -252,10 +260,12 @@ async fn serve(
     None
 }
 
-/// Resolves with a better connection: over a preferred endpoint, over another link if this link
-/// stops responding, or with more slots. A node grants slots at connection time, when other
-/// gateways may have been holding them. The node may never have more slots, so slot requests back
-/// off.
+/// Returns a better connection once there is one: over a preferred endpoint, over another network
+/// link if the current link stops responding, or with more staging slots.
+///
+/// A node grants slots only when a connection is opened, and other gateways may have held most of
+/// its slots at that time. Reconnecting may therefore yield more slots. Because that is not
+/// guaranteed, these attempts back off.
 async fn wait_for_upgrade(
     peer: &Peer,
     context: &PeerContext,
@@ -264,8 +274,8 @@ async fn wait_for_upgrade(
     (current, slot_count): (&Endpoint, usize),
 ) -> NodeConnection {
     let (mut poll_count, mut next_poll_at) = (0_u64, Instant::now() + context.upgrade_interval);
-    // Keep this future across iterations: detecting silence takes two checks, which upgrade polls
-    // must not reset.
+    // Keep this future across iterations. Detecting an unresponsive node takes two consecutive
+    // checks, and a poll for a better endpoint must not restart that sequence.
     let mut unresponsive_future = Box::pin(wait_until_unresponsive(link, context.down_after));
     loop {
         let advertised_endpoints = peer.endpoints();
@@ -297,7 +307,7 @@ async fn wait_for_upgrade(
         {
             return replacement;
         }
-        if slot_count < usize::from(SLOTS_PER_PEER)
+        if slot_count < usize::from(STAGING_SLOTS_PER_PEER)
             && should_request_slots(poll_count)
             && let Some(replacement) = EndpointSelector::connect_with_more_slots(
                 current,
@@ -312,52 +322,63 @@ async fn wait_for_upgrade(
     }
 }
 
-/// In a cluster too large to keep all nodes connected, resolves once the link has been unused for
-/// `IDLE_TIMEOUT`, and makes the peer dormant.
-async fn wait_until_unused(peer: &Peer, context: &PeerContext, shared: &Weak<Shared>, link: &Link) {
+/// Resolves once the link has been unused for `IDLE_TIMEOUT`, and makes the peer dormant. Never
+/// resolves in a cluster that is small enough to keep all nodes connected.
+async fn wait_until_unused(
+    peer: &Peer,
+    context: &PeerContext,
+    nodes_state: &Weak<Shared>,
+    link: &Link,
+) {
     loop {
         sleep(IDLE_TIMEOUT / 10).await;
-        let node_count: usize = shared
+        let node_count: usize = nodes_state
             .upgrade()
-            .map_or(0, |shared| shared.peers.read().len());
-        if node_count > ALWAYS_CONNECTED_MAX
+            .map_or(0, |nodes_state| nodes_state.peers.read().len());
+        if node_count > ALWAYS_CONNECTED_NODES_MAX
             && link.is_unused(IDLE_TIMEOUT)
-            && peer.try_go_dormant(&context.credits)
+            && peer.try_make_dormant(&context.credits)
         {
             return;
         }
     }
 }
 
-/// Whether to request more slots at this 1-based poll. The interval doubles up to
-/// `SLOT_REQUEST_BACKOFF_MAX`.
+/// Whether to request more slots at poll number `poll_count`, counted from 1. The interval doubles
+/// up to `SLOT_REQUEST_BACKOFF_MAX`.
 fn should_request_slots(poll_count: u64) -> bool {
     poll_count.is_power_of_two() || poll_count.is_multiple_of(SLOT_REQUEST_BACKOFF_MAX)
 }
 
-/// Resolves when the node has been silent for `down_after` and ignores a probe.
-async fn wait_until_unresponsive(link: &Link, down_after: Duration) {
+/// Returns once the node has been silent for `node_down_timeout` and has not responded to a probe.
+async fn wait_until_unresponsive(link: &Link, node_down_timeout: Duration) {
     loop {
         sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
-        if link.is_silent(down_after) {
+        if link.is_silent(node_down_timeout) {
             // A node with a hung disk still responds to probes.
             link.probe();
             sleep(LIVENESS_POLL_INTERVAL.scaled()).await;
-            if link.is_silent(down_after) {
+            if link.is_silent(node_down_timeout) {
                 return;
             }
         }
     }
 }
 
-/// Drains and closes a replaced connection. Gives up if it goes silent, or after `RETIRE_TIMEOUT`.
-async fn retire(link: Arc<Link>, receive_loop: impl Future<Output = String>, down_after: Duration) {
+/// Waits for the outstanding requests of a replaced connection, and closes the connection. Stops
+/// waiting if the node stops responding, or after `DRAIN_TIMEOUT`.
+async fn retire(
+    link: Arc<Link>,
+    receive_loop: impl Future<Output = String>,
+    node_down_timeout: Duration,
+) {
     let drain = async {
-        // A writer that got a credit before the replacement may still be about to use it.
-        sleep(RETIRE_POLL_INTERVAL).await;
-        while !link.is_idle() && !link.is_silent(down_after) {
+        // A writer that got a credit before the connection was replaced may still be about to use
+        // that credit.
+        sleep(DRAIN_POLL_INTERVAL).await;
+        while !link.is_idle() && !link.is_silent(node_down_timeout) {
             link.probe();
-            sleep(RETIRE_POLL_INTERVAL).await;
+            sleep(DRAIN_POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -371,7 +392,11 @@ async fn retire(link: Arc<Link>, receive_loop: impl Future<Output = String>, dow
 
 /// Dispatches the node's messages until the connection ends or the node violates the protocol.
 /// Returns the reason.
-async fn receive_messages(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) -> String {
+async fn receive_messages(
+    link: Arc<Link>,
+    credits: Arc<Credits>,
+    nodes_state: Weak<Shared>,
+) -> String {
     loop {
         let message = match link.connection().recv().await {
             Ok(Received::Message(message)) => message,
@@ -398,16 +423,16 @@ async fn receive_messages(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<S
                 | FromNode::Topology { request, .. }),
             ) => link.complete_request(request, message),
             Ok(FromNode::Slots { .. }) => {
-                return "protocol error: the node sent a second slot grant".to_owned();
+                return "protocol error: the node sent its list of staging slots twice".to_owned();
             }
             Err(error) => return error.to_string(),
         };
-        let Some(shared) = shared.upgrade() else {
+        let Some(nodes_state) = nodes_state.upgrade() else {
             return "the gateway is shutting down".to_owned();
         };
         match latency {
-            ResponseLatency::Store(elapsed) => shared.config.store_latency.record(elapsed),
-            ResponseLatency::Fetch(elapsed) => shared.config.fetch_latency.record(elapsed),
+            ResponseLatency::Store(elapsed) => nodes_state.config.store_latency.record(elapsed),
+            ResponseLatency::Fetch(elapsed) => nodes_state.config.fetch_latency.record(elapsed),
             ResponseLatency::Other => {}
         }
     }
@@ -466,7 +491,7 @@ mod tests {
     }
 
     /// Starts a listener that is not a node.
-    async fn foreign_listener() -> Node {
+    async fn start_non_node_listener() -> Node {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = vec![format!("tcp:{}", listener.local_addr().unwrap())];
         tokio::spawn(async move { while listener.accept().await.map(drop).is_ok() {} });
@@ -484,18 +509,24 @@ mod tests {
         let config = NodesConfig {
             cluster: ClusterId([1; 16]),
             upgrade_interval: Duration::from_secs(3600),
-            down_after: Duration::from_secs(3),
+            node_down_timeout: Duration::from_secs(3),
             store_latency: latency(),
             fetch_latency: latency(),
         };
-        let shared = Arc::new(Shared::new(
+        let nodes_state = Arc::new(Shared::new(
             config,
             domain("gateway", &key),
             mpsc::channel(1).0,
         ));
-        let dormant_count = || shared.dormant_count.load(Ordering::Relaxed);
-        let reachable_peer = Peer::start(NodeId(1), &start_mock_node(&key).await, &shared, true);
-        let unreachable_peer = Peer::start(NodeId(2), &foreign_listener().await, &shared, true);
+        let dormant_count = || nodes_state.dormant_count.load(Ordering::Relaxed);
+        let reachable_peer =
+            Peer::start(NodeId(1), &start_mock_node(&key).await, &nodes_state, true);
+        let unreachable_peer = Peer::start(
+            NodeId(2),
+            &start_non_node_listener().await,
+            &nodes_state,
+            true,
+        );
         assert_eq!(
             (
                 dormant_count(),
@@ -505,7 +536,10 @@ mod tests {
             (2, true, true)
         );
 
-        let credits = shared.credits.acquire_all(&[NodeId(1), NodeId(1)]).await;
+        let credits = nodes_state
+            .credits
+            .acquire_all(&[NodeId(1), NodeId(1)])
+            .await;
         assert_eq!(
             (
                 credits.map(|slots| slots.len()),
@@ -514,7 +548,7 @@ mod tests {
             (Ok(2), true)
         );
         assert!(
-            shared.credits.acquire_all(&[NodeId(2)]).await.is_err(),
+            nodes_state.credits.acquire_all(&[NodeId(2)]).await.is_err(),
             "an unreachable node must grant no slots"
         );
         assert!(unreachable_peer.link().is_none());
@@ -522,10 +556,10 @@ mod tests {
             sleep(Duration::from_millis(1)).await;
         }
 
-        assert!(reachable_peer.try_go_dormant(&shared.credits));
-        reachable_peer.shut_down(&shared.credits).unwrap();
+        assert!(reachable_peer.try_make_dormant(&nodes_state.credits));
+        reachable_peer.shut_down(&nodes_state.credits).unwrap();
         assert!(
-            shared.credits.acquire_all(&[NodeId(1)]).await.is_err(),
+            nodes_state.credits.acquire_all(&[NodeId(1)]).await.is_err(),
             "a peer that was shut down must grant no slots"
         );
     }

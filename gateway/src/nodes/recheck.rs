@@ -1,8 +1,10 @@
-//! Asks nodes to verify their copies of shards that arrived damaged. Nodes send blocks unverified,
-//! and repair only what they know to be damaged.
+//! Asks nodes to verify their copies of shards that arrived damaged. A node does not verify the
+//! blocks that it sends, so without this request it would neither learn of the damage nor repair
+//! it.
 //!
 //! The work is bounded: one deduplicated request per node at a time, with a pause after each batch.
-//! Reports that do not fit are dropped; a later read or scrub finds those shards again.
+//! Reports that do not fit in the queue are dropped; a later read or scrub finds those shards
+//! again.
 
 use super::Nodes;
 use futures::future::join_all;
@@ -14,25 +16,29 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 /// Capacity of the queue, equal to the maximum number of shards in one request.
-pub(super) const SUSPECTS_MAX: usize = 256;
+pub(super) const SUSPECT_SHARDS_MAX: usize = 256;
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The response is only logged. A node that takes longer than this still finishes the check and
-/// records its findings.
+/// How long to wait for a node's response, which is used only for logging. A node that takes longer
+/// still finishes the check and records its findings.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A shard that arrived damaged, and the node that sent it.
-pub(super) type Suspect = (NodeId, ShardRef);
+pub(super) type SuspectShard = (NodeId, ShardRef);
 
 /// Sends verification requests for queued suspects, in batches.
-pub(super) async fn run(nodes: Nodes, mut suspects: mpsc::Receiver<Suspect>) {
-    let mut batch = Vec::with_capacity(SUSPECTS_MAX);
-    while suspects.recv_many(&mut batch, SUSPECTS_MAX).await > 0 {
-        let mut by_node: HashMap<NodeId, HashSet<ShardRef>> = HashMap::new();
+pub(super) async fn run(nodes: Nodes, mut suspect_receiver: mpsc::Receiver<SuspectShard>) {
+    let mut batch = Vec::with_capacity(SUSPECT_SHARDS_MAX);
+    while suspect_receiver
+        .recv_many(&mut batch, SUSPECT_SHARDS_MAX)
+        .await
+        > 0
+    {
+        let mut shards_by_node: HashMap<NodeId, HashSet<ShardRef>> = HashMap::new();
         for (node, shard) in batch.drain(..) {
-            by_node.entry(node).or_default().insert(shard);
+            shards_by_node.entry(node).or_default().insert(shard);
         }
         join_all(
-            by_node
+            shards_by_node
                 .into_iter()
                 .map(|(node, shards)| request_verification(&nodes, node, shards)),
         )
@@ -43,12 +49,12 @@ pub(super) async fn run(nodes: Nodes, mut suspects: mpsc::Receiver<Suspect>) {
 
 async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<ShardRef>) {
     let Some(link) = nodes.link(node) else { return };
-    let response = link.call(|request| ToNode::Verify {
-        request,
+    let response_future = link.call(|request_id| ToNode::Verify {
+        request: request_id,
         shards: shards.into_iter().collect(),
     });
     let Ok(Ok(FromNode::Verified { results, .. })) =
-        timeout(RESPONSE_TIMEOUT.scaled(), response).await
+        timeout(RESPONSE_TIMEOUT.scaled(), response_future).await
     else {
         return;
     };
@@ -57,7 +63,7 @@ async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<Shard
         tracing::warn!(
             %node,
             shards = intact_count,
-            "shards arrived damaged but are intact on disk; check memory and the network"
+            "shards arrived damaged but are intact on the node's disk; check the network and the memory of both hosts"
         );
     }
 }

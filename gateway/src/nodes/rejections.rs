@@ -1,5 +1,5 @@
-//! Remembers which disks recently rejected a shard, and why. Full disks are skipped; the others are
-//! used only as a last resort.
+//! Remembers which disks recently rejected a shard, and why. Writes skip full disks, and use disks
+//! that rejected a shard for another reason only as a last resort.
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 use tenfour_types::{DiskId, Scaled};
 
-/// How long a rejection is remembered. It is short because garbage collection frees space.
+/// How long a rejection is remembered. It is short because garbage collection may soon free space
+/// on a full disk.
 const REJECTION_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of disks remembered.
 const REJECTIONS_MAX: usize = 4096;
@@ -34,7 +35,7 @@ impl RejectReason {
 pub(super) struct RecentRejections(Mutex<HashMap<DiskId, (RejectReason, Instant)>>);
 
 impl RecentRejections {
-    /// Records a rejection, unless the error says nothing about later stores.
+    /// Records a rejection, unless the error is transient and later writes may well succeed.
     pub(super) fn record(&self, disk: DiskId, error: ShardError) {
         let Some(reason) = RejectReason::from_error(error) else {
             return;
@@ -49,10 +50,10 @@ impl RecentRejections {
     /// Returns the unexpired rejections.
     pub(super) fn current(&self) -> BTreeMap<DiskId, RejectReason> {
         let rejections = self.0.lock();
-        let unexpired = rejections
+        let unexpired_rejections = rejections
             .iter()
             .filter(|(_, (_, rejected_at))| rejected_at.elapsed() < REJECTION_TTL.scaled());
-        unexpired
+        unexpired_rejections
             .map(|(disk, (reason, _))| (*disk, *reason))
             .collect()
     }

@@ -1,8 +1,8 @@
 //! A FIFO queue of waiters that each need a set of nodes.
 //!
-//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. The check runs on
-//! every node response, so its cost depends on the waiter's nodes and not on the length of the
-//! queue.
+//! Invariant: a waiter is ready only if no earlier waiter needs any of its nodes. Readiness is
+//! checked on every node response, so the cost of the check must depend only on the number of the
+//! waiter's nodes, and not on the length of the queue.
 
 use std::collections::{BTreeSet, HashMap};
 use tenfour_types::NodeId;
@@ -11,7 +11,7 @@ pub(super) struct WaitQueue<T> {
     last_ticket: u64,
     entries: HashMap<u64, QueueEntry<T>>,
     /// A `(node, ticket)` pair for each node that a waiter needs.
-    by_node: BTreeSet<(NodeId, u64)>,
+    tickets_by_node: BTreeSet<(NodeId, u64)>,
 }
 
 pub(super) struct QueueEntry<T> {
@@ -24,7 +24,7 @@ impl<T> Default for WaitQueue<T> {
         Self {
             last_ticket: 0,
             entries: HashMap::new(),
-            by_node: BTreeSet::new(),
+            tickets_by_node: BTreeSet::new(),
         }
     }
 }
@@ -33,7 +33,7 @@ impl<T> WaitQueue<T> {
     /// Enqueues a waiter for one or more nodes, and returns its ticket.
     pub(super) fn join(&mut self, nodes: &[NodeId], waiter: T) -> u64 {
         self.last_ticket += 1;
-        self.by_node
+        self.tickets_by_node
             .extend(nodes.iter().map(|node| (*node, self.last_ticket)));
         self.entries.insert(
             self.last_ticket,
@@ -45,11 +45,11 @@ impl<T> WaitQueue<T> {
         self.last_ticket
     }
 
-    /// Removes a waiter. Returns `None` if it has already left.
+    /// Removes a waiter. Returns `None` if it has already been removed.
     pub(super) fn leave(&mut self, ticket: u64) -> Option<QueueEntry<T>> {
         let entry = self.entries.remove(&ticket)?;
         for node in &entry.nodes {
-            self.by_node.remove(&(*node, ticket));
+            self.tickets_by_node.remove(&(*node, ticket));
         }
         Some(entry)
     }
@@ -67,7 +67,7 @@ impl<T> WaitQueue<T> {
 
     /// Returns the ticket of the first waiter at `node`.
     pub(super) fn first_ticket(&self, node: NodeId) -> Option<u64> {
-        self.by_node
+        self.tickets_by_node
             .range((node, 0)..=(node, u64::MAX))
             .next()
             .map(|(_, ticket)| *ticket)
@@ -87,26 +87,32 @@ mod tests {
     #[test]
     fn waiters_for_the_same_node_are_served_in_order() {
         let mut queue = WaitQueue::default();
-        let first = queue.join(&[NodeId(1), NodeId(2), NodeId(1)], ());
-        let second = queue.join(&[NodeId(2), NodeId(3)], ());
-        let third = queue.join(&[NodeId(3)], ());
+        let first_ticket = queue.join(&[NodeId(1), NodeId(2), NodeId(1)], ());
+        let second_ticket = queue.join(&[NodeId(2), NodeId(3)], ());
+        let third_ticket = queue.join(&[NodeId(3)], ());
         let unrelated_ticket = queue.join(&[NodeId(4)], ());
         assert_eq!(
             [1, 2, 3, 4, 5].map(|node| ready_ticket(&queue, node)),
-            [Some(first), Some(first), None, Some(unrelated_ticket), None]
+            [
+                Some(first_ticket),
+                Some(first_ticket),
+                None,
+                Some(unrelated_ticket),
+                None
+            ]
         );
-        assert!(queue.leave(first).is_some() && queue.leave(first).is_none());
+        assert!(queue.leave(first_ticket).is_some() && queue.leave(first_ticket).is_none());
         assert_eq!(
             [1, 2, 3].map(|node| ready_ticket(&queue, node)),
-            [None, Some(second), Some(second)]
+            [None, Some(second_ticket), Some(second_ticket)]
         );
-        queue.leave(second);
+        queue.leave(second_ticket);
         assert_eq!(
             [2, 3].map(|node| ready_ticket(&queue, node)),
-            [None, Some(third)]
+            [None, Some(third_ticket)]
         );
-        queue.leave(third);
+        queue.leave(third_ticket);
         queue.leave(unrelated_ticket);
-        assert!(queue.entries.is_empty() && queue.by_node.is_empty());
+        assert!(queue.entries.is_empty() && queue.tickets_by_node.is_empty());
     }
 }

@@ -1,22 +1,22 @@
 //! Decides when the next batch of small objects is written. Pure logic, with no clock and no tasks.
 //!
-//! A batch costs about the same regardless of its size: 14 writes, 14 flushes and a log entry per
-//! metadata group. So a few full batches are better than many small ones:
+//! A batch costs about the same regardless of its size: 14 writes, 14 fsyncs and a log entry per
+//! metadata group. A few full batches are therefore better than many small ones.
 //!
-//! - If no batch is in flight, an object is written immediately.
-//! - Otherwise it waits until that batch has finished, that is, until its last object is committed.
-//!   A batch that takes more than [`LATE_FACTOR`] times the typical latency no longer blocks
-//!   others.
-//! - The clients of a finished batch tend to send their next objects at the same time. The next
-//!   batch lingers for them, for the batch latency divided by [`LINGER_DIVISOR`], or until the
-//!   expected number of objects has arrived.
+//! If no batch is in flight, an object is written immediately. Otherwise the object waits until the
+//! last object of that batch is committed. A batch that takes more than [`LATE_FACTOR`] times the
+//! typical latency no longer blocks others.
+//!
+//! The clients of a finished batch tend to send their next objects at the same time. The next batch
+//! therefore waits (lingers) until the expected number of objects has arrived, but no longer than
+//! the batch latency divided by [`LINGER_DIVISOR`].
 
 use std::time::Duration;
 use tokio::time::Instant;
 
 const LATE_FACTOR: u32 = 2;
 /// Upper bound on the wait for a batch in flight, regardless of the typical latency.
-const LATE_AFTER_MAX: Duration = Duration::from_millis(100);
+const BATCH_WAIT_MAX: Duration = Duration::from_millis(100);
 const LINGER_DIVISOR: u32 = 4;
 /// Latency estimate until the first batch finishes.
 const INITIAL_LATENCY: Duration = Duration::from_millis(5);
@@ -29,7 +29,7 @@ pub(super) struct BatchTimer {
     /// Number and start time of the newest batch, while it is in flight.
     newest_batch: Option<(u64, Instant)>,
     typical_latency: Duration,
-    /// The number of objects to linger for, and the deadline.
+    /// The number of objects that the next batch waits for, and the deadline of that wait.
     linger: Option<(usize, Instant)>,
 }
 
@@ -49,8 +49,8 @@ impl BatchTimer {
     /// more objects arrive. Returns `None` if they should be written now.
     pub(super) fn batch_deadline(&self, pending_count: usize, now: Instant) -> Option<Instant> {
         let deadline = match (self.newest_batch, self.linger) {
-            (Some((_, started)), _) => {
-                started + (LATE_FACTOR * self.typical_latency).min(LATE_AFTER_MAX)
+            (Some((_, started_at)), _) => {
+                started_at + (LATE_FACTOR * self.typical_latency).min(BATCH_WAIT_MAX)
             }
             (None, Some((expected_count, deadline))) if pending_count < expected_count => deadline,
             _ => return None,
@@ -69,15 +69,15 @@ impl BatchTimer {
     /// objects are pending.
     pub(super) fn finish_batch(
         &mut self,
-        number: u64,
-        started: Instant,
+        batch_number: u64,
+        started_at: Instant,
         object_count: usize,
         pending_count: usize,
         now: Instant,
     ) {
         self.newest_batch
-            .take_if(|(newest_number, _)| *newest_number == number);
-        let latency = now - started;
+            .take_if(|(newest_number, _)| *newest_number == batch_number);
+        let latency = now - started_at;
         self.typical_latency =
             (self.typical_latency * (LATENCY_SMOOTHING - 1) + latency) / LATENCY_SMOOTHING;
         self.linger = Some((
@@ -106,15 +106,15 @@ mod tests {
 
     #[test]
     fn later_object_waits_for_running_batch_then_lingers() {
-        let (mut timer, started) = (BatchTimer::default(), Instant::now());
-        let number = timer.start_batch(started);
-        assert!(timer.batch_deadline(3, started + MS).is_some());
-        let finished_at = started + 4 * MS;
-        timer.finish_batch(number, started, 5, 3, finished_at);
+        let (mut timer, started_at) = (BatchTimer::default(), Instant::now());
+        let number = timer.start_batch(started_at);
+        assert!(timer.batch_deadline(3, started_at + MS).is_some());
+        let finished_at = started_at + 4 * MS;
+        timer.finish_batch(number, started_at, 5, 3, finished_at);
         assert_eq!(
             timer.batch_deadline(7, finished_at),
             Some(finished_at + MS),
-            "one of the five clients has not sent again yet"
+            "one of the five clients has not sent its next object yet"
         );
         assert_eq!(
             timer.batch_deadline(8, finished_at),
@@ -130,21 +130,21 @@ mod tests {
 
     #[test]
     fn late_batch_does_not_block_others() {
-        let (mut timer, started) = (BatchTimer::default(), Instant::now());
-        let late_batch = timer.start_batch(started);
-        let deadline = timer.batch_deadline(1, started + MS).unwrap();
-        assert_eq!(deadline, started + LATE_FACTOR * INITIAL_LATENCY);
+        let (mut timer, started_at) = (BatchTimer::default(), Instant::now());
+        let late_batch = timer.start_batch(started_at);
+        let deadline = timer.batch_deadline(1, started_at + MS).unwrap();
+        assert_eq!(deadline, started_at + LATE_FACTOR * INITIAL_LATENCY);
         assert_eq!(timer.batch_deadline(1, deadline), None);
-        // The late batch does not delay objects that arrive after the next batch either.
+        // The late batch also does not delay objects that arrive after the next batch has finished.
         let next_batch = timer.start_batch(deadline);
         timer.finish_batch(next_batch, deadline, 1, 0, deadline + MS);
         assert_eq!(timer.batch_deadline(1, deadline + MS), None);
         // The wait stays capped, however long the late batch took.
-        timer.finish_batch(late_batch, started, 1, 0, started + 1000 * MS);
-        timer.start_batch(started);
+        timer.finish_batch(late_batch, started_at, 1, 0, started_at + 1000 * MS);
+        timer.start_batch(started_at);
         assert_eq!(
-            timer.batch_deadline(1, started),
-            Some(started + LATE_AFTER_MAX)
+            timer.batch_deadline(1, started_at),
+            Some(started_at + BATCH_WAIT_MAX)
         );
     }
 }

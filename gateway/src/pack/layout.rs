@@ -6,9 +6,11 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_types::Shape;
 use tenfour_types::limits::{SHARD_ALIGN_BYTES, SHARD_BYTES_MIN};
 
-/// Objects up to this size count as short.
-pub(super) const SHORT_BYTES_MAX: usize = 64 << 10;
-/// Aligning short objects to shards may use this many times the disk space of a contiguous layout.
+/// Objects up to this size count as tiny. They are always packed, and may use more padding than
+/// other small objects.
+pub(super) const TINY_BYTES_MAX: usize = 64 << 10;
+/// If all objects are tiny, aligning them to shards may use up to this many times the disk space of
+/// a contiguous layout.
 const SPACE_FACTOR_MAX: usize = 2;
 /// For longer objects, padding costs more than a GET from two nodes. All shards together may
 /// therefore use only this fraction more than the objects and their parity: 1.5 times the objects'
@@ -37,11 +39,11 @@ pub(super) fn plan_layout(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> 
         .iter()
         .map(|bytes| Shape::cheapest(shapes, *bytes).disk_bytes(*bytes))
         .sum();
-    let is_short = lengths
+    let are_all_tiny = lengths
         .iter()
-        .all(|bytes| *bytes <= stored_bytes(SHORT_BYTES_MAX));
+        .all(|bytes| *bytes <= stored_bytes(TINY_BYTES_MAX));
     let widest = *shapes.end();
-    let max_bytes = if is_short {
+    let max_bytes = if are_all_tiny {
         SPACE_FACTOR_MAX * disk_bytes(contiguous_layout.geometry)
     } else {
         let encoded_bytes =
@@ -77,25 +79,25 @@ fn plan_contiguous(lengths: &[usize], shapes: &RangeInclusive<Shape>) -> Option<
 
 /// Places the objects longest first, each in the least full shard.
 fn plan_shard_aligned(lengths: &[usize], shape: Shape) -> Option<Layout> {
-    let mut longest_first: Vec<usize> = (0..lengths.len()).collect();
-    longest_first.sort_by_key(|object_index| std::cmp::Reverse(lengths.get(*object_index)));
+    let mut indexes_by_length: Vec<usize> = (0..lengths.len()).collect();
+    indexes_by_length.sort_by_key(|object_index| std::cmp::Reverse(lengths.get(*object_index)));
     let mut shard_fill = vec![0; shape.data_shards()];
     let mut shard_positions = vec![(0, 0..0); lengths.len()];
-    for object_index in longest_first {
-        let (shard, end) = shard_fill
+    for object_index in indexes_by_length {
+        let (shard_index, end) = shard_fill
             .iter_mut()
             .enumerate()
             .min_by_key(|(_, fill)| **fill)?;
         let start = *end;
         *end += lengths.get(object_index)?;
-        *shard_positions.get_mut(object_index)? = (shard, start..*end);
+        *shard_positions.get_mut(object_index)? = (shard_index, start..*end);
     }
     let max_fill = shard_fill.into_iter().max()?;
     let shard_bytes = max_fill
         .next_multiple_of(SHARD_ALIGN_BYTES)
         .max(SHARD_BYTES_MIN);
-    let to_stripe_range = |(shard, range): (usize, Range<usize>)| {
-        shard * shard_bytes + range.start..shard * shard_bytes + range.end
+    let to_stripe_range = |(shard_index, range): (usize, Range<usize>)| {
+        shard_index * shard_bytes + range.start..shard_index * shard_bytes + range.end
     };
     let ranges = shard_positions.into_iter().map(to_stripe_range).collect();
     Some(Layout {
@@ -166,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn outlier_does_not_cause_padding() {
+    fn objects_of_very_different_sizes_are_laid_out_contiguously() {
         let layout = plan_layout(&[65_536, 1000]).unwrap();
         assert_eq!(layout.ranges, [0..65_536, 65_536..66_536]);
         assert_eq!(disk_bytes(layout.geometry), 14 * 8192);
@@ -176,9 +178,9 @@ mod tests {
     fn larger_objects_are_aligned_only_with_little_padding() {
         let (object_bytes, total_disk_bytes) =
             (100 << 10, |layout: &Layout| disk_bytes(layout.geometry));
-        let ten_objects = plan_layout(&[object_bytes; 10]).unwrap();
-        assert_eq!(shards_touched(&ten_objects), [1; 10]);
-        for (count, shards_max) in [
+        let ten_object_layout = plan_layout(&[object_bytes; 10]).unwrap();
+        assert_eq!(shards_touched(&ten_object_layout), [1; 10]);
+        for (count, max_shards) in [
             (3, 4),
             (5, 2),
             (8, 2),
@@ -190,7 +192,7 @@ mod tests {
         ] {
             let layout = plan_layout(&vec![object_bytes; count]).unwrap();
             assert!(
-                shards_touched(&layout).into_iter().max() <= Some(shards_max),
+                shards_touched(&layout).into_iter().max() <= Some(max_shards),
                 "{layout:?}"
             );
             // The overhead includes headers, and padding of records to disk blocks.

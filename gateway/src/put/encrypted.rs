@@ -1,10 +1,10 @@
-//! Fills a stripe of an encrypted object, one package at a time.
+//! Fills a stripe of an encrypted object, one package (unit of encryption) at a time.
 //!
-//! Each package is received into ordinary memory, hashed there, and encrypted from there into the
-//! stripe.
+//! Each package is received into ordinary memory and hashed there. Only its ciphertext is written
+//! to the stripe.
 //!
-//! Invariant: plaintext never enters stripe memory, even briefly, since nodes can read all of that
-//! memory over `shm`.
+//! Invariant: plaintext never enters stripe memory, even briefly, since nodes that use the shared
+//! memory transport (`shm`) can read all stripe memory.
 
 use super::internal_error;
 use super::planner::StripePlanner;
@@ -23,18 +23,18 @@ impl StripePlanner {
     /// `etag_hasher`.
     pub(super) async fn fill_encrypted(
         &mut self,
-        shared: &Shared,
+        gateway_state: &Shared,
         (buffers, geometry): (Vec<Buffer>, StripeGeometry),
         source: &mut dyn Source,
         mut sealer: Sealer,
         etag_hasher: &mut EtagHasher,
     ) -> Result<StripeBuilder, WriteError> {
-        let memory = &shared.memory;
+        let memory = &gateway_state.memory;
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
         let planned_bytes = self.object_bytes(geometry.data_bytes);
         let mut scratch = Vec::new(); // For packages that span two shards.
-        let (started, mut filled_bytes, mut ends_early) = (Instant::now(), 0, false);
+        let (started_at, mut filled_bytes, mut ends_early) = (Instant::now(), 0, false);
         while filled_bytes < planned_bytes && !ends_early {
             let (package_bytes, mut received_bytes) =
                 (PACKAGE_PLAINTEXT_BYTES.min(planned_bytes - filled_bytes), 0);
@@ -51,20 +51,20 @@ impl StripePlanner {
                 ends_early = filled_bytes + received_bytes < planned_bytes
                     && (self.is_exhausted(source, filled_bytes + received_bytes)
                         || self
-                            .should_end_early(memory, geometry, started, source)
+                            .should_end_early(memory, geometry, started_at, source)
                             .await?);
             }
             filled_bytes += received_bytes;
-            let (is_last, sealed_bytes) = (
+            let (is_last_package, sealed_bytes) = (
                 ends_early || filled_bytes == planned_bytes,
                 received_bytes + TRAILER_BYTES,
             );
             if let Some(destination) = builder.unfilled().get_mut(..sealed_bytes) {
-                sealer.seal_into(package.filled(), is_last, destination);
+                sealer.seal_into(package.filled(), is_last_package, destination);
                 builder.advance(sealed_bytes);
             } else {
                 scratch.clear();
-                sealer.seal(package.filled(), is_last, &mut scratch);
+                sealer.seal(package.filled(), is_last_package, &mut scratch);
                 builder.append(&scratch);
             }
             etag_hasher
@@ -77,11 +77,15 @@ impl StripePlanner {
                 .truncate()
                 .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
         }
-        shared
+        gateway_state
             .counters
             .encrypted_bytes
             .fetch_add(filled_bytes as u64, Ordering::Relaxed);
-        self.record_received(filled_bytes, started.elapsed(), memory.slow_client_grace());
+        self.record_received(
+            filled_bytes,
+            started_at.elapsed(),
+            memory.slow_client_grace_period(),
+        );
         Ok(builder)
     }
 }

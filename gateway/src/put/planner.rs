@@ -1,9 +1,9 @@
 //! Cuts the remaining data of a PUT into stripes.
 //!
-//! A stripe is normally as long as possible, and holds registered memory while it waits for its
-//! client. When memory is scarce, a stripe is cut short after a grace period, and the next one is
-//! sized to what the client sends in that time. So any number of slow clients hold little memory,
-//! and none has to be rejected for being slow.
+//! A stripe is normally as long as possible, and holds registered memory while it waits for the
+//! client's data. When memory is scarce, a stripe is cut short after a grace period. The next
+//! stripe is then sized to what the client can send in that period. Slow clients therefore hold
+//! little memory, and no client has to be rejected for being slow.
 
 use super::internal_error;
 use crate::memory::Memory;
@@ -19,7 +19,8 @@ use tokio::time::{Instant, timeout};
 
 /// Minimum planned length of a short stripe, in bytes. A stripe of this length is never cut short.
 const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
-/// Maximum number of short stripes per request, since one command commits all their rows.
+/// Maximum number of short stripes per request. The limit is needed because a single command
+/// commits all of a request's stripe rows.
 const SHORT_STRIPES_MAX: usize = 256;
 /// Interval at which memory pressure is checked while a client is idle.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,8 +51,8 @@ impl StripePlanner {
         }
     }
 
-    /// Updates the remaining bytes when a source that had only an upper bound for its size reports
-    /// its real size.
+    /// Recomputes the remaining bytes from the source's current `size`. A source may know only an
+    /// upper bound for its size at first.
     pub(super) fn shrink_to(&mut self, size: u64) {
         self.remaining_bytes = size.saturating_sub(self.consumed_bytes);
     }
@@ -63,7 +64,7 @@ impl StripePlanner {
 
     /// Returns the next stripe's geometry, or `None` at the end.
     pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
-        let max_bytes = if self.may_be_short(memory) {
+        let max_bytes = if self.should_shorten_stripes(memory) {
             self.expected_bytes
         } else {
             self.shape.data_bytes_max()
@@ -88,24 +89,24 @@ impl StripePlanner {
         }
     }
 
-    fn may_be_short(&self, memory: &Memory) -> bool {
+    fn should_shorten_stripes(&self, memory: &Memory) -> bool {
         self.short_stripes < SHORT_STRIPES_MAX && !memory.reclaim_headroom()
     }
 
-    /// Returns whether a partly filled stripe should end now. Waits until the client sends more
-    /// (false), or is too slow while memory is scarce (true).
+    /// Returns whether the partly filled stripe should end now, because the client is too slow
+    /// while memory is scarce. Otherwise waits until the client sends more data, and returns false.
     pub(super) async fn should_end_early(
         &self,
         memory: &Memory,
         geometry: StripeGeometry,
-        started: Instant,
+        started_at: Instant,
         source: &mut dyn Source,
     ) -> Result<bool, SourceError> {
         let mut ready_future = pin!(source.ready());
         loop {
-            let is_late = started.elapsed() >= memory.slow_client_grace()
+            let is_late = started_at.elapsed() >= memory.slow_client_grace_period()
                 && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
-            if is_late && self.may_be_short(memory) {
+            if is_late && self.should_shorten_stripes(memory) {
                 return Ok(true);
             }
             if let Ok(result) = timeout(IDLE_POLL_INTERVAL, ready_future.as_mut()).await {
@@ -124,7 +125,7 @@ impl StripePlanner {
     ) -> Result<StripeBuilder, WriteError> {
         let mut builder = StripeBuilder::new(buffers, geometry)
             .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
-        let (started, mut filled_bytes) = (Instant::now(), 0);
+        let (started_at, mut filled_bytes) = (Instant::now(), 0);
         while !builder.is_full() {
             let read_bytes = source.read(builder.unfilled()).await?;
             if read_bytes == 0 {
@@ -135,7 +136,7 @@ impl StripePlanner {
             if !builder.is_full()
                 && (self.is_exhausted(source, filled_bytes)
                     || self
-                        .should_end_early(memory, geometry, started, source)
+                        .should_end_early(memory, geometry, started_at, source)
                         .await?)
             {
                 builder = builder
@@ -143,17 +144,26 @@ impl StripePlanner {
                     .ok_or_else(|| internal_error(StripeError::BufferTooSmall))?;
             }
         }
-        self.record_received(filled_bytes, started.elapsed(), memory.slow_client_grace());
+        self.record_received(
+            filled_bytes,
+            started_at.elapsed(),
+            memory.slow_client_grace_period(),
+        );
         Ok(builder)
     }
 
     /// Records that a stripe received `bytes` of the object in `elapsed`, and updates the rate
     /// estimate.
-    pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, grace: Duration) {
+    pub(super) fn record_received(
+        &mut self,
+        bytes: usize,
+        elapsed: Duration,
+        grace_period: Duration,
+    ) {
         self.remaining_bytes -= bytes as u64;
         self.consumed_bytes += bytes as u64;
         self.short_stripes += usize::from(bytes < self.object_bytes(self.shape.data_bytes_max()));
-        let expected_bytes = bytes as u128 * grace.as_micros() / elapsed.as_micros().max(1);
+        let expected_bytes = bytes as u128 * grace_period.as_micros() / elapsed.as_micros().max(1);
         let expected_bytes = usize::try_from(expected_bytes).unwrap_or(usize::MAX);
         self.expected_bytes =
             expected_bytes.clamp(SHORT_STRIPE_BYTES_MIN, self.shape.data_bytes_max());

@@ -1,5 +1,5 @@
 //! **The PUT protocol for small objects** and parts. The data is received and verified before it
-//! enters a stripe, since it shares that stripe with other objects. The steps are those of
+//! enters a stripe, because the stripe is shared with other objects. The steps are those of
 //! [`super`], in a different order.
 
 use super::{DurableData, Source};
@@ -20,13 +20,13 @@ impl Gateway {
         source: &mut dyn Source,
         mut small_object: SmallObject,
     ) -> Result<(BodySummary, DurableData), WriteError> {
-        let shared = &self.shared;
+        let gateway_state = &self.shared;
 
         // 2. Receive all data into a private buffer, so that a slow client delays only itself. A
         //    crash leaves nothing.
         trace::with_span(
             "receive",
-            shared
+            gateway_state
                 .counters
                 .receive
                 .measure(receive_into(&mut small_object, source)),
@@ -36,27 +36,28 @@ impl Gateway {
 
         // Verify the client's checksums and signature before the data joins other objects. A crash
         // leaves nothing.
-        let digests = shared.etag_factory.digest_bytes(
+        let digests = gateway_state.etag_factory.digest_bytes(
             &small_object.bytes,
             EtagOptions::for_source(source),
-            &shared.counters,
+            &gateway_state.counters,
         );
         let summary = source.finish(digests).await?;
         failpoints::trigger(failpoints::VERIFIED);
 
-        // 1, 3 to 6. Pack the data, with objects that arrived meanwhile, into a stripe of the
-        // group, and make it durable. A crash leaves 0 to 14 shards as garbage, since no manifest
-        // references them.
-        let write_future = shared
+        // Steps 1 and 3 to 6: pack the data into one stripe with other objects of the same metadata
+        // group that arrived meanwhile, and make the stripe durable. A crash leaves 0 to 14 shards
+        // as garbage, since no manifest references them.
+        let write_future = gateway_state
             .counters
             .fanout
             .measure(self.packer.write(group, small_object).wait());
         let packed_object = trace::with_span("write stripe", write_future).await?;
 
-        // Step 7 commits the row and only this manifest, with its precondition, in one command; the
-        // stripe's other objects commit separately. The first commit inserts the row, and each adds
-        // its bytes to the stripe's live bytes. The bytes of a rejected object remain as garbage. A
-        // crash leaves each committed object complete, and a row if any was committed.
+        // The caller runs step 7, which commits the stripe row and this object's manifest, with its
+        // precondition, in one command. The stripe's other objects commit separately. The first
+        // commit inserts the row, and each commit adds its object's size to the stripe's live
+        // bytes. The bytes of a rejected object remain as garbage. After a crash, each committed
+        // object is complete, and the row exists if any object was committed.
         let PackedObject {
             ticket,
             row,
@@ -83,13 +84,13 @@ async fn receive_into(
     small_object: &mut SmallObject,
     source: &mut dyn Source,
 ) -> Result<(), SourceError> {
-    let mut unfilled = small_object.bytes.as_mut_slice();
-    while !unfilled.is_empty() {
-        let read_bytes = source.read(unfilled).await?;
+    let mut unfilled_bytes = small_object.bytes.as_mut_slice();
+    while !unfilled_bytes.is_empty() {
+        let read_bytes = source.read(unfilled_bytes).await?;
         if read_bytes == 0 {
             return Err(SourceError::Truncated);
         }
-        unfilled = unfilled.get_mut(read_bytes..).unwrap_or_default();
+        unfilled_bytes = unfilled_bytes.get_mut(read_bytes..).unwrap_or_default();
     }
     Ok(())
 }

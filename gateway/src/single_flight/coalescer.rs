@@ -1,7 +1,8 @@
 //! Coalesces concurrent identical queries.
 //!
-//! The first few callers send their own queries immediately. Callers that arrive while those are in
-//! flight share the next query, which is sent as soon as one of them completes.
+//! The first few callers send their own queries immediately. Callers that arrive while those
+//! queries are in flight share a single follow-up query, which is sent as soon as an earlier query
+//! completes.
 //!
 //! Invariant: a response goes only to callers that arrived before its query was sent, so
 //! linearizable reads stay linearizable.
@@ -17,11 +18,11 @@ use tenfour_types::Scaled;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-/// Maximum number of identical queries in flight. More would shorten the wait for a shared query;
-/// with only one, two clients would slow each other down.
+/// Maximum number of identical queries in flight. A higher limit shortens the wait for a shared
+/// query, but sends more queries. With a limit of one, even two clients would slow each other down.
 const IN_FLIGHT_MAX: usize = 4;
 /// A caller that has no shared response within this time sends its own query.
-const SHARED_TIMEOUT: Duration = Duration::from_secs(3);
+const SHARED_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Coalescer<K: Hash + Eq, A> {
     entries: Mutex<HashMap<Arc<K>, KeyState<K, A>>>,
@@ -30,21 +31,22 @@ pub(super) struct Coalescer<K: Hash + Eq, A> {
 /// Resolves to `None` if the query failed.
 type SharedResponse<A> = Shared<BoxFuture<'static, Option<A>>>;
 
-/// The queries in flight for one key, and the next round.
+/// The queries in flight for one key, and the shared query that will be sent next.
 struct KeyState<K: Hash + Eq, A> {
     key: Arc<K>,
     /// Number of queries in flight; at least one.
     in_flight_count: usize,
-    next_round: Option<Round<K, A>>,
+    next_query: Option<SharedQuery<K, A>>,
 }
 
 /// The next query, shared by all callers that arrived since the last one was sent.
-struct Round<K: Hash + Eq, A> {
+struct SharedQuery<K: Hash + Eq, A> {
     permit_sender: oneshot::Sender<Permit<K, A>>,
     response: SharedResponse<A>,
 }
 
-/// Permission for one query in flight. Dropping it starts the next round.
+/// Permission to have one query in flight. Dropping it starts the waiting shared query, if there is
+/// one.
 struct Permit<K: Hash + Eq, A> {
     coalescer: Arc<Coalescer<K, A>>,
     key: Arc<K>,
@@ -68,8 +70,8 @@ where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// Returns the response to a query that was sent after this call started, and whether it was
-    /// shared.
+    /// Returns the response to a query that was sent after this call started. Also returns whether
+    /// the response was shared with other callers.
     pub(super) async fn run<F, E>(
         self: &Arc<Self>,
         key: K,
@@ -78,31 +80,33 @@ where
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
     {
-        let admission: Admission<K, A> = self.enter(key, &send_query);
+        let admission: Admission<K, A> = self.admit(key, &send_query);
         match admission {
             Admission::Immediate(permit) => {
                 let response: Result<A, E> = send_query().await;
                 drop(permit);
                 response.map(|response| (response, false))
             }
-            Admission::Joined(response) => match timeout(SHARED_TIMEOUT.scaled(), response).await {
-                Ok(Some(response)) => Ok((response, true)),
-                _ => send_query().await.map(|response| (response, false)),
-            },
+            Admission::Joined(response) => {
+                match timeout(SHARED_RESPONSE_TIMEOUT.scaled(), response).await {
+                    Ok(Some(response)) => Ok((response, true)),
+                    _ => send_query().await.map(|response| (response, false)),
+                }
+            }
         }
     }
 
-    fn enter<F, E>(self: &Arc<Self>, key: K, send_query: &impl Fn() -> F) -> Admission<K, A>
+    fn admit<F, E>(self: &Arc<Self>, key: K, send_query: &impl Fn() -> F) -> Admission<K, A>
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
     {
         let mut entries = self.entries.lock();
         let key: Arc<K> = match entries.get_mut(&key) {
             Some(state) if state.in_flight_count >= IN_FLIGHT_MAX => {
-                let next_round: &Round<K, A> = state
-                    .next_round
-                    .get_or_insert_with(|| Round::new(send_query()));
-                return Admission::Joined(next_round.response.clone());
+                let next_query: &SharedQuery<K, A> = state
+                    .next_query
+                    .get_or_insert_with(|| SharedQuery::new(send_query()));
+                return Admission::Joined(next_query.response.clone());
             }
             Some(state) => {
                 state.in_flight_count += 1;
@@ -113,7 +117,7 @@ where
                 let state = KeyState {
                     key: Arc::clone(&key),
                     in_flight_count: 1,
-                    next_round: None,
+                    next_query: None,
                 };
                 entries.insert(Arc::clone(&key), state);
                 key
@@ -126,13 +130,13 @@ where
     }
 }
 
-impl<K, A> Round<K, A>
+impl<K, A> SharedQuery<K, A>
 where
     K: Hash + Eq + Send + Sync + 'static,
     A: Clone + Send + Sync + 'static,
 {
-    /// `query` starts once it receives a permit. Any waiter drives it, so callers can cancel
-    /// independently.
+    /// Wraps `query` so that it starts once it receives a permit. Any waiting caller can poll it,
+    /// so cancelling one caller does not affect the others.
     fn new<E>(query: impl Future<Output = Result<A, E>> + Send + 'static) -> Self {
         let (permit_sender, permit_receiver) = oneshot::channel::<Permit<K, A>>();
         let response = async move {
@@ -148,23 +152,24 @@ where
 
 impl<K: Hash + Eq, A> Drop for Permit<K, A> {
     fn drop(&mut self) {
-        let next_round: Option<Round<K, A>> = {
+        let next_query: Option<SharedQuery<K, A>> = {
             let mut entries = self.coalescer.entries.lock();
             let Some(state) = entries.get_mut(&self.key) else {
                 return;
             };
-            let next_round = state.next_round.take();
-            state.in_flight_count -= usize::from(next_round.is_none());
+            let next_query = state.next_query.take();
+            state.in_flight_count -= usize::from(next_query.is_none());
             if state.in_flight_count == 0 {
                 entries.remove(&self.key);
             }
-            next_round
+            next_query
         };
-        // Send outside the lock: if all waiters are gone, the permit is dropped immediately.
-        if let Some(Round {
+        // Send the permit outside the lock: if all waiters are gone, the permit is dropped
+        // immediately, which takes the lock again.
+        if let Some(SharedQuery {
             permit_sender,
             response,
-        }) = next_round
+        }) = next_query
         {
             drop(permit_sender.send(Self {
                 coalescer: Arc::clone(&self.coalescer),
@@ -201,10 +206,10 @@ mod tests {
         }
 
         fn respond(&self) -> impl Future<Output = Result<u64, ()>> + Send + use<> {
-            let this = self.clone();
+            let service = self.clone();
             async move {
-                let number = this.sent_count.fetch_add(1, Ordering::SeqCst);
-                this.gate.acquire().await.unwrap().forget();
+                let number = service.sent_count.fetch_add(1, Ordering::SeqCst);
+                service.gate.acquire().await.unwrap().forget();
                 Ok(number)
             }
         }
@@ -271,7 +276,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn responses_are_never_stale() {
         let (coalescer, register) = (TestCoalescer::default(), Arc::<AtomicU64>::default());
-        let read = |register: Arc<AtomicU64>| async move {
+        let read_register = |register: Arc<AtomicU64>| async move {
             // Read at the earliest possible moment.
             let value_read = register.load(Ordering::SeqCst);
             for _ in 0..value_read % 7 {
@@ -286,7 +291,7 @@ mod tests {
                 for _ in 0..500 {
                     let value_written = register.fetch_add(1, Ordering::SeqCst) + 1;
                     let (value_read, is_shared) = coalescer
-                        .run("hot", || read(register.clone()))
+                        .run("hot", || read_register(register.clone()))
                         .await
                         .unwrap();
                     assert!(
@@ -317,8 +322,8 @@ mod tests {
         yield_to_tasks().await;
         let mut waiters: Vec<_> = (0..10).map(|_| spawn_caller()).collect();
         yield_to_tasks().await;
-        // Cancel the round's first caller before its query starts, and the second while it is in
-        // flight.
+        // Cancel the shared query's first caller before that query starts, and its second caller
+        // while the query is in flight.
         waiters.remove(0).abort();
         initial_callers.iter().for_each(JoinHandle::abort);
         yield_to_tasks().await;
@@ -369,7 +374,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn abandoned_round_does_not_block_others() {
+    async fn abandoned_shared_query_does_not_block_others() {
         let (coalescer, service) = (TestCoalescer::default(), MockService::with_closed_gate());
         let spawn_caller = || {
             let (coalescer, service) = (coalescer.clone(), service.clone());

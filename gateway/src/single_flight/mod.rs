@@ -1,8 +1,9 @@
 //! Request coalescing: concurrent identical requests share one metadata query and one read from the
 //! nodes, so a thousand readers of an object cost about as much as a few.
 //!
-//! Invariant: no request depends on another. A cancelled request leaves its work to the others, and
-//! if a shared attempt fails, each request retries on its own.
+//! Invariant: one request's cancellation or failure never makes another request fail. If a request
+//! is cancelled, the remaining requests continue the shared work. If a shared attempt fails, each
+//! request retries on its own.
 
 mod coalescer;
 mod reads;
@@ -77,8 +78,8 @@ impl SingleFlight {
         }
     }
 
-    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects a state
-    /// after this call started.
+    /// Like [`Lease::query`], but coalesced with identical queries. The response reflects the state
+    /// at some point after this call started.
     pub(crate) async fn query(
         &self,
         lease: &Lease,

@@ -20,19 +20,20 @@ use tokio::time::Instant;
 
 #[derive(Default)]
 pub(super) struct InFlightReads {
-    by_range: Mutex<HashMap<StripeRange, WeakShared<ReadFuture>>>,
+    futures_by_range: Mutex<HashMap<StripeRange, WeakShared<ReadFuture>>>,
 }
 
 type GatherResult = Result<Vec<Bytes>, GatherError>;
 type ReadFuture = BoxFuture<'static, GatherResult>;
 
-/// A stripe read that may be shared with other readers. Any waiter drives it.
+/// A stripe read that may be shared with other readers. Any waiting reader can poll it.
 pub(crate) struct SharedRead {
     read_future: future::Shared<ReadFuture>,
     /// Whether another reader started this read.
     is_joined: bool,
-    /// Set if the read may be retried. If other readers drove the read, its deadline may have
-    /// passed, or it may have failed while waiting for something that this reader does not need.
+    /// Set if this reader may retry the read after a failure. A read that other readers have been
+    /// polling can fail for reasons that do not apply to this reader. For example, the read's
+    /// deadline may have passed while another reader waited for it.
     retry_spec: Option<ReadSpec>,
     has_failed: bool,
     /// When this reader first awaited the read.
@@ -50,18 +51,19 @@ struct ReadSpec {
 }
 
 impl SharedRead {
-    /// With `wait`, the read starts when it is first awaited. Otherwise it starts now, or returns
-    /// `None` if that would require waiting for memory or connections.
+    /// If `may_wait_for_resources` is true, the read starts when it is first awaited. Otherwise the
+    /// read starts now, and `None` is returned if that would require waiting for memory or
+    /// connections.
     pub(super) async fn start(
-        reads: &Arc<InFlightReads>,
+        in_flight_reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
         flow: Flow,
         row: &Arc<StripeRow>,
         range: Range<usize>,
-        wait: bool,
+        may_wait_for_resources: bool,
     ) -> Result<Option<Self>, GatherError> {
         let spec = ReadSpec {
-            reads: reads.clone(),
+            reads: in_flight_reads.clone(),
             shared: shared.clone(),
             flow,
             row: row.clone(),
@@ -76,10 +78,11 @@ impl SharedRead {
                 first_awaited_at: None,
             }));
         }
-        let started_gather: Option<Gather> = match wait {
+        let started_gather: Option<Gather> = match may_wait_for_resources {
             true => None,
-            // The reader has other data to send in the meantime.
-            false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => {
+            // Skip the read-ahead while the nodes connect. The reader has other data to send in the
+            // meantime.
+            false if !shared.nodes.try_wake_holders(&shared.metadata.map(), row) => {
                 return Ok(None);
             }
             false => match Gather::start(shared, flow, row, spec.range.clone(), false).await? {
@@ -87,8 +90,8 @@ impl SharedRead {
                 started_gather => started_gather,
             },
         };
-        // Other readers may join a prefetch, drive it and disconnect before its own reader awaits
-        // it, so allow a retry.
+        // Allow a retry of a read-ahead. Before this reader awaits the read, other readers may join
+        // it, start its timeout running, and then disconnect.
         let retry_spec = started_gather.is_some().then(|| spec.clone());
         Ok(Some(Self {
             retry_spec,
@@ -113,10 +116,10 @@ impl SharedRead {
             if first_awaited_at.elapsed() >= spec.shared.read_timeout {
                 return result;
             }
-            // Retry once together with the other failed readers, and then alone, with this reader's
-            // own stripe row.
-            let has_failed: bool = std::mem::replace(&mut self.has_failed, true);
-            match spec.find_in_flight().filter(|_| !has_failed) {
+            // On the first failure, join another reader's retry if there is one. Otherwise start a
+            // new read, with this reader's own stripe row.
+            let has_failed_before: bool = std::mem::replace(&mut self.has_failed, true);
+            match spec.find_in_flight().filter(|_| !has_failed_before) {
                 Some(read_future) => {
                     (self.read_future, self.retry_spec) = (read_future, Some(spec));
                 }
@@ -139,7 +142,7 @@ impl ReadSpec {
 
     fn find_in_flight(&self) -> Option<future::Shared<ReadFuture>> {
         self.reads
-            .by_range
+            .futures_by_range
             .lock()
             .get(&self.range_key())
             .and_then(WeakShared::upgrade)
@@ -172,7 +175,10 @@ impl ReadSpec {
         };
         let read_future: future::Shared<ReadFuture> = read_future.boxed().shared();
         if let Some(weak_future) = read_future.downgrade() {
-            self.reads.by_range.lock().insert(range_key, weak_future);
+            self.reads
+                .futures_by_range
+                .lock()
+                .insert(range_key, weak_future);
         }
         SharedRead {
             read_future,
@@ -185,7 +191,8 @@ impl ReadSpec {
 }
 
 /// Unregisters a read when it finishes or is abandoned. If two reads of the same range start
-/// simultaneously, the first to finish unregisters the other, and later readers start their own.
+/// simultaneously, the first to finish also unregisters the other read. That is harmless: later
+/// readers just start their own read.
 struct Registration {
     reads: Arc<InFlightReads>,
     range_key: StripeRange,
@@ -193,6 +200,6 @@ struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.reads.by_range.lock().remove(&self.range_key);
+        self.reads.futures_by_range.lock().remove(&self.range_key);
     }
 }

@@ -10,8 +10,8 @@ use tenfour_types::{StripeId, StripeRow};
 use tokio::task::yield_now;
 
 /// Bytes of each shard encoded per step; a multiple of the block size. The 14 chunks together
-/// exceed a core's private cache, so the codec uses non-temporal stores, as it would for a whole
-/// stripe.
+/// exceed a core's private cache, so the codec uses non-temporal stores, just as it would for a
+/// whole stripe.
 const CHUNK_BYTES: usize = 256 << 10;
 
 type StripeChecksums = Box<[BlockSums; TOTAL_SHARDS]>;
@@ -85,8 +85,8 @@ impl IncrementalEncoder {
         let chunk_range =
             self.encoded_bytes..geometry.shard_bytes.min(self.encoded_bytes + max_bytes);
         let shards = self.builder.shards.iter_mut().enumerate();
-        let mut chunks = shards.map(|(shard, buffer)| {
-            payload_mut(geometry, shard, buffer)
+        let mut chunks = shards.map(|(shard_index, buffer)| {
+            payload_mut(geometry, shard_index, buffer)
                 .get_mut(chunk_range.clone())
                 .unwrap_or_default()
         });

@@ -21,15 +21,15 @@ use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId,
 use tokio::time::{sleep, timeout};
 
 const ROOT: (&str, &str) = ("root", "secret");
-const SSE: &str = "x-amz-server-side-encryption";
+const SSE_HEADER: &str = "x-amz-server-side-encryption";
 
-struct Setup {
+struct EncryptionFixture {
     cluster: Cluster,
     gateway: Gateway,
     address: SocketAddr,
 }
 
-impl Setup {
+impl EncryptionFixture {
     async fn start() -> Self {
         let cluster = Cluster::start(14, 1).await;
         let keys = KeysConfig {
@@ -83,22 +83,25 @@ impl Setup {
     }
 
     async fn encrypt(&self, bucket: &str, scope: &EncryptionScope) -> EncryptionProgress {
-        let (access, on_progress) = (root_access(bucket), |_: &_, _: &_, error: Option<_>| {
-            assert!(error.is_none(), "{error:?}");
-        });
+        let (access_request, on_progress) = (
+            root_access_request(bucket),
+            |_: &_, _: &_, error: Option<_>| {
+                assert!(error.is_none(), "{error:?}");
+            },
+        );
         self.gateway
-            .encrypt_bucket(&access, scope, on_progress)
+            .encrypt_bucket(&access_request, scope, on_progress)
             .await
             .unwrap()
     }
 
-    /// Returns everything that a GET returns except the encryption header, and whether that header
-    /// was present.
+    /// Returns a snapshot of a GET response (headers and body hash) without the encryption header.
+    /// Also returns whether that header was present.
     async fn snapshot_response(&self, path: &str) -> (Vec<String>, bool) {
         let mut response = self
             .send(TestRequest::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED"))
             .await;
-        let is_encrypted = response.headers.remove(SSE).is_some();
+        let is_encrypted = response.headers.remove(SSE_HEADER).is_some();
         let volatile_headers = [
             "date",
             "x-amz-request-id",
@@ -117,8 +120,8 @@ impl Setup {
         (snapshot, is_encrypted)
     }
 
-    /// Encrypts the bucket, and checks that the objects are encrypted, and that they and the
-    /// subresources are otherwise unchanged.
+    /// Encrypts the bucket. Checks that the objects are then encrypted but otherwise unchanged, and
+    /// that the subresources are unchanged.
     async fn encrypt_and_compare(
         &self,
         bucket: &str,
@@ -149,7 +152,7 @@ impl Setup {
     }
 }
 
-fn root_access(bucket: &str) -> AccessRequest {
+fn root_access_request(bucket: &str) -> AccessRequest {
     Requester::new(ROOT.0, ROOT.1).access_request(BucketName::new(bucket).unwrap(), None)
 }
 
@@ -162,30 +165,30 @@ fn version_path(path: &str, put_response: &TestResponse) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
-    let setup = Setup::start().await;
-    setup.put("/bucket/k", "first").await;
-    setup.put("/bucket/empty", "").await;
-    setup.set_versioning("Enabled").await;
+    let fixture = EncryptionFixture::start().await;
+    fixture.put("/bucket/k", "first").await;
+    fixture.put("/bucket/empty", "").await;
+    fixture.set_versioning("Enabled").await;
     let mut objects = vec![
         "/bucket/k?versionId=null".to_owned(),
         "/bucket/empty".to_owned(),
     ];
-    for (path, bytes) in [
+    for (path, size) in [
         ("/bucket/k", 300_000),
         ("/bucket/k", 6),
         ("/bucket/deleted", 7),
     ] {
         objects.push(version_path(
             path,
-            &setup.put(path, pattern(1, bytes)).await,
+            &fixture.put(path, pattern(1, size)).await,
         ));
     }
-    setup
+    fixture
         .send(TestRequest::new("DELETE", "/bucket/deleted", ROOT))
         .await;
-    setup.set_versioning("Suspended").await;
+    fixture.set_versioning("Suspended").await;
 
-    let progress = setup
+    let progress = fixture
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions"])
         .await;
     assert_eq!(
@@ -196,22 +199,25 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
         ),
         (5, 300_018, 0)
     );
-    let second_run = setup.encrypt("bucket", &EncryptionScope::default()).await;
+    let second_run_progress = fixture.encrypt("bucket", &EncryptionScope::default()).await;
     assert_eq!(
-        (second_run.encrypted_versions, second_run.skipped_versions),
+        (
+            second_run_progress.encrypted_versions,
+            second_run_progress.skipped_versions
+        ),
         (0, 5)
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
-    let setup = Setup::start().await;
+    let fixture = EncryptionFixture::start().await;
     let create_request =
         TestRequest::new("PUT", "/locked", ROOT).header("x-amz-bucket-object-lock-enabled", "true");
-    setup
+    fixture
         .send(create_request.header("x-amz-object-ownership", "ObjectWriter"))
         .await;
-    setup
+    fixture
         .send(TestRequest::new(
             "DELETE",
             "/locked?publicAccessBlock",
@@ -223,7 +229,7 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
     let public_put = public_put
         .header("x-amz-tagging", "a=b")
         .header("x-amz-meta-c", "d");
-    setup
+    fixture
         .send(
             public_put
                 .header("x-amz-storage-class", "STANDARD_IA")
@@ -235,10 +241,10 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
     let lock_configuration = format!(
         "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>{rule}</ObjectLockConfiguration>"
     );
-    setup.put("/locked?object-lock", lock_configuration).await;
+    fixture.put("/locked?object-lock", lock_configuration).await;
     let retained_put = TestRequest::new("PUT", "/locked/retained", ROOT)
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==");
-    setup
+    fixture
         .send(
             retained_put
                 .header("x-amz-object-lock-legal-hold", "ON")
@@ -252,11 +258,11 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
         "/locked/public?acl",
         "/locked/public?tagging",
     ];
-    setup
+    fixture
         .encrypt_and_compare("locked", &objects, &subresources)
         .await;
     assert!(
-        setup
+        fixture
             .get("/locked/public?acl")
             .await
             .text()
@@ -266,8 +272,8 @@ async fn acls_and_locks_are_preserved_and_default_retention_is_not_added() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
-    let setup = Setup::start().await;
-    let create_response = setup
+    let fixture = EncryptionFixture::start().await;
+    let create_response = fixture
         .send(TestRequest::new("POST", "/bucket/k?uploads", ROOT))
         .await
         .text();
@@ -276,66 +282,67 @@ async fn multipart_object_keeps_its_parts_and_its_plaintext_is_released() {
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
         .0;
-    let mut parts = String::new();
-    // The first part fills one stripe as plaintext, and needs two as ciphertext.
-    for (number, bytes) in [(1, 10 << 20), (7, 1000)] {
-        let path = format!("/bucket/k?partNumber={number}&uploadId={upload_id}");
-        let put_response = setup.put(&path, pattern(number, bytes)).await;
+    let mut parts_xml = String::new();
+    // The first part fills exactly one stripe as plaintext, and needs two stripes as ciphertext.
+    for (part_number, size) in [(1, 10 << 20), (7, 1000)] {
+        let path = format!("/bucket/k?partNumber={part_number}&uploadId={upload_id}");
+        let put_response = fixture.put(&path, pattern(part_number, size)).await;
         let etag = put_response.headers["etag"].to_str().unwrap();
-        parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
+        parts_xml +=
+            &format!("<Part><PartNumber>{part_number}</PartNumber><ETag>{etag}</ETag></Part>");
     }
     let complete_request =
         TestRequest::new("POST", &format!("/bucket/k?uploadId={upload_id}"), ROOT);
-    setup
+    fixture
         .send(complete_request.body(format!(
-            "<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>"
+            "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
         )))
         .await;
-    let plaintext_stripes = setup.stripe_ids().await;
+    let plaintext_stripes = fixture.stripe_ids().await;
 
     let objects = ["/bucket/k", "/bucket/k?partNumber=2"].map(str::to_owned);
-    setup
+    fixture
         .encrypt_and_compare("bucket", &objects, &["/bucket?versions", "/bucket?uploads"])
         .await;
-    let wait_for_release = async {
-        while !setup.stripe_ids().await.is_disjoint(&plaintext_stripes) {
+    let plaintext_released_future = async {
+        while !fixture.stripe_ids().await.is_disjoint(&plaintext_stripes) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_release)
+    timeout(Duration::from_secs(60), plaintext_released_future)
         .await
-        .expect("the plaintext stripes are released");
+        .expect("the plaintext stripes must be released");
     assert_eq!(
-        setup.get("/bucket/k?partNumber=2").await.body.unwrap(),
+        fixture.get("/bucket/k?partNumber=2").await.body.unwrap(),
         pattern(7, 1000)
     );
 
-    setup
+    fixture
         .send(TestRequest::new("DELETE", "/bucket/k", ROOT))
         .await;
-    let wait_for_empty = async {
-        while !setup.stripe_ids().await.is_empty() {
+    let all_released_future = async {
+        while !fixture.stripe_ids().await.is_empty() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_empty)
+    timeout(Duration::from_secs(60), all_released_future)
         .await
-        .expect("the encrypted stripes are released");
+        .expect("the encrypted stripes must be released");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tags_set_during_encryption_are_preserved() {
-    let setup = Setup::start().await;
-    setup.put("/bucket/k", pattern(1, 1 << 20)).await;
+    let fixture = EncryptionFixture::start().await;
+    fixture.put("/bucket/k", pattern(1, 1 << 20)).await;
     // Slow down shard writes, so that the tagging request, which writes no shards, completes during
     // the encryption.
     (0..14).for_each(|node| {
-        setup
+        fixture
             .cluster
             .set_flush_delay(node, Duration::from_millis(300));
     });
-    let tag_during_encryption = async {
-        while setup
+    let tagging_future = async {
+        while fixture
             .gateway
             .counters()
             .encrypted_bytes
@@ -346,13 +353,13 @@ async fn tags_set_during_encryption_are_preserved() {
         }
         let tags =
             "<Tagging><TagSet><Tag><Key>set</Key><Value>meanwhile</Value></Tag></TagSet></Tagging>";
-        setup.put("/bucket/k?tagging", tags).await;
+        fixture.put("/bucket/k?tagging", tags).await;
     };
     let scope = EncryptionScope::default();
-    let ((), progress) = tokio::join!(tag_during_encryption, setup.encrypt("bucket", &scope));
+    let ((), progress) = tokio::join!(tagging_future, fixture.encrypt("bucket", &scope));
     assert_eq!(progress.encrypted_versions, 1);
     assert!(
-        setup
+        fixture
             .get("/bucket/k?tagging")
             .await
             .text()
@@ -361,9 +368,9 @@ async fn tags_set_during_encryption_are_preserved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn open_reader_keeps_plaintext_segments() {
-    let setup = Setup::start().await;
-    let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
+async fn reader_opened_before_encryption_still_sees_plaintext_segments() {
+    let fixture = EncryptionFixture::start().await;
+    let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
     let open_object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     // The query that a reader sends when it runs out of segments, or resumes after a pause.
@@ -385,7 +392,7 @@ async fn open_reader_keeps_plaintext_segments() {
         matches!(&segments_before, IndexResponse::Segments(Some(segment_list)) if !segment_list.is_empty())
     );
     assert_eq!(
-        setup
+        fixture
             .encrypt("bucket", &EncryptionScope::default())
             .await
             .encrypted_versions,
@@ -395,9 +402,9 @@ async fn open_reader_keeps_plaintext_segments() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copy_of_an_overwritten_version_is_rejected() {
-    let setup = Setup::start().await;
-    let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
+async fn encrypt_command_for_an_overwritten_version_is_rejected() {
+    let fixture = EncryptionFixture::start().await;
+    let (gateway, key) = (&fixture.gateway, ObjectKey::new("k").unwrap());
     let source_version = put(gateway, "k", Vec::new()).await.unwrap().version;
     put(gateway, "k", b"newer".to_vec()).await.unwrap();
     let (kind, data_key, key_id) = (EncryptionKind::S3, vec![1], "default".to_owned());
@@ -429,11 +436,11 @@ async fn copy_of_an_overwritten_version_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resume_key_advances_only_after_all_its_versions() {
-    let setup = Setup::start().await;
-    setup.set_versioning("Enabled").await;
+async fn resume_key_advances_only_after_all_versions_of_a_key_are_encrypted() {
+    let fixture = EncryptionFixture::start().await;
+    fixture.set_versioning("Enabled").await;
     for key in ["a", "b", "b", "c"] {
-        setup.put(&format!("/bucket/{key}"), "hello").await;
+        fixture.put(&format!("/bucket/{key}"), "hello").await;
     }
     let (scope, mut checkpoints) = (
         EncryptionScope {
@@ -444,11 +451,11 @@ async fn resume_key_advances_only_after_all_its_versions() {
     );
     let on_progress =
         |progress: &EncryptionProgress, _: &_, _| checkpoints.push(progress.resume_after.clone());
-    setup
+    fixture
         .gateway
-        .encrypt_bucket(&root_access("bucket"), &scope, on_progress)
+        .encrypt_bucket(&root_access_request("bucket"), &scope, on_progress)
         .await
         .unwrap();
     assert_eq!(checkpoints, ["a", "a", "b"].map(|key| Some(key.to_owned())));
-    assert!(!setup.snapshot_response("/bucket/a").await.1);
+    assert!(!fixture.snapshot_response("/bucket/a").await.1);
 }

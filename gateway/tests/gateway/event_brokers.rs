@@ -1,5 +1,5 @@
-//! Delivery to NATS and Kafka when the broker denies, hangs, throttles or changes. Both brokers are
-//! mocks.
+//! Event delivery to NATS and Kafka when the broker denies access, hangs, throttles, or changes its
+//! partitions. Both brokers are mocks.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ type SharedState<T> = Arc<Mutex<T>>;
 /// Starts a listener that serves each connection in its own task.
 async fn listen<T, F>(
     state: &SharedState<T>,
-    serve: fn(TcpStream, SharedState<T>) -> F,
+    serve_connection: fn(TcpStream, SharedState<T>) -> F,
 ) -> SocketAddr
 where
     T: Send + 'static,
@@ -31,7 +31,7 @@ where
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, state.clone()));
+            tokio::spawn(serve_connection(stream, state.clone()));
         }
     });
     address
@@ -48,7 +48,7 @@ impl Producer {
         Self(EventTargets::new(&config).unwrap())
     }
 
-    /// Sends an event whose key and body are the same.
+    /// Sends an event that uses `event` as both its key and its body.
     async fn send(&self, event: &str) -> Result<(), SendError> {
         self.0.send("t", event, event.to_owned().into()).await
     }
@@ -111,7 +111,7 @@ async fn serve_nats(stream: TcpStream, state: SharedState<MockNats>) -> io::Resu
     }
 }
 
-async fn start_nats(jetstream: bool) -> (SharedState<MockNats>, Producer) {
+async fn start_nats(uses_jetstream: bool) -> (SharedState<MockNats>, Producer) {
     let state = SharedState::<MockNats>::default();
     let address = format!("nats://user:p%40ss@{}", listen(&state, serve_nats).await);
     (
@@ -119,7 +119,7 @@ async fn start_nats(jetstream: bool) -> (SharedState<MockNats>, Producer) {
         Producer::new(EventTarget::Nats {
             address,
             subject: "events".into(),
-            jetstream,
+            jetstream: uses_jetstream,
         }),
     )
 }
@@ -143,7 +143,7 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
             assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
             assert!(
                 !outcome.is_err_and(|error| error.is_rejection()),
-                "a rejected event would be dropped"
+                "a permission error must not count as a rejection, or the event would be dropped"
             );
         }
     }
@@ -182,11 +182,11 @@ async fn jetstream_event_is_delivered_only_when_the_stream_acknowledges_it() {
 #[derive(Default)]
 struct MockKafka {
     /// The leader of each partition.
-    leaders: Vec<u16>,
+    leader_ports: Vec<u16>,
     /// Port of the broker that reads requests but never responds.
     hung_port: u16,
     throttle_ms: i32,
-    /// Partition and record batch.
+    /// The partition and record batch of each accepted Produce request.
     records: Vec<(i32, Bytes)>,
 }
 
@@ -203,7 +203,11 @@ fn skip_string(request: &mut Bytes) {
 impl MockKafka {
     /// Writes a Metadata response (version 4).
     fn write_metadata_response(&self, out: &mut Vec<u8>) {
-        let brokers: BTreeSet<i32> = self.leaders.iter().map(|port| i32::from(*port)).collect();
+        let brokers: BTreeSet<i32> = self
+            .leader_ports
+            .iter()
+            .map(|port| i32::from(*port))
+            .collect();
         out.put_i32(0);
         out.put_i32(brokers.len() as i32);
         for port in brokers {
@@ -218,8 +222,8 @@ impl MockKafka {
         out.put_i16(0);
         put_string(out, "events");
         out.put_u8(0);
-        out.put_i32(self.leaders.len() as i32);
-        for (partition, leader) in (0..).zip(&self.leaders) {
+        out.put_i32(self.leader_ports.len() as i32);
+        for (partition, leader) in (0..).zip(&self.leader_ports) {
             out.put_i16(0);
             let leader = i32::from(*leader);
             [partition, leader, 1, leader, 1, leader]
@@ -236,7 +240,7 @@ impl MockKafka {
         skip_string(&mut request);
         let (_, partition, length) = (request.get_i32(), request.get_i32(), request.get_i32());
         assert_eq!(request.len(), length as usize);
-        let is_leader = self.leaders[partition as usize] == port;
+        let is_leader = self.leader_ports[partition as usize] == port;
         if is_leader {
             self.records.push((partition, request));
         }
@@ -287,7 +291,7 @@ async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
         listen(&state, serve_kafka).await,
         listen(&state, serve_kafka).await,
     ];
-    state.lock().leaders = vec![addresses[0].port()];
+    state.lock().leader_ports = vec![addresses[0].port()];
     let brokers = addresses.iter().map(SocketAddr::to_string).collect();
     let producer = Producer::new(EventTarget::Kafka {
         brokers,
@@ -297,17 +301,17 @@ async fn start_kafka() -> (SharedState<MockKafka>, [u16; 2], Producer) {
 }
 
 #[tokio::test]
-async fn throttled_produce_is_not_sent_again_and_delays_the_next() {
+async fn throttled_produce_request_is_not_resent_and_delays_the_next_one() {
     let (cluster, _, producer) = start_kafka().await;
     cluster.lock().throttle_ms = 300;
-    let started = Instant::now();
+    let started_at = Instant::now();
     producer.send("first").await.unwrap();
     producer.send("second").await.unwrap();
-    assert!(started.elapsed() >= Duration::from_millis(300));
+    assert!(started_at.elapsed() >= Duration::from_millis(300));
     let records = cluster.lock().records.clone();
     assert_eq!(records.len(), 2);
-    // The record ends with the key and value, each after its zigzag length, and a header count of
-    // zero.
+    // A record ends with the key and the value, each preceded by its zigzag-encoded length, and
+    // then a header count of zero.
     assert!(
         records[0].1.ends_with(b"\x0afirst\x0afirst\0") && records[1].1.ends_with(b"\x0csecond\0")
     );
@@ -318,7 +322,7 @@ async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
     let (cluster, [first_port, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
     cluster.lock().hung_port = first_port;
-    cluster.lock().leaders = vec![second_port];
+    cluster.lock().leader_ports = vec![second_port];
     // The first attempt times out, unless the metadata is due for a refresh anyway.
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
@@ -327,10 +331,10 @@ async fn delivery_moves_from_a_hung_kafka_broker_to_the_new_leader() {
 }
 
 #[tokio::test]
-async fn produce_rejected_by_a_former_leader_is_not_delivered() {
+async fn event_rejected_by_a_former_leader_is_sent_to_the_new_leader() {
     let (cluster, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().leaders = vec![second_port];
+    cluster.lock().leader_ports = vec![second_port];
     if producer.send("b").await.is_err() {
         producer.send("b").await.unwrap();
     }
@@ -341,8 +345,8 @@ async fn produce_rejected_by_a_former_leader_is_not_delivered() {
 async fn added_kafka_partitions_are_used() {
     let (cluster, [_, second_port], producer) = start_kafka().await;
     producer.send("a").await.unwrap();
-    cluster.lock().leaders.push(second_port);
-    let wait_for_new_partition = async {
+    cluster.lock().leader_ports.push(second_port);
+    let new_partition_future = async {
         for number in 0_u32.. {
             producer.send(&number.to_string()).await.unwrap();
             if cluster
@@ -356,7 +360,7 @@ async fn added_kafka_partitions_are_used() {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_new_partition)
+    timeout(Duration::from_secs(60), new_partition_future)
         .await
         .expect("an event should reach the new partition");
 }

@@ -1,4 +1,4 @@
-//! Access control, over two gateways of a real cluster and over RDMA.
+//! Access control, tested through two gateways of a real cluster.
 
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;

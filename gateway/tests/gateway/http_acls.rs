@@ -1,4 +1,4 @@
-//! ACLs and the defaults of new buckets, over a real cluster.
+//! Tests ACLs and the defaults of new buckets against a real cluster.
 
 use crate::support::client::TestRequest;
 use crate::support::front::serve;

@@ -1,4 +1,4 @@
-//! The admin API over a real cluster: its permissions and its effects.
+//! Tests the admin API's permissions and effects against a real cluster.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::front::serve;
@@ -129,7 +129,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
         (&json!(true), 3)
     );
 
-    // Owning buckets grants no access to the cluster.
+    // A user who may own buckets still has no access to the cluster's admin API.
     let alice_identity = get(address, ALICE, "whoami").await;
     assert_eq!(
         (
@@ -148,9 +148,9 @@ async fn permissions_control_cluster_view_and_node_drain() {
         "services",
         "deployment",
     ] {
-        let (status, json) = expect_error(address, ALICE, "GET", path, "").await;
+        let (status, error_body) = expect_error(address, ALICE, "GET", path, "").await;
         assert_eq!(
-            (status, &json["code"]),
+            (status, &error_body["code"]),
             (403, &json!("AccessDenied")),
             "{path}"
         );
@@ -173,24 +173,25 @@ async fn permissions_control_cluster_view_and_node_drain() {
     );
     assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
-    // An authorized user is warned of the cost, and can then force the operation.
+    // The first drain request fails with a warning about the drain's cost. An authorized user can
+    // then force the drain.
     allow_only(address, "tenfour:UpdateCluster").await;
     assert_eq!(
         expect_error(address, ALICE, "GET", "cluster", "").await.0,
         403,
-        "the previous policy was replaced"
+        "the new policy must replace the one that allowed GetCluster"
     );
-    let (status, json) = expect_error(address, ALICE, "POST", "nodes/3/drain", "").await;
+    let (status, error_body) = expect_error(address, ALICE, "POST", "nodes/3/drain", "").await;
     assert_eq!(
-        (status, &json["code"], &json["overridden_by"]),
+        (status, &error_body["code"], &error_body["overridden_by"]),
         (409, &json!("Costly"), &json!("force"))
     );
     assert!(
-        json["message"]
+        error_body["message"]
             .as_str()
             .unwrap()
             .ends_with("add a node first"),
-        "{json}"
+        "{error_body}"
     );
     let drain_response = admin_request(address, ALICE, "POST", "nodes/3/drain", force_body).await;
     assert!(
@@ -218,25 +219,30 @@ async fn permissions_control_cluster_view_and_node_drain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
+async fn usage_traffic_and_explain_endpoints_report_data_and_reject_bad_input() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
-    let call = TestRequest::new("PUT", "/photos", ROOT).send(address).await;
-    assert_eq!(call.status, StatusCode::OK, "{}", call.text());
+    let create_response = TestRequest::new("PUT", "/photos", ROOT).send(address).await;
+    assert_eq!(
+        create_response.status,
+        StatusCode::OK,
+        "{}",
+        create_response.text()
+    );
     let put_request = TestRequest::new("PUT", "/photos/a", ROOT)
         .header("content-length", "5")
         .body("hello");
     assert_eq!(put_request.send(address).await.status, StatusCode::OK);
 
-    let started = Instant::now();
+    let started_at = Instant::now();
     let usage = loop {
         let response = admin_request(address, ROOT, "GET", "usage?limit=1", "").await;
         if response.status == StatusCode::OK {
             break serde_json::from_str::<Value>(&response.text()).unwrap();
         }
         // A new cluster is still counting its usage.
-        assert!(started.elapsed() < TIMEOUT, "{}", response.text());
+        assert!(started_at.elapsed() < TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!(
@@ -245,12 +251,16 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     );
     let second_page = get(address, ROOT, "usage?after=bucket").await;
     assert_eq!(second_page["next"], Value::Null);
-    let photos = &second_page["buckets"][0];
+    let photos_usage = &second_page["buckets"][0];
     assert_eq!(
-        (&photos["name"], &photos["objects"], &photos["bytes"]),
+        (
+            &photos_usage["name"],
+            &photos_usage["objects"],
+            &photos_usage["bytes"]
+        ),
         (&json!("photos"), &json!(1), &json!(5))
     );
-    assert_eq!(photos["quota_bytes"], Value::Null);
+    assert_eq!(photos_usage["quota_bytes"], Value::Null);
 
     let traffic = get(address, ROOT, "traffic").await;
     assert_eq!(traffic["counters"]["puts"], 1, "{traffic}");
@@ -264,7 +274,7 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
             .find(|stats| stats["operation"] == "PutObject")
         {
             Some(stats) => break stats.clone(),
-            None => assert!(started.elapsed() < TIMEOUT, "{traffic}"),
+            None => assert!(started_at.elapsed() < TIMEOUT, "{traffic}"),
         }
     };
     assert_eq!(
@@ -280,9 +290,9 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" })
             .to_string();
     let response = admin_request(address, ROOT, "POST", "explain", &query).await;
-    let json: Value = serde_json::from_str(&response.text()).unwrap();
+    let explanation: Value = serde_json::from_str(&response.text()).unwrap();
     assert_eq!(
-        (&json["allowed"], &json["reason"]),
+        (&explanation["allowed"], &explanation["reason"]),
         (&json!(true), &json!("root has full access"))
     );
 
@@ -308,11 +318,11 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         ("GET", "usage?limit=0", "", 400, "InvalidRequest"),
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
-        let (actual_status, json) = expect_error(address, ROOT, method, path, body).await;
+        let (actual_status, error_body) = expect_error(address, ROOT, method, path, body).await;
         assert_eq!(
-            (actual_status, &json["code"]),
+            (actual_status, &error_body["code"]),
             (status, &json!(code)),
-            "{method} {path}: {json}"
+            "{method} {path}: {error_body}"
         );
     }
     // Unsigned requests and requests signed for S3 are both rejected.

@@ -78,9 +78,9 @@ fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
 async fn each_request_logs_one_line_without_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let audit = open_audit_log(&path, OnFailure::Drop);
+    let audit_log = open_audit_log(&path, OnFailure::Drop);
     let config = HttpConfig {
-        audit: audit.clone(),
+        audit: audit_log.clone(),
         ..HttpConfig::default()
     };
     let server = ModelServer::with_model(model_with_users(), config).await;
@@ -104,39 +104,43 @@ async fn each_request_logs_one_line_without_secrets() {
         assert!(error_response.status.is_client_error(), "{}", error_response.status);
     }
     server.stop().await;
-    audit.close().await;
+    audit_log.close().await;
     let log = std::fs::read_to_string(&path).unwrap();
     let lines: Vec<&str> = log.lines().collect();
-    let column = |name: &str| {
+    let field_values = |name: &str| {
         lines
             .iter()
             .map(|line| json_field(line, name))
             .collect::<Vec<_>>()
     };
     assert_eq!(
-        column("method"),
+        field_values("method"),
         ["PUT", "PUT", "GET", "GET", "GET", "GET"],
         "{log}"
     );
     assert_eq!(
-        column("access_key"),
+        field_values("access_key"),
         ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"],
         "{log}"
     );
-    assert_eq!(column("status")[..4], ["200", "200", "200", "403"], "{log}");
     assert_eq!(
-        column("error")[2..5],
+        field_values("status")[..4],
+        ["200", "200", "200", "403"],
+        "{log}"
+    );
+    assert_eq!(
+        field_values("error")[2..5],
         ["", "AccessDenied", "InvalidAccessKeyId"],
         "{log}"
     );
     assert_eq!(
-        (column("bytes_in")[1], column("bytes_out")[2]),
+        (field_values("bytes_in")[1], field_values("bytes_out")[2]),
         ("5", "5"),
         "{log}"
     );
-    assert_eq!(column("path")[1], "/photos/a%20b");
+    assert_eq!(field_values("path")[1], "/photos/a%20b");
     assert_eq!(
-        column("request_id")[2],
+        field_values("request_id")[2],
         get_response.headers["x-amz-request-id"].to_str().unwrap()
     );
     assert!(
@@ -149,7 +153,7 @@ async fn each_request_logs_one_line_without_secrets() {
     for secret in [ALICE.1, BOB.1, "c0ffee", "t0ken", "Signature"] {
         assert!(!log.contains(secret), "{log}");
     }
-    let counters = audit.counters();
+    let counters = audit_log.counters();
     let expected = [
         ("audit_lines", 6),
         ("audit_lines_dropped", 0),
@@ -167,11 +171,11 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     let log_dir = dir.path().join("logs");
     std::fs::create_dir(&log_dir).unwrap();
     let path = log_dir.join("audit.log");
-    let audit = open_audit_log(&path, OnFailure::Reject);
+    let audit_log = open_audit_log(&path, OnFailure::Reject);
     let server = ModelServer::with_model(
         model_with_users(),
         HttpConfig {
-            audit: audit.clone(),
+            audit: audit_log.clone(),
             ..HttpConfig::default()
         },
     )
@@ -179,7 +183,7 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     send_ok(put_request("/photos", ""), server.address).await;
     std::fs::remove_dir_all(&log_dir).unwrap();
     let wait_for_status = async |expected: StatusCode| {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let response = TestRequest::new("GET", "/photos", ALICE)
                 .send(server.address)
@@ -187,7 +191,7 @@ async fn http_is_rejected_while_required_audit_log_fails() {
             if response.status == expected {
                 return response;
             }
-            assert!(started.elapsed() < TIMEOUT, "{}", response.status);
+            assert!(started_at.elapsed() < TIMEOUT, "{}", response.status);
             sleep(Duration::from_millis(20)).await;
         }
     };
@@ -207,7 +211,7 @@ async fn http_is_rejected_while_required_audit_log_fails() {
     wait_for_status(StatusCode::OK).await;
     assert_eq!(readiness_status().await, StatusCode::OK);
     server.stop().await;
-    audit.close().await;
+    audit_log.close().await;
     let log = std::fs::read_to_string(&path).unwrap();
     assert!(
         log.contains("\"status\":503") && log.contains("\"status\":200"),
@@ -219,28 +223,28 @@ async fn http_is_rejected_while_required_audit_log_fails() {
 async fn requests_over_rdma_are_logged_too() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("audit.log");
-    let audit = open_audit_log(&path, OnFailure::Drop);
+    let audit_log = open_audit_log(&path, OnFailure::Drop);
     let model = native_front::model_with_bucket().await;
     let foreign_bucket = BucketName::new("theirs").unwrap();
-    let create_foreign_bucket = ClusterCommand::CreateBucket {
+    let create_bucket_command = ClusterCommand::CreateBucket {
         name: foreign_bucket,
         owner: BOB.0.into(),
         created_ms: 1,
     };
     model
-        .commit_cluster_command(create_foreign_bucket)
+        .commit_cluster_command(create_bucket_command)
         .await
         .unwrap();
-    let listener = RdmaTestServer::start(model, |config| config.audit = audit.clone()).await;
-    let client = listener.client(Provider::Shm, native_front::ALICE).await;
+    let rdma_server = RdmaTestServer::start(model, |config| config.audit = audit_log.clone()).await;
+    let client = rdma_server.client(Provider::Shm, native_front::ALICE).await;
     native_front::store(&client, "a b", b"hello").await.unwrap();
     client
         .delete_object("theirs", "k", &Precondition::None)
         .await
         .unwrap_err();
     drop(client);
-    listener.stop().await;
-    audit.close().await;
+    rdma_server.stop().await;
+    audit_log.close().await;
     let log = std::fs::read_to_string(&path).unwrap();
     let request_fields = |line| {
         ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name))
@@ -281,17 +285,17 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     let dir = tempfile::tempdir().unwrap();
     let log_dir = dir.path().join("logs");
     std::fs::create_dir(&log_dir).unwrap();
-    let audit = open_audit_log(&log_dir.join("audit.log"), OnFailure::Reject);
-    let listener = RdmaTestServer::start(native_front::model_with_bucket().await, |config| {
-        config.audit = audit.clone();
+    let audit_log = open_audit_log(&log_dir.join("audit.log"), OnFailure::Reject);
+    let rdma_server = RdmaTestServer::start(native_front::model_with_bucket().await, |config| {
+        config.audit = audit_log.clone();
     })
     .await;
-    let mut raw_client = RawClient::log_in(&listener.shm, native_front::ALICE)
+    let mut raw_client = RawClient::log_in(&rdma_server.shm_endpoint, native_front::ALICE)
         .await
         .unwrap();
-    let mut id = 0;
+    let mut request_id = 0;
     let mut send_delete = async || {
-        id += 1;
+        request_id += 1;
         let operation = Operation::Delete {
             precondition: Precondition::None,
         };
@@ -301,7 +305,7 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
             expected_owner: None,
             operation,
         };
-        raw_client.send_request(id, request).await;
+        raw_client.send_request(request_id, request).await;
         match raw_client.receive().await {
             Some(ToClient::Reply { result, .. }) => result,
             other => panic!("{other:?}"),
@@ -309,11 +313,11 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     };
     send_delete().await.unwrap();
     std::fs::remove_dir_all(&log_dir).unwrap();
-    let started = Instant::now();
+    let started_at = Instant::now();
     let error = loop {
         match send_delete().await {
             Err(error) => break error,
-            Ok(_) => assert!(started.elapsed() < TIMEOUT),
+            Ok(_) => assert!(started_at.elapsed() < TIMEOUT),
         }
         sleep(Duration::from_millis(20)).await;
     };
@@ -325,15 +329,15 @@ async fn rdma_is_rejected_while_required_audit_log_fails() {
     assert!(error.message.contains("audit log"), "{error}");
     std::fs::create_dir(&log_dir).unwrap();
     while send_delete().await.is_err() {
-        assert!(started.elapsed() < TIMEOUT);
+        assert!(started_at.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(20)).await;
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
-fn put_logging_request(target: &str, extra_xml: &str) -> TestRequest {
+fn put_logging_request(target_bucket: &str, extra_xml: &str) -> TestRequest {
     let xml = format!(
-        "<BucketLoggingStatus><LoggingEnabled><TargetBucket>{target}</TargetBucket><TargetPrefix>p/</TargetPrefix>{extra_xml}</LoggingEnabled>\
+        "<BucketLoggingStatus><LoggingEnabled><TargetBucket>{target_bucket}</TargetBucket><TargetPrefix>p/</TargetPrefix>{extra_xml}</LoggingEnabled>\
          </BucketLoggingStatus>"
     );
     put_request("/photos?logging", &xml)
@@ -351,11 +355,13 @@ async fn bucket_log_is_delivered_to_configured_target() {
         server.address,
     )
     .await;
-    for (target, reason) in [
+    for (target_bucket, reason) in [
         ("theirs", "must be the same"),
         ("nowhere", "does not exist"),
     ] {
-        let error_response = put_logging_request(target, "").send(server.address).await;
+        let error_response = put_logging_request(target_bucket, "")
+            .send(server.address)
+            .await;
         assert_eq!(error_response.code(), "InvalidTargetBucketForLogging");
         assert!(
             error_response.text().contains(reason),

@@ -1,4 +1,5 @@
-//! The audit log names every object that a request touches, under the operation's own action.
+//! Tests that the audit log names every object that a request touches, and records the request
+//! under its operation's main IAM action.
 
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -21,38 +22,43 @@ impl AuditedServer {
         let model = Model::default();
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
-        let audit = AuditLog::default().with_recent_requests();
+        let audit_log = AuditLog::default().with_recent_requests();
         let server = ModelServer::with_model(
             model,
             HttpConfig {
-                audit: audit.clone(),
+                audit: audit_log.clone(),
                 ..HttpConfig::default()
             },
         )
         .await;
-        let audited_server = Self { server, audit };
+        let audited_server = Self {
+            server,
+            audit: audit_log,
+        };
         audited_server
             .send_and_read_lines(request_with_body("PUT", "/photos", ""), 1)
             .await;
         audited_server
     }
 
-    /// Sends a request and waits for its `count` lines.
-    async fn send_and_read_lines(&self, request: TestRequest, count: usize) -> Vec<Value> {
+    /// Sends a request, and waits until the audit log has `line_count` lines for it.
+    async fn send_and_read_lines(&self, request: TestRequest, line_count: usize) -> Vec<Value> {
         let response = request.send(self.server.address).await;
-        let id = response.headers["x-amz-request-id"].to_str().unwrap();
-        let started = Instant::now();
+        let request_id = response.headers["x-amz-request-id"].to_str().unwrap();
+        let started_at = Instant::now();
         loop {
             let lines = self.audit.recent_requests(1000).unwrap();
             let lines = lines
                 .iter()
                 .rev()
                 .map(|line| serde_json::from_str::<Value>(line).unwrap());
-            let lines: Vec<Value> = lines.filter(|line| line["request_id"] == id).collect();
-            if lines.len() == count {
+            let lines: Vec<Value> = lines
+                .filter(|line| line["request_id"] == request_id)
+                .collect();
+            if lines.len() == line_count {
                 return lines;
             }
-            assert!(started.elapsed() < Duration::from_secs(20), "{lines:?}");
+            assert!(started_at.elapsed() < Duration::from_secs(20), "{lines:?}");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -78,7 +84,7 @@ fn summarize(lines: &[Value]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn additional_permissions_do_not_replace_the_action() {
+async fn main_action_is_logged_when_additional_permissions_are_checked() {
     let audited_server = AuditedServer::start().await;
     let tagged_put = request_with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
     assert_eq!(

@@ -1,4 +1,5 @@
-//! The HTTP front end over a real gateway, nodes and metadata replicas, all in this process.
+//! Tests the HTTP front end against a real gateway, nodes and metadata replicas, all running in
+//! this process.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::bind_http;
@@ -25,7 +26,7 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
     response
 }
 
-/// Runs the Python clients, but only if `S3_CLIENTS` is set, because they are slow.
+/// Runs the Python S3 client tests. They are slow, so they run only if `S3_CLIENTS` is set.
 async fn run_python_clients(address: SocketAddr) {
     let Ok(filter) = std::env::var("S3_CLIENTS") else {
         return;
@@ -56,13 +57,13 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     }));
     send_ok(TestRequest::new("PUT", "/photos", ROOT), address).await;
     let body = pattern(1, 11_000_000);
-    for key in ["/photos/large", "/photos/empty", "/photos/small"] {
-        let bytes = if key.ends_with("large") {
+    for path in ["/photos/large", "/photos/empty", "/photos/small"] {
+        let bytes = if path.ends_with("large") {
             body.clone()
         } else {
-            body[..usize::from(key.ends_with("small"))].to_vec()
+            body[..usize::from(path.ends_with("small"))].to_vec()
         };
-        let request = TestRequest::new("PUT", key, ROOT)
+        let request = TestRequest::new("PUT", path, ROOT)
             .header("content-length", &bytes.len().to_string())
             .body(bytes);
         send_ok(request, address).await;
@@ -78,8 +79,8 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
         listing.contains("<KeyCount>3</KeyCount>") && listing.contains("<Key>large</Key>"),
         "{listing}"
     );
-    for id in [0, 3, 7, 13] {
-        cluster.stop_node(id).await;
+    for node_id in [0, 3, 7, 13] {
+        cluster.stop_node(node_id).await;
     }
     let get_response = send_ok(TestRequest::new("GET", "/photos/large", ROOT), address).await;
     assert!(
@@ -101,14 +102,14 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
             .unwrap()
             == body
     );
-    for key in [
+    for path in [
         "/photos/large",
         "/photos/empty",
         "/photos/small",
         "/photos/copy",
         "/photos",
     ] {
-        send_ok(TestRequest::new("DELETE", key, ROOT), address).await;
+        send_ok(TestRequest::new("DELETE", path, ROOT), address).await;
     }
     let error_response = TestRequest::new("GET", "/photos/large", ROOT)
         .send(address)
@@ -140,7 +141,7 @@ async fn paused_downloads_release_memory_and_complete() {
             TestRequest::new("GET", "/bucket/object", ROOT).unsigned_header("connection", "close");
         let mut client = TcpStream::connect(address).await.unwrap();
         client
-            .write_all(request.head_text(address).as_bytes())
+            .write_all(request.request_head_text(address).as_bytes())
             .await
             .unwrap();
         let mut response = vec![0; 12];
@@ -160,8 +161,8 @@ async fn paused_downloads_release_memory_and_complete() {
 async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes and the spare buffers. A client may stall for much longer than
-    // this memory timeout.
+    // The pool is enough for two full stripes and the spare buffers. The memory timeout is much
+    // shorter than the time for which a client may stall.
     config.pool_bytes = 36 << 20;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -176,7 +177,7 @@ async fn stalled_uploads_release_memory_and_complete() {
                 .unsigned_header("connection", "close");
             let mut client = TcpStream::connect(address).await.unwrap();
             client
-                .write_all(request.head_text(address).as_bytes())
+                .write_all(request.request_head_text(address).as_bytes())
                 .await
                 .unwrap();
             client.write_all(&body[..bytes_sent]).await.unwrap();

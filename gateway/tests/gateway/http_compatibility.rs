@@ -1,4 +1,5 @@
-//! Requests as real clients send them, and botocore's whole model of S3, over a real cluster.
+//! Compatibility tests against a real cluster. They cover requests as real clients send them, and
+//! every header and XML element in botocore's S3 model.
 
 use crate::support::front::bind_http;
 use crate::support::harness::Cluster;
@@ -12,10 +13,11 @@ use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_ops::now_ms;
 use tenfour_s3::{HttpConfig, SigV2};
 
-/// Not us-east-1, so that clients have a region to discover.
+/// A region other than us-east-1, so that clients have to discover it.
 const REGION: &str = "eu-test-1";
 
-/// Runs a script once for each filter of its checks, so that each run is short.
+/// Runs a script once per filter. Each filter selects some of the script's checks, which keeps each
+/// run short.
 async fn run_script(script: &str, filters: &[&str]) {
     if !scripts::python_has_modules("boto3") {
         return;
@@ -36,9 +38,9 @@ async fn run_script(script: &str, filters: &[&str]) {
         ..cluster.gateway_config()
     };
     let gateway = cluster.gateway_with(config).await;
-    let listen = "127.0.0.1:0".parse().unwrap();
+    let listen_address = "127.0.0.1:0".parse().unwrap();
     let config = HttpConfig {
-        listen,
+        listen: listen_address,
         region: REGION.into(),
         sigv2: SigV2::On,
         ..HttpConfig::default()

@@ -9,16 +9,15 @@ use hyper::Request;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_admin::AdminConfig;
-use tenfour_s3::{CONNECTIONS_DEFAULT, HEALTH_PATH, HttpConfig, Server};
+use tenfour_s3::{DEFAULT_MAX_CONNECTIONS, HEALTH_PATH, HttpConfig, Server};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Starts a server with a connection limit, and an upload that occupies one connection until it is
-/// finished. The upload expects `extra_bytes` bytes in addition to those that `finish_upload`
-/// sends.
-async fn server_with_upload(
-    connections_max: usize,
+/// Starts a server with a connection limit, and an unfinished upload that occupies one connection.
+/// To complete the upload, send `extra_bytes` bytes and then call `finish_upload`.
+async fn start_server_with_upload(
+    max_connections: usize,
     extra_bytes: usize,
 ) -> (ModelServer, TcpStream) {
     let model = Model::default();
@@ -26,7 +25,7 @@ async fn server_with_upload(
     let server = ModelServer::with_model(
         model,
         HttpConfig {
-            connections_max,
+            max_connections,
             ..HttpConfig::default()
         },
     )
@@ -36,17 +35,17 @@ async fn server_with_upload(
         .await;
     let request = TestRequest::new("PUT", "/photos/slow", ALICE)
         .header("content-length", &(10 + extra_bytes).to_string());
-    let mut upload = TcpStream::connect(server.address).await.unwrap();
-    upload
-        .write_all(format!("{}hello", request.head_text(server.address)).as_bytes())
+    let mut upload_connection = TcpStream::connect(server.address).await.unwrap();
+    upload_connection
+        .write_all(format!("{}hello", request.request_head_text(server.address)).as_bytes())
         .await
         .unwrap();
-    (server, upload)
+    (server, upload_connection)
 }
 
-async fn finish_upload(upload: &mut TcpStream) {
-    upload.write_all(b"world").await.unwrap();
-    assert_served(upload).await;
+async fn finish_upload(upload_connection: &mut TcpStream) {
+    upload_connection.write_all(b"world").await.unwrap();
+    assert_served(upload_connection).await;
 }
 
 async fn assert_served(connection: &mut TcpStream) {
@@ -82,7 +81,8 @@ async fn port_in_use_gives_clear_error() {
 
 #[tokio::test]
 async fn shutdown_drains_requests_before_closing_the_port() {
-    let (server, mut upload) = server_with_upload(CONNECTIONS_DEFAULT, 0).await;
+    let (server, mut upload_connection) =
+        start_server_with_upload(DEFAULT_MAX_CONNECTIONS, 0).await;
     let (model, address) = (server.model.clone(), server.address);
     let mut idle_connection = TcpStream::connect(address).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -98,23 +98,23 @@ async fn shutdown_drains_requests_before_closing_the_port() {
         (response.text().as_str(), &response.headers["connection"]),
         ("ok\n", &"close".parse().unwrap())
     );
-    finish_upload(&mut upload).await;
-    let started = Instant::now();
+    finish_upload(&mut upload_connection).await;
+    let started_at = Instant::now();
     stop_task.await.unwrap();
-    assert!(started.elapsed() < Duration::from_secs(10));
+    assert!(started_at.elapsed() < Duration::from_secs(10));
     assert_eq!(model.counts(), (1, 0));
     assert!(
         TcpStream::connect(address).await.is_err(),
-        "the port is closed"
+        "the port must be closed after the shutdown"
     );
 }
 
 #[tokio::test]
 async fn idle_connections_are_evicted_for_new_clients() {
-    let (server, mut upload) = server_with_upload(3, 8).await;
+    let (server, mut upload_connection) = start_server_with_upload(3, 8).await;
     let mut idle_connections = Vec::new();
     for _ in 0..8 {
-        upload.write_all(b",").await.unwrap();
+        upload_connection.write_all(b",").await.unwrap();
         let mut connection = TcpStream::connect(server.address).await.unwrap();
         let health_request = format!("GET {HEALTH_PATH} HTTP/1.1\r\nhost: x\r\n\r\n");
         connection
@@ -129,14 +129,14 @@ async fn idle_connections_are_evicted_for_new_clients() {
         .read_to_end(&mut Vec::new())
         .await
         .unwrap();
-    finish_upload(&mut upload).await;
-    drop((idle_connections, upload));
+    finish_upload(&mut upload_connection).await;
+    drop((idle_connections, upload_connection));
     server.stop().await;
 }
 
 #[tokio::test]
 async fn burst_of_clients_is_served_while_others_are_busy() {
-    let (server, upload) = server_with_upload(2, 0).await;
+    let (server, upload_connection) = start_server_with_upload(2, 0).await;
     let health_request = || {
         Request::get(HEALTH_PATH)
             .header("host", "x")
@@ -151,43 +151,46 @@ async fn burst_of_clients_is_served_while_others_are_busy() {
     {
         assert_eq!(response.text(), "ok\n");
     }
-    drop(upload);
+    drop(upload_connection);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn waiting_connection_signals_shortage() {
-    let (server, upload) = server_with_upload(1, 0).await;
+async fn connection_waiting_at_the_limit_signals_shortage() {
+    let (server, upload_connection) = start_server_with_upload(1, 0).await;
     let waiting_connection = TcpStream::connect(server.address).await.unwrap();
-    let wait_for_shortage = async {
+    let shortage_future = async {
         while !server.shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(Duration::from_secs(12), wait_for_shortage)
+    timeout(Duration::from_secs(12), shortage_future)
         .await
         .expect("a shortage should be signalled");
-    drop((upload, waiting_connection));
+    drop((upload_connection, waiting_connection));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn stalled_forms_do_not_block_other_clients() {
+async fn stalled_form_uploads_do_not_block_other_clients() {
     let config = HttpConfig {
-        connections_max: 8,
+        max_connections: 8,
         ..HttpConfig::default()
     };
     let server = ModelServer::with_model(Model::default(), config).await;
-    let head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
+    let request_head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
                 content-length: 900\r\n\r\n";
     let mut stalled_connections: Vec<TcpStream> = Vec::new();
     for _ in 0..16 {
         let mut connection = TcpStream::connect(server.address).await.unwrap();
-        connection.write_all(head.as_bytes()).await.unwrap();
+        connection.write_all(request_head.as_bytes()).await.unwrap();
         if let Some(previous_connection) = stalled_connections.last_mut() {
             let mut response = [0; 12];
             previous_connection.read_exact(&mut response).await.unwrap();
-            assert_eq!(&response, b"HTTP/1.1 503", "the stalled form is evicted");
+            assert_eq!(
+                &response, b"HTTP/1.1 503",
+                "the stalled form upload must be evicted"
+            );
         }
         stalled_connections.push(connection);
     }

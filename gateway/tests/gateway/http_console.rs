@@ -1,5 +1,5 @@
-//! The console's listener: the content security policies of its pages and of stored objects, and
-//! sign-in.
+//! Tests the console's listener: sign-in, and the content security policies of the console's pages
+//! and of stored objects.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::model::Model;
@@ -26,36 +26,36 @@ use tenfour_s3::HttpConfig;
 use tokio::net::TcpListener;
 
 const ROOT: (&str, &str) = ("ROOT", "root-secret-key");
-const PAGES_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
+const PAGE_CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
      media-src 'self' blob:; connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; \
      form-action 'none'";
 
-async fn start_console(sign_in: Vec<SignInConfig>) -> ModelServer {
+async fn start_console(sign_in_providers: Vec<SignInConfig>) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(ROOT.0, ROOT.1, true);
     let console = Some(ConsoleConfig {
         s3_port: 9000,
-        sign_in,
+        sign_in: sign_in_providers,
     });
-    let audit = AuditLog::default().with_recent_requests();
-    let admin = AdminConfig {
+    let audit_log = AuditLog::default().with_recent_requests();
+    let admin_config = AdminConfig {
         console,
         ..AdminConfig::default()
     };
-    ModelServer::with_admin(
+    ModelServer::with_admin_config(
         model,
         HttpConfig {
-            audit,
+            audit: audit_log,
             ..HttpConfig::default()
         },
-        &admin,
+        &admin_config,
     )
     .await
 }
 
 /// Sends a GET as a browser would.
-async fn browse(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> TestResponse {
+async fn browser_get(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::get(path)
         .header("host", address.to_string())
         .header("accept", "text/html,*/*");
@@ -76,39 +76,47 @@ fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
 async fn pages_have_strict_content_security_policy() {
     let server = start_console(Vec::new()).await;
     for path in ["/", "/-/console"] {
-        let response = browse(server.address, path, &[]).await;
+        let response = browser_get(server.address, path, &[]).await;
         assert_eq!(
             (response.status, header(&response, "location")),
             (StatusCode::SEE_OTHER, "/-/console/")
         );
     }
-    let page = browse(server.address, "/-/console/", &[]).await;
+    let page_response = browser_get(server.address, "/-/console/", &[]).await;
     assert_eq!(
-        (page.status, header(&page, "content-type")),
+        (page_response.status, header(&page_response, "content-type")),
         (StatusCode::OK, "text/html; charset=utf-8")
     );
-    assert_eq!(header(&page, "content-security-policy"), PAGES_POLICY);
-    assert_eq!(header(&page, "x-content-type-options"), "nosniff");
-    assert_eq!(header(&page, "referrer-policy"), "no-referrer");
-    assert_eq!(header(&page, "cache-control"), "no-store");
-    let script = browse(server.address, "/-/console/console.js", &[]).await;
     assert_eq!(
-        (script.status, header(&script, "cache-control")),
+        header(&page_response, "content-security-policy"),
+        PAGE_CONTENT_SECURITY_POLICY
+    );
+    assert_eq!(header(&page_response, "x-content-type-options"), "nosniff");
+    assert_eq!(header(&page_response, "referrer-policy"), "no-referrer");
+    assert_eq!(header(&page_response, "cache-control"), "no-store");
+    let script_response = browser_get(server.address, "/-/console/console.js", &[]).await;
+    assert_eq!(
+        (
+            script_response.status,
+            header(&script_response, "cache-control")
+        ),
         (StatusCode::OK, "no-cache")
     );
-    let revalidation_response = browse(
+    let revalidation_response = browser_get(
         server.address,
         "/-/console/console.js",
-        &[("if-none-match", header(&script, "etag"))],
+        &[("if-none-match", header(&script_response, "etag"))],
     )
     .await;
     assert_eq!(revalidation_response.status, StatusCode::NOT_MODIFIED);
     assert_eq!(
-        browse(server.address, "/-/console/gone", &[]).await.status,
+        browser_get(server.address, "/-/console/gone", &[])
+            .await
+            .status,
         StatusCode::NOT_FOUND
     );
     let bootstrap_json: Value = serde_json::from_str(
-        &browse(server.address, "/-/console/sign-in", &[])
+        &browser_get(server.address, "/-/console/sign-in", &[])
             .await
             .text(),
     )
@@ -122,13 +130,13 @@ async fn pages_have_strict_content_security_policy() {
     // An S3-only listener serves no console pages.
     let s3_server = ModelServer::start().await;
     assert!(
-        !browse(s3_server.address, "/-/console/", &[])
+        !browser_get(s3_server.address, "/-/console/", &[])
             .await
             .status
             .is_success()
     );
     assert!(
-        !browse(s3_server.address, "/", &[])
+        !browser_get(s3_server.address, "/", &[])
             .await
             .status
             .is_redirection()
@@ -158,7 +166,7 @@ async fn stored_html_is_sandboxed() {
         ("text/html", html)
     );
     // Errors and API responses are sandboxed too, since they may echo stored content.
-    let error_response = browse(server.address, "/photos/a.html", &[]).await;
+    let error_response = browser_get(server.address, "/photos/a.html", &[]).await;
     assert_eq!(error_response.status, StatusCode::FORBIDDEN);
     let whoami_request = TestRequest::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
     for response in [
@@ -259,8 +267,8 @@ impl MockProvider {
             while let Ok((stream, _)) = listener.accept().await {
                 let shared_provider = shared_provider.clone();
                 let service = service_fn(move |request| respond(shared_provider.clone(), request));
-                let connection = hyper::server::conn::http1::Builder::new();
-                tokio::spawn(connection.serve_connection(TokioIo::new(stream), service));
+                let builder = hyper::server::conn::http1::Builder::new();
+                tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
             }
         });
         provider
@@ -309,15 +317,15 @@ async fn sign_in_works_with_identity_provider() {
     }])
     .await;
     let address = server.address;
-    let begin_response = browse(
+    let start_response = browser_get(
         address,
         "/-/console/sign-in/begin?provider=Our%20company",
         &[],
     )
     .await;
-    let location = header(&begin_response, "location");
+    let location = header(&start_response, "location");
     assert!(
-        begin_response.status == StatusCode::SEE_OTHER
+        start_response.status == StatusCode::SEE_OTHER
             && location.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
         "{location}"
     );
@@ -333,7 +341,7 @@ async fn sign_in_works_with_identity_provider() {
         params["redirect_uri"],
         format!("http://{address}/-/console/sign-in/done")
     );
-    let cookie = header(&begin_response, "set-cookie");
+    let cookie = header(&start_response, "set-cookie");
     assert!(
         cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"),
         "{cookie}"
@@ -342,16 +350,16 @@ async fn sign_in_works_with_identity_provider() {
     provider.nonce.lock().unwrap().clone_from(&params["nonce"]);
 
     // A callback without a matching sign-in attempt fails without contacting the provider.
-    let callback = format!(
+    let callback_path = format!(
         "/-/console/sign-in/done?code=c0de&state={}",
         params["state"]
     );
     let (wrong_issuer_callback, cookie_header) = (
-        format!("{callback}&iss=https%3A%2F%2Fid.example"),
+        format!("{callback_path}&iss=https%3A%2F%2Fid.example"),
         [("cookie", cookie)],
     );
     for (path, headers) in [
-        (callback.as_str(), &[][..]),
+        (callback_path.as_str(), &[][..]),
         (
             "/-/console/sign-in/done?code=c0de&state=x",
             &cookie_header[..],
@@ -362,7 +370,7 @@ async fn sign_in_works_with_identity_provider() {
         ),
         (wrong_issuer_callback.as_str(), &cookie_header[..]),
     ] {
-        let error_response = browse(address, path, headers).await;
+        let error_response = browser_get(address, path, headers).await;
         let redirect = header(&error_response, "location");
         assert!(
             redirect.starts_with("/-/console/#error=") && !redirect.ends_with('y'),
@@ -371,25 +379,25 @@ async fn sign_in_works_with_identity_provider() {
     }
     assert!(provider.token_requests.lock().unwrap().is_empty());
 
-    let callback_response = browse(address, &callback, &[("cookie", cookie)]).await;
+    let callback_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
     let fragment = header(&callback_response, "location")
         .strip_prefix("/-/console/#")
         .unwrap_or_default();
-    let redirect = parse_form(fragment);
+    let fragment_params = parse_form(fragment);
     assert_eq!(
-        redirect.get("provider").map(String::as_str),
+        fragment_params.get("provider").map(String::as_str),
         Some("Our company"),
         "{fragment}"
     );
     assert!(
-        redirect["id_token"].ends_with(".c2lnbmF0dXJl")
+        fragment_params["id_token"].ends_with(".c2lnbmF0dXJl")
             && header(&callback_response, "set-cookie").contains("Max-Age=0")
     );
     let token_requests = provider.token_requests.lock().unwrap().clone();
     let [(authorization, form)] = &token_requests[..] else {
         panic!("expected one token exchange: {token_requests:?}")
     };
-    // RFC 6749 requires both parts to be encoded before they are joined.
+    // RFC 6749 requires the client id and secret to be form-encoded before they are joined.
     assert_eq!(authorization, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
         URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),
@@ -398,12 +406,12 @@ async fn sign_in_works_with_identity_provider() {
     assert_eq!(form["code"], "c0de");
     assert!(
         !form.contains_key("client_id"),
-        "Basic authentication already names the client"
+        "the form must omit client_id, since Basic authentication already identifies the client"
     );
 
     let other_nonce = "other".to_owned();
     provider.nonce.lock().unwrap().clone_from(&other_nonce);
-    let replay_response = browse(address, &callback, &[("cookie", cookie)]).await;
+    let replay_response = browser_get(address, &callback_path, &[("cookie", cookie)]).await;
     assert!(
         header(&replay_response, "location").contains("different%20sign-in"),
         "{}",

@@ -1,4 +1,4 @@
-//! CORS, tested over the reference model, since it needs no cluster.
+//! CORS, tested against the in-memory reference backend, since it needs no cluster.
 
 use crate::support::client::{TestRequest, send};
 use crate::support::model::Model;
@@ -43,7 +43,7 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
         let response = put_request.body(body.to_owned()).send(server.address).await;
         assert!(response.status.is_success(), "{}", response.text());
     }
-    let preflight = async |origin: &str| {
+    let preflight_status = async |origin: &str| {
         let request = Request::options("/photos/k")
             .header("host", "localhost")
             .header("origin", origin);
@@ -53,13 +53,13 @@ async fn cors_uses_cached_rules_when_refresh_fails() {
             .unwrap();
         send(server.address, request).await.status
     };
-    assert_eq!(preflight("http://page").await, StatusCode::OK);
+    assert_eq!(preflight_status("http://page").await, StatusCode::OK);
     model.metadata_down.store(true, Ordering::Relaxed);
     // Let the cached configuration become stale.
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    assert_eq!(preflight("http://page").await, StatusCode::OK);
+    assert_eq!(preflight_status("http://page").await, StatusCode::OK);
     assert!(
-        preflight("http://other").await.is_server_error(),
+        preflight_status("http://other").await.is_server_error(),
         "a stale cache must not deny an origin that a newer rule may allow"
     );
     server.stop().await;

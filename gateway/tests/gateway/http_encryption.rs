@@ -1,5 +1,5 @@
-//! Encryption at rest as clients see it, over the reference model (which stores the objects'
-//! encryption attributes) and over a real cluster.
+//! Encryption at rest as clients see it, tested against the in-memory reference backend (which
+//! stores the objects' encryption attributes) and against a real cluster.
 
 use crate::native_cluster::buffer_with;
 use crate::support::client::{TestRequest, TestResponse};
@@ -22,22 +22,22 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::Backend as _;
 use tenfour_ops::encryption::EncryptionSettings;
 use tenfour_rdma::Provider;
-use tenfour_s3::{HttpConfig, Proxies};
+use tenfour_s3::{HttpConfig, TrustedProxies};
 use tenfour_types::Headers;
 use tenfour_types::native::NamedPart;
 
-const SSE: &str = "x-amz-server-side-encryption";
-const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+const SSE_HEADER: &str = "x-amz-server-side-encryption";
+const SSE_KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 
 /// Key documents for each state of the default key.
-const ENABLED: &str = r#"{"id":"default"}"#;
-const DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
-const PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
-const RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
+const KEY_ENABLED: &str = r#"{"id":"default"}"#;
+const KEY_DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
+const KEY_PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
+const KEY_RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
-async fn start_server(encryption: EncryptionSettings, proxies: Proxies) -> ModelServer {
-    let model = Model::with_keys(encryption);
+async fn start_server(encryption: EncryptionSettings, proxies: TrustedProxies) -> ModelServer {
+    let model = Model::with_master_key(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
     let model_server = ModelServer::with_model(
         model,
@@ -73,10 +73,10 @@ async fn encryption_matches_s3_for_boto3_and_aws_cli() {
         root: false,
     };
     cluster.run_command(ClusterCommand::PutUser { user }).await;
-    let masters = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig {
-            master_keys: masters,
+            master_keys,
             ..KeysConfig::default()
         },
         encryption: EncryptionSettings {
@@ -126,9 +126,9 @@ async fn restricted_key_requires_policy_permission() {
         root: false,
     };
     cluster.run_command(ClusterCommand::PutUser { user }).await;
-    let masters = MasterKeys::single(&DataKey::random());
+    let master_keys = MasterKeys::single(&DataKey::random());
     let keys = KeysConfig {
-        master_keys: masters.clone(),
+        master_keys: master_keys.clone(),
         ..KeysConfig::default()
     };
     let gateway = cluster
@@ -138,9 +138,9 @@ async fn restricted_key_requires_policy_permission() {
         })
         .await;
     let (address, server_task) = serve(&gateway).await;
-    for id in ["orders", "open"] {
+    for key_id in ["orders", "open"] {
         update_keyring(gateway.metadata(), |keyring| {
-            keyring.create(&masters, id, "", 1)
+            keyring.create(&master_keys, key_id, "", 1)
         })
         .await
         .unwrap();
@@ -150,11 +150,13 @@ async fn restricted_key_requires_policy_permission() {
         let request = if key_id.is_empty() {
             request
         } else {
-            request.header(SSE, "aws:kms").header(SSE_KEY, key_id)
+            request
+                .header(SSE_HEADER, "aws:kms")
+                .header(SSE_KEY_ID_HEADER, key_id)
         };
-        let is_object = method == "PUT" && path != "/shop";
+        let is_object_put = method == "PUT" && path != "/shop";
         request
-            .body(if is_object { "hello" } else { "" })
+            .body(if is_object_put { "hello" } else { "" })
             .send(address)
             .await
             .status
@@ -182,7 +184,7 @@ async fn restricted_key_requires_policy_permission() {
     assert_eq!(
         put_and_get().await,
         (403, 403),
-        "owning the bucket is not enough"
+        "owning the bucket must not grant access to a restricted key"
     );
     assert_eq!(
         send_with_key("HEAD", "/shop/a", "").await,
@@ -203,8 +205,8 @@ async fn restricted_key_requires_policy_permission() {
     // Multipart uploads need both permissions.
     let create_upload_request = || {
         TestRequest::new("POST", "/shop/d?uploads", ALICE)
-            .header(SSE, "aws:kms")
-            .header(SSE_KEY, "orders")
+            .header(SSE_HEADER, "aws:kms")
+            .header(SSE_KEY_ID_HEADER, "orders")
     };
     let head_request =
         TestRequest::new("HEAD", "/shop/a", ALICE).header(CHECKSUM_MODE.0, CHECKSUM_MODE.1);
@@ -239,7 +241,7 @@ async fn restricted_key_requires_policy_permission() {
     assert_eq!(
         head_request.send(address).await.status,
         StatusCode::FORBIDDEN,
-        "checksums reveal information about the data"
+        "checksums reveal information about the data, so they must require kms:Decrypt"
     );
     assert_eq!(complete_request.send(address).await.code(), "AccessDenied");
     allow_key_actions(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
@@ -266,11 +268,11 @@ fn build_complete_request(path: &str, part_response: &TestResponse) -> TestReque
 /// Starts an SSE-KMS upload with one part, and returns the request that completes it.
 async fn start_upload(address: SocketAddr) -> TestRequest {
     let create_response = TestRequest::new("POST", "/photos/parts?uploads", ALICE)
-        .header(SSE, "aws:kms")
+        .header(SSE_HEADER, "aws:kms")
         .send(address)
         .await;
-    let create_response = create_response.text();
-    let upload_id = create_response
+    let create_response_body = create_response.text();
+    let upload_id = create_response_body
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once('<'))
         .unwrap()
@@ -284,7 +286,7 @@ async fn start_upload(address: SocketAddr) -> TestRequest {
 }
 
 /// Changes the default key. Gateways see the change on their next refresh.
-fn set_key(model: &Model, document: &str) {
+fn set_default_key_document(model: &Model, document: &str) {
     model.update_config(|config| {
         let documents = &mut Arc::make_mut(&mut config.identities).documents;
         documents.insert("key/default".to_owned(), document.to_owned());
@@ -294,17 +296,20 @@ fn set_key(model: &Model, document: &str) {
 #[tokio::test]
 async fn reading_checksums_requires_the_key() {
     const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
-    let model_server = start_server(EncryptionSettings::default(), Proxies::default()).await;
-    let put = TestRequest::new("PUT", "/photos/k", ALICE)
-        .header(SSE, "aws:kms")
+    let model_server = start_server(EncryptionSettings::default(), TrustedProxies::default()).await;
+    let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
+        .header(SSE_HEADER, "aws:kms")
         .body("hello");
-    assert_eq!(put.send(model_server.address).await.status, StatusCode::OK);
+    assert_eq!(
+        put_request.send(model_server.address).await.status,
+        StatusCode::OK
+    );
     let list_parts_path = start_upload(model_server.address).await.path;
     let status_with_header = async |method, path: &str, header: (&str, &str)| {
         let request = TestRequest::new(method, path, ALICE).header(header.0, header.1);
         request.send(model_server.address).await.status.as_u16()
     };
-    let statuses = async || {
+    let fetch_statuses = async || {
         let key_required_statuses = [
             status_with_header("GET", "/photos/k", CHECKSUM_MODE).await,
             status_with_header("HEAD", "/photos/k", CHECKSUM_MODE).await,
@@ -322,7 +327,7 @@ async fn reading_checksums_requires_the_key() {
             .await,
             status_with_header("GET", &list_parts_path, ("accept", "*/*")).await,
         ];
-        let no_key_statuses = [
+        let keyless_statuses = [
             status_with_header("HEAD", "/photos/k", ("accept", "*/*")).await,
             status_with_header(
                 "GET",
@@ -331,25 +336,29 @@ async fn reading_checksums_requires_the_key() {
             )
             .await,
         ];
-        (key_required_statuses, no_key_statuses)
+        (key_required_statuses, keyless_statuses)
     };
-    assert_eq!(statuses().await, ([200; 5], [200; 2]));
+    assert_eq!(fetch_statuses().await, ([200; 5], [200; 2]));
     for (key_document, status) in [
-        (RESTRICTED, 403),
-        (DISABLED, 400),
-        (PENDING_DELETION, 400),
-        (ENABLED, 200),
+        (KEY_RESTRICTED, 403),
+        (KEY_DISABLED, 400),
+        (KEY_PENDING_DELETION, 400),
+        (KEY_ENABLED, 200),
     ] {
-        set_key(&model_server.model, key_document);
+        set_default_key_document(&model_server.model, key_document);
         model_server.model.refresh_config().await.unwrap();
-        assert_eq!(statuses().await, ([status; 5], [200; 2]), "{key_document}");
+        assert_eq!(
+            fetch_statuses().await,
+            ([status; 5], [200; 2]),
+            "{key_document}"
+        );
     }
     model_server.stop().await;
 }
 
 #[tokio::test]
 async fn upload_cannot_complete_while_its_key_is_unusable() {
-    let model_server = start_server(EncryptionSettings::default(), Proxies::default()).await;
+    let model_server = start_server(EncryptionSettings::default(), TrustedProxies::default()).await;
     let complete_request = start_upload(model_server.address).await;
     let try_complete = async || {
         let response = complete_request.send(model_server.address).await;
@@ -360,46 +369,46 @@ async fn upload_cannot_complete_while_its_key_is_unusable() {
         assert_eq!(model_server.model.counts(), (0, 1), "{code}");
     };
     // The gateway's cached configuration is stale, but the commit sees the change.
-    set_key(&model_server.model, DISABLED);
+    set_default_key_document(&model_server.model, KEY_DISABLED);
     assert_rejected(503, "ServiceUnavailable").await;
     for (key_document, status, code) in [
-        (DISABLED, 400, "KMS.DisabledException"),
-        (PENDING_DELETION, 400, "KMS.DisabledException"),
-        (RESTRICTED, 403, "AccessDenied"),
+        (KEY_DISABLED, 400, "KMS.DisabledException"),
+        (KEY_PENDING_DELETION, 400, "KMS.DisabledException"),
+        (KEY_RESTRICTED, 403, "AccessDenied"),
     ] {
-        set_key(&model_server.model, key_document);
+        set_default_key_document(&model_server.model, key_document);
         model_server.model.refresh_config().await.unwrap();
         assert_rejected(status, code).await;
     }
-    set_key(&model_server.model, ENABLED);
+    set_default_key_document(&model_server.model, KEY_ENABLED);
     model_server.model.refresh_config().await.unwrap();
-    set_key(&model_server.model, RESTRICTED);
+    set_default_key_document(&model_server.model, KEY_RESTRICTED);
     assert_rejected(403, "AccessDenied").await;
-    set_key(&model_server.model, ENABLED);
+    set_default_key_document(&model_server.model, KEY_ENABLED);
     model_server.model.refresh_config().await.unwrap();
     assert_eq!(
         (try_complete().await, model_server.model.counts()),
         ((200, String::new()), (1, 0))
     );
-    set_key(&model_server.model, DISABLED);
+    set_default_key_document(&model_server.model, KEY_DISABLED);
     model_server.model.refresh_config().await.unwrap();
     assert_eq!(
         try_complete().await,
         (200, String::new()),
-        "the upload was already completed"
+        "retrying an already completed upload must succeed even if its key is disabled"
     );
     model_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
-    let model = Model::with_keys(EncryptionSettings::default());
+    let model = Model::with_master_key(EncryptionSettings::default());
     model.add_user(ALICE.0, ALICE.1, false);
     model.refresh_config().await.unwrap();
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let client = listener.client(Provider::Tcp, ALICE).await;
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let client = rdma_server.client(Provider::Tcp, ALICE).await;
     client.create_bucket("photos").await.unwrap();
-    let headers = Headers(vec![(SSE.to_owned(), "aws:kms".to_owned())]);
+    let headers = Headers(vec![(SSE_HEADER.to_owned(), "aws:kms".to_owned())]);
     let content = buffer_with(&client, b"hello").await;
     let options = PutOptions {
         headers: headers.clone(),
@@ -409,7 +418,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         .put_object("photos", "k", &content, &options)
         .await
         .unwrap();
-    let upload = client
+    let upload_id = client
         .create_upload("photos", "parts", &headers, None)
         .await
         .unwrap();
@@ -417,7 +426,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         .upload_part(
             "photos",
             "parts",
-            &upload,
+            &upload_id,
             1,
             &content,
             &PutOptions::default(),
@@ -429,18 +438,18 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         checksum: None,
     }];
     for (key_document, checksum_count, code) in [
-        (RESTRICTED, 0, Some("AccessDenied")),
-        (DISABLED, 0, Some("KMS.DisabledException")),
-        (ENABLED, 1, None),
+        (KEY_RESTRICTED, 0, Some("AccessDenied")),
+        (KEY_DISABLED, 0, Some("KMS.DisabledException")),
+        (KEY_ENABLED, 1, None),
     ] {
-        set_key(&model, key_document);
+        set_default_key_document(&model, key_document);
         model.refresh_config().await.unwrap();
-        let head = client
+        let head_output = client
             .head_object("photos", "k", &GetOptions::default())
             .await
             .unwrap();
         assert_eq!(
-            (head.object.size, head.object.checksums.len()),
+            (head_output.object.size, head_output.object.checksums.len()),
             (5, checksum_count),
             "{key_document}"
         );
@@ -448,7 +457,7 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
             .complete_upload(
                 "photos",
                 "parts",
-                &upload,
+                &upload_id,
                 &parts,
                 &CompleteOptions::default(),
             )
@@ -460,17 +469,17 @@ async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
         );
     }
     drop((client, content));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test]
 async fn customer_key_is_rejected_without_tls() {
-    let model_server = start_server(EncryptionSettings::default(), Proxies::default()).await;
-    let put = TestRequest::new("PUT", "/photos/k", ALICE)
-        .header(&format!("{SSE}-customer-key"), "k")
+    let model_server = start_server(EncryptionSettings::default(), TrustedProxies::default()).await;
+    let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
+        .header(&format!("{SSE_HEADER}-customer-key"), "k")
         .body("hello");
-    let error_response = put.send(model_server.address).await;
+    let error_response = put_request.send(model_server.address).await;
     assert_eq!(
         (error_response.status, error_response.code().as_str()),
         (StatusCode::BAD_REQUEST, "InvalidRequest")
@@ -488,22 +497,22 @@ async fn customer_key_is_rejected_without_tls() {
 
 #[tokio::test]
 async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
-    let proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
+    let proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
     let model_server = start_server(EncryptionSettings::default(), proxies).await;
     for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
-        let put = TestRequest::new("PUT", "/photos/k", ALICE)
+        let put_request = TestRequest::new("PUT", "/photos/k", ALICE)
             .header("x-forwarded-proto", scheme)
-            .header(&format!("{SSE}-customer-algorithm"), "AES256")
+            .header(&format!("{SSE_HEADER}-customer-algorithm"), "AES256")
             .header(
-                &format!("{SSE}-customer-key"),
+                &format!("{SSE_HEADER}-customer-key"),
                 "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=",
             )
             .header(
-                &format!("{SSE}-customer-key-md5"),
+                &format!("{SSE_HEADER}-customer-key-md5"),
                 "cLyPS3KoaSFGi/joRB3OUQ==",
             )
             .body("hello");
-        let response = put.send(model_server.address).await;
+        let response = put_request.send(model_server.address).await;
         assert_eq!(response.status, status, "{scheme}: {}", response.text());
     }
     model_server.stop().await;
@@ -515,28 +524,28 @@ async fn gateway_default_encryption_applies_to_new_objects() {
         encrypt_by_default: true,
         ..EncryptionSettings::default()
     };
-    let model_server = start_server(settings, Proxies::default()).await;
-    let configuration = TestRequest::new("GET", "/photos?encryption", ALICE)
+    let model_server = start_server(settings, TrustedProxies::default()).await;
+    let config_response = TestRequest::new("GET", "/photos?encryption", ALICE)
         .send(model_server.address)
         .await;
     assert!(
-        configuration
+        config_response
             .text()
             .contains("<SSEAlgorithm>AES256</SSEAlgorithm>"),
         "{}",
-        configuration.text()
+        config_response.text()
     );
     let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .body("hello")
         .send(model_server.address)
         .await;
-    assert_eq!(put_response.headers[SSE], "AES256");
+    assert_eq!(put_response.headers[SSE_HEADER], "AES256");
     let get_response = TestRequest::new("GET", "/photos/k", ALICE)
         .send(model_server.address)
         .await;
     assert_eq!(
         (
-            get_response.headers[SSE].to_str().unwrap(),
+            get_response.headers[SSE_HEADER].to_str().unwrap(),
             get_response.text().as_str()
         ),
         ("AES256", "hello")

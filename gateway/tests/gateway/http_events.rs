@@ -38,10 +38,10 @@ impl MockWebhook {
         let address = listener.local_addr().unwrap();
         let (sender, events) = mpsc::unbounded_channel();
         let is_rejecting = Arc::new(AtomicBool::new(false));
-        let shared_flag = is_rejecting.clone();
+        let server_is_rejecting = is_rejecting.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (sender, is_rejecting) = (sender.clone(), shared_flag.clone());
+                let (sender, is_rejecting) = (sender.clone(), server_is_rejecting.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
                     let (sender, is_rejecting) = (sender.clone(), is_rejecting.clone());
                     async move {
@@ -223,7 +223,7 @@ async fn events_reach_their_target_in_order_despite_outage() {
     );
 
     let total_backlog = async || {
-        let mut total = Backlog::default();
+        let mut combined_backlog = Backlog::default();
         for group in gateway.metadata().index_groups() {
             let query = IndexQuery::Events {
                 target: String::new(),
@@ -238,20 +238,20 @@ async fn events_reach_their_target_in_order_despite_outage() {
             {
                 IndexResponse::Events(page) => {
                     let group_backlog = page.backlogs.get("one").cloned().unwrap_or_default();
-                    total.pending += group_backlog.pending;
-                    total.error += &group_backlog.error;
+                    combined_backlog.pending += group_backlog.pending;
+                    combined_backlog.error += &group_backlog.error;
                 }
                 other => panic!("{other:?}"),
             }
         }
-        total
+        combined_backlog
     };
     while !total_backlog().await.error.contains("503") {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(total_backlog().await.pending, 41);
     first_hook.is_rejecting.store(false, Ordering::Relaxed);
-    let mut sizes: Vec<Vec<usize>> = vec![Vec::new(); 4];
+    let mut sizes_by_key: Vec<Vec<usize>> = vec![Vec::new(); 4];
     let mut seen_events = BTreeSet::new();
     while seen_events.len() < 41 {
         let event = first_hook.next().await;
@@ -259,12 +259,12 @@ async fn events_reach_their_target_in_order_despite_outage() {
         assert!(seen_events.insert(event_id), "duplicate event: {event}");
         match json_field(&event, "key") {
             "in/a+b" => assert_eq!(json_field(&event, "eventName"), "ObjectCreated:Copy"),
-            key => sizes[key[3..].parse::<usize>().unwrap()]
+            key => sizes_by_key[key[3..].parse::<usize>().unwrap()]
                 .push(json_field(&event, "size").parse().unwrap()),
         }
     }
     let expected: Vec<Vec<usize>> = (0..4).map(|key| (key..40).step_by(4).collect()).collect();
-    assert_eq!(sizes, expected);
+    assert_eq!(sizes_by_key, expected);
     while total_backlog().await.pending > 0 {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -368,7 +368,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let gateway = cluster.gateway_with(config).await;
     let delivery = gateway.deliver_events();
     let (address, server_task) = serve(&gateway).await;
-    let configure = |first_prefix, second_prefix| {
+    let notification_request = |first_prefix, second_prefix| {
         let two_rules = rules_xml(&[
             ("one", "s3:ObjectCreated:*", first_prefix),
             ("other", "s3:ObjectCreated:*", second_prefix),
@@ -377,7 +377,7 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
             .header("x-amz-skip-destination-validation", "true")
     };
     assert_eq!(
-        configure("year%3D2026/", "year=")
+        notification_request("year%3D2026/", "year=")
             .send(address)
             .await
             .code(),
@@ -385,20 +385,27 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     );
 
     // Each entry pairs a filter with a key that it matches, encoded as in events and URLs.
-    for pair in [
+    for filters_and_keys in [
         [("year%3D2026/", "year%3D2026/a"), ("day=1/", "day%3D1/a")],
         [("a+b", "a+b"), ("a%2Bb", "a%2Bb")],
         [("c++/", "c%2B%2B/a"), ("100%", "100%25")],
         [("fl%C3%B6wer", "fl%C3%B6wer"), ("x%20y", "x+y")],
     ] {
-        send_ok(configure(pair[0].0, pair[1].0), address).await;
+        send_ok(
+            notification_request(filters_and_keys[0].0, filters_and_keys[1].0),
+            address,
+        )
+        .await;
         let stored_config = send_ok(
             TestRequest::new("GET", "/bucket?notification", ROOT),
             address,
         )
         .await
         .text();
-        for ((filter, key), hook) in pair.into_iter().zip([&mut first_hook, &mut second_hook]) {
+        for ((filter, key), hook) in filters_and_keys
+            .into_iter()
+            .zip([&mut first_hook, &mut second_hook])
+        {
             assert!(
                 stored_config.contains(&format!("<Value>{filter}</Value>")),
                 "{stored_config}"

@@ -1,8 +1,8 @@
-//! The HTTP front end over the reference model, with manually signed requests: what it must reject,
-//! and how it handles broken clients and objects.
+//! Tests the HTTP front end against the in-memory reference backend, with manually signed requests.
+//! Covers what the front end must reject, and how it handles broken clients and unreadable objects.
 
 use crate::support::client::{TestRequest, post_form_request, send};
-use crate::support::model::{COMPLETES_SUFFIX, Model, READ_FAILS_SUFFIX};
+use crate::support::model::{COMPLETES_BEFORE_ABORT_SUFFIX, Model, READ_FAILS_SUFFIX};
 use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
@@ -31,7 +31,7 @@ async fn server_with_bucket() -> ModelServer {
 }
 
 #[tokio::test]
-async fn only_health_is_served_anonymously() {
+async fn only_health_endpoint_is_served_anonymously() {
     let server = server_with_bucket().await;
     let unsigned_request = |uri: &str| {
         Request::get(uri)
@@ -39,9 +39,9 @@ async fn only_health_is_served_anonymously() {
             .body(Full::new(Bytes::new()))
             .unwrap()
     };
-    let health = send(server.address, unsigned_request(HEALTH_PATH)).await;
+    let health_response = send(server.address, unsigned_request(HEALTH_PATH)).await;
     assert_eq!(
-        (health.status, health.text().as_str()),
+        (health_response.status, health_response.text().as_str()),
         (StatusCode::OK, "ok\n")
     );
     for path in ["/", "/photos", "/photos/k", "/-/other"] {
@@ -59,10 +59,10 @@ async fn only_health_is_served_anonymously() {
 #[tokio::test]
 async fn objects_round_trip_with_their_headers() {
     let server = server_with_bucket().await;
-    let put = TestRequest::new("PUT", "/photos/a/b", ALICE)
+    let put_request = TestRequest::new("PUT", "/photos/a/b", ALICE)
         .header("x-amz-meta-of", "me")
         .body("hello world");
-    let put_response = put.send(server.address).await;
+    let put_response = put_request.send(server.address).await;
     assert_eq!(
         put_response.status,
         StatusCode::OK,
@@ -271,10 +271,13 @@ async fn conditions_are_evaluated_before_range() {
 }
 
 async fn last_modified(server: &ModelServer) -> String {
-    let head = TestRequest::new("HEAD", "/photos/k", ALICE)
+    let head_response = TestRequest::new("HEAD", "/photos/k", ALICE)
         .send(server.address)
         .await;
-    head.headers["last-modified"].to_str().unwrap().to_owned()
+    head_response.headers["last-modified"]
+        .to_str()
+        .unwrap()
+        .to_owned()
 }
 
 #[tokio::test]
@@ -321,27 +324,31 @@ async fn copy_honours_destination_conditions() {
 
 #[tokio::test]
 async fn failed_bucket_delete_keeps_remaining_uploads() {
-    const UPLOADS: usize = 200;
+    const UPLOAD_COUNT: usize = 200;
     let server = server_with_bucket().await;
-    let other_keys = (1..UPLOADS).map(|number| format!("k{number}"));
-    for key in other_keys.chain([format!("a{COMPLETES_SUFFIX}")]) {
+    let other_keys = (1..UPLOAD_COUNT).map(|number| format!("k{number}"));
+    for key in other_keys.chain([format!("a{COMPLETES_BEFORE_ABORT_SUFFIX}")]) {
         TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
             .await;
     }
-    assert_eq!(server.model.counts(), (0, UPLOADS));
+    assert_eq!(server.model.counts(), (0, UPLOAD_COUNT));
     let error_response = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
     assert_eq!(error_response.code(), "BucketNotEmpty");
-    let (objects, uploads) = server.model.counts();
+    let (object_count, upload_count) = server.model.counts();
     assert!(
-        objects == 1 && uploads > UPLOADS / 2,
-        "{uploads} uploads remain"
+        object_count == 1 && upload_count > UPLOAD_COUNT / 2,
+        "expected one object and most uploads to remain; {upload_count} uploads remain"
     );
-    TestRequest::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE)
-        .send(server.address)
-        .await;
+    TestRequest::new(
+        "DELETE",
+        &format!("/photos/a{COMPLETES_BEFORE_ABORT_SUFFIX}"),
+        ALICE,
+    )
+    .send(server.address)
+    .await;
     let delete_response = TestRequest::new("DELETE", "/photos", ALICE)
         .send(server.address)
         .await;
@@ -358,7 +365,7 @@ async fn failed_bucket_delete_keeps_remaining_uploads() {
 #[tokio::test]
 async fn upload_listing_terminates_for_any_key() {
     let server = server_with_bucket().await;
-    // The third key sorts after the marker that is used to skip a common prefix.
+    // The third key sorts after the marker that the listing uses to skip past a common prefix.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
         let create_response = TestRequest::new("POST", &format!("/photos/{key}?uploads"), ALICE)
             .send(server.address)
@@ -370,7 +377,7 @@ async fn upload_listing_terminates_for_any_key() {
             create_response.text()
         );
     }
-    let list = async |extra_query: &str| {
+    let list_uploads = async |extra_query: &str| {
         let request = TestRequest::new(
             "GET",
             &format!("/photos?uploads&delimiter=%2F{extra_query}"),
@@ -378,10 +385,10 @@ async fn upload_listing_terminates_for_any_key() {
         );
         timeout(Duration::from_secs(5), request.send(server.address))
             .await
-            .expect("the operation should finish in time")
+            .expect("the listing should finish in time")
             .text()
     };
-    let full_listing = list("").await;
+    let full_listing = list_uploads("").await;
     let count_prefixes_and_uploads = |listing: &str| {
         (
             listing.matches("<Prefix>").count(),
@@ -393,7 +400,7 @@ async fn upload_listing_terminates_for_any_key() {
         (2, 1),
         "{full_listing}"
     );
-    let first_page = list("&max-uploads=1").await;
+    let first_page = list_uploads("&max-uploads=1").await;
     assert_eq!(
         count_prefixes_and_uploads(&first_page),
         (1, 0),
@@ -404,7 +411,7 @@ async fn upload_listing_terminates_for_any_key() {
         "{first_page}"
     );
     for marker in ["a%2F", "a%2F1"] {
-        let remaining_page = list(&format!("&key-marker={marker}")).await;
+        let remaining_page = list_uploads(&format!("&key-marker={marker}")).await;
         assert_eq!(
             count_prefixes_and_uploads(&remaining_page),
             (1, 1),
@@ -482,7 +489,7 @@ async fn unknown_subresource_is_rejected() {
             "{method} {path}"
         );
     }
-    let status = |method, path: &str| {
+    let request_status = |method, path: &str| {
         let request = TestRequest::new(method, path, ALICE);
         let address = server.address;
         async move { request.send(address).await.status.as_u16() }
@@ -495,11 +502,14 @@ async fn unknown_subresource_is_rejected() {
         "x"
     );
     assert_eq!(
-        (status("HEAD", "/empty").await, status("HEAD", "/new").await),
+        (
+            request_status("HEAD", "/empty").await,
+            request_status("HEAD", "/new").await
+        ),
         (200, 404)
     );
     assert_eq!(
-        status("DELETE", "/photos/k?versionId=null&x-id=DeleteObject").await,
+        request_status("DELETE", "/photos/k?versionId=null&x-id=DeleteObject").await,
         204
     );
     assert_eq!(server.model.counts(), (0, 0));
@@ -578,7 +588,7 @@ async fn completion_checksum_may_have_part_count_suffix() {
 }
 
 #[tokio::test]
-async fn only_subdomains_of_the_domain_are_buckets() {
+async fn only_subdomains_of_configured_domain_are_treated_as_buckets() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let domain = Some("s3.example.com:9000".to_owned());
@@ -631,7 +641,8 @@ async fn only_subdomains_of_the_domain_are_buckets() {
             "{host}"
         );
     }
-    // On a bucket's host, a signed request for this path addresses an object.
+    // If the host name contains a bucket, a signed request for the health path is treated as a
+    // request for an object.
     assert_eq!(
         send_to_host("GET", bucket_host, HEALTH_PATH).await.code(),
         "NoSuchKey"
@@ -645,7 +656,7 @@ async fn only_subdomains_of_the_domain_are_buckets() {
 }
 
 #[tokio::test]
-async fn form_is_valid_until_policy_expires() {
+async fn form_upload_is_accepted_until_its_policy_expires() {
     let server = server_with_bucket().await;
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
@@ -679,14 +690,14 @@ async fn unversioned_objects_are_listed_as_null_versions() {
             .send(server.address)
             .await;
     }
-    let list = async |extra_query: &str| {
+    let list_versions = async |extra_query: &str| {
         let response = TestRequest::new("GET", &format!("/photos?versions{extra_query}"), ALICE)
             .send(server.address)
             .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text());
         response.text()
     };
-    let full_listing = list("").await;
+    let full_listing = list_versions("").await;
     for (xml_fragment, count) in [
         ("<Version>", 4),
         ("<VersionId>null</VersionId>", 4),
@@ -700,7 +711,7 @@ async fn unversioned_objects_are_listed_as_null_versions() {
             "{xml_fragment} {full_listing}"
         );
     }
-    let first_page = list("&delimiter=%2F&max-keys=2").await;
+    let first_page = list_versions("&delimiter=%2F&max-keys=2").await;
     assert!(
         first_page.contains("<Prefix>a/</Prefix>") && first_page.contains("<Key>b</Key>"),
         "{first_page}"
@@ -714,7 +725,7 @@ async fn unversioned_objects_are_listed_as_null_versions() {
         "{first_page}"
     );
     let remaining_page =
-        list("&delimiter=%2F&key-marker=b&version-id-marker=null&encoding-type=url").await;
+        list_versions("&delimiter=%2F&key-marker=b&version-id-marker=null&encoding-type=url").await;
     assert!(
         remaining_page.contains("<Key>c%20d</Key>")
             && remaining_page.matches("<Version>").count() == 1,
@@ -786,7 +797,7 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
         .send(server.address)
         .await;
     let error_code = |method, path: &str, user: (&str, &str)| {
-        // An empty body would be sent without a length.
+        // Object requests get a body, because an empty body would be sent without `Content-Length`.
         let request =
             TestRequest::new(method, path, user).body(if path.ends_with("/k") { "x" } else { "" });
         let address = server.address;
@@ -811,11 +822,11 @@ async fn new_users_get_immediate_access_to_own_buckets_only() {
     assert_eq!(
         error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "",
-        "a newly created administrator"
+        "a newly created administrator must have access at once"
     );
     server.model.add_user("CAROL", "other", true);
-    // The front end still has the old secret cached and accepts the signature, but the request is
-    // then rejected against the newer configuration.
+    // The front end still has the old secret cached, so it accepts the signature. The request is
+    // then rejected when it is authorized against the newer configuration.
     assert_eq!(
         error_code("GET", "/photos/k", ("CAROL", "carol")).await,
         "AccessDenied"
@@ -888,7 +899,7 @@ async fn truncated_body_stores_nothing() {
     let request = TestRequest::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream
-        .write_all(request.head_text(server.address).as_bytes())
+        .write_all(request.request_head_text(server.address).as_bytes())
         .await
         .unwrap();
     stream.write_all(&[7; 50_000]).await.unwrap();
@@ -910,7 +921,8 @@ async fn single_large_chunk_is_streamed() {
     let request = TestRequest::new("PUT", "/photos/chunk", ALICE)
         .header("x-amz-decoded-content-length", &data.len().to_string())
         .payload_hash("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
-    // s3s requires `x-amz-trailer`, and a trailer that is announced must be sent.
+    // This payload type requires an `x-amz-trailer` header, and the body must contain the trailer
+    // that the header announces.
     let error_response = request
         .clone()
         .body(body.clone())
@@ -928,7 +940,9 @@ async fn single_large_chunk_is_streamed() {
         (StatusCode::BAD_REQUEST, "InvalidRequest")
     );
     body.truncate(body.len() - 2);
-    body.extend_from_slice(format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32(&data)).as_bytes());
+    body.extend_from_slice(
+        format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32_base64(&data)).as_bytes(),
+    );
     let put_response = request.body(body).send(server.address).await;
     assert_eq!(
         put_response.status,
@@ -939,7 +953,7 @@ async fn single_large_chunk_is_streamed() {
     server.stop().await;
 }
 
-fn crc32(bytes: &[u8]) -> String {
+fn crc32_base64(bytes: &[u8]) -> String {
     let value = crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32IsoHdlc, bytes);
     base64::engine::general_purpose::STANDARD.encode((value as u32).to_be_bytes())
 }
@@ -963,7 +977,7 @@ pub fn output_text(output: &Output) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_operations_match_s3_for_boto3() {
     if !has_boto3() {
-        eprintln!("python3 has no boto3: not run (pip install boto3)");
+        eprintln!("test skipped: boto3 is not installed for python3 (pip install boto3)");
         return;
     }
     let server = ModelServer::start().await;
@@ -991,7 +1005,7 @@ async fn all_operations_match_s3_for_boto3() {
     assert_eq!(
         server.model.counts(),
         (0, 0),
-        "everything should have been removed"
+        "the script should have removed all objects and uploads"
     );
     server.stop().await;
 }

@@ -1,5 +1,6 @@
-//! Virtual-hosted-style requests: the bucket is taken from host names below the configured domain,
-//! and such requests to other hosts are never misread as path-style.
+//! Tests of virtual-hosted-style requests. If the host name is a subdomain of the configured
+//! domain, the bucket is taken from the host name. A virtual-hosted-style request to any other host
+//! must never be misread as path-style.
 
 use crate::support::client::{TestRequest, TestResponse, post_form_request, send};
 use crate::support::model::Model;
@@ -70,7 +71,7 @@ async fn server_with_buckets() -> ModelServer {
 }
 
 #[tokio::test]
-async fn bucket_in_host_is_never_misread() {
+async fn bucket_in_host_is_rejected_without_configured_domain() {
     let server = server_with_buckets().await;
     let large_body = vec![7; 5 << 20];
     for host in [
@@ -136,8 +137,12 @@ async fn uncached_bucket_is_recognized_in_host() {
         new_bucket.name = tenfour_types::BucketName::new("fresh").unwrap();
         config.buckets.insert(new_bucket.name.clone(), new_bucket);
     });
-    let listing = send_to_host(&server, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
-    assert!(is_virtual_host_error(&listing), "{}", listing.text());
+    let list_response = send_to_host(&server, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
+    assert!(
+        is_virtual_host_error(&list_response),
+        "{}",
+        list_response.text()
+    );
     server.stop().await;
 }
 
@@ -184,20 +189,30 @@ async fn other_hosts_use_path_style() {
             StatusCode::NO_CONTENT
         );
     }
-    // A missing bucket must not be listed as empty.
-    let listing = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
-    assert_eq!(listing.code(), "InvalidRequest", "{}", listing.text());
-    assert!(listing.text().contains("`domain`"), "{}", listing.text());
+    // If the host name contains a bucket that does not exist, the request must fail rather than
+    // return an empty listing.
+    let list_response = send_to_host(&server, "typo.store.lan", "GET", "/?list-type=2", b"").await;
+    assert_eq!(
+        list_response.code(),
+        "InvalidRequest",
+        "{}",
+        list_response.text()
+    );
+    assert!(
+        list_response.text().contains("`domain`"),
+        "{}",
+        list_response.text()
+    );
     server.stop().await;
 }
 
 #[tokio::test]
-async fn sigv2_covers_bucket_in_host() {
+async fn sigv2_request_with_bucket_in_host_gets_virtual_host_error() {
     let server = server_with_buckets().await;
     let expires_at = OffsetDateTime::now_utc().unix_timestamp() + 60;
-    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
+    let signing_key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
     let mac = hmac::sign(
-        &secret,
+        &signing_key,
         format!("GET\n\n\n{expires_at}\n/photos/k").as_bytes(),
     );
     let signature = STANDARD.encode(mac);
@@ -240,7 +255,7 @@ async fn sigv2_covers_bucket_in_host() {
 }
 
 #[tokio::test]
-async fn subdomain_names_the_bucket() {
+async fn bucket_is_taken_from_subdomain() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
@@ -283,7 +298,7 @@ async fn subdomain_names_the_bucket() {
             "{host}"
         );
     }
-    // curl's default content type must not be mistaken for an IAM call.
+    // A request with curl's default content type must not be mistaken for an IAM call.
     send_to_host(&server, bucket_host, "PUT", "/k", b"x").await;
     let delete_request = TestRequest::new("POST", "/?delete", ALICE).header("host", bucket_host);
     let delete_request = delete_request.header("content-type", "application/x-www-form-urlencoded");
@@ -296,7 +311,7 @@ async fn subdomain_names_the_bucket() {
         "{}",
         delete_response.text()
     );
-    // Hosts outside the domain behave as if none were configured.
+    // Hosts outside the domain are treated as if no domain were configured.
     let other_domain_response =
         send_to_host(&server, "photos.store.lan", "GET", "/?list-type=2", b"").await;
     assert!(
@@ -339,7 +354,7 @@ async fn subdomain_names_the_bucket() {
 }
 
 #[tokio::test]
-async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
+async fn bucket_that_shadows_gateway_host_is_rejected_or_can_be_deleted() {
     let server = server_with_buckets().await;
     let gateway_host = "gw1.store.lan";
     for (host, path) in [
@@ -361,7 +376,8 @@ async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
             .status,
         StatusCode::OK
     );
-    // The bucket can be created through another host name of the gateway.
+    // A bucket that shadows this host name can still be created through another host name of the
+    // gateway.
     assert_eq!(
         send_to_host(&server, "localhost:9000", "PUT", "/gw1", b"")
             .await
@@ -396,7 +412,7 @@ async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
 }
 
 #[tokio::test]
-async fn waiters_share_a_failed_refresh() {
+async fn concurrent_callers_share_one_failed_config_refresh() {
     let model = Model::default();
     model.metadata_down.store(true, Ordering::Relaxed);
     let refresher = ConfigRefresher::new(Arc::new(model.clone()));

@@ -1,4 +1,5 @@
-//! Users, groups, roles and policies over a real cluster, as boto3 and the AWS CLI manage them.
+//! Tests managing users, groups, roles and policies with boto3 and the AWS CLI, against a real
+//! cluster.
 
 use crate::support::front::serve;
 use crate::support::harness::Cluster;

@@ -1,5 +1,5 @@
-//! Key rotation, user quotas, retention changes, names and STS queries over a real cluster, as
-//! boto3 sees them.
+//! Tests access key rotation, user quotas, retention changes, user names and STS queries with boto3
+//! against a real cluster.
 
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
@@ -44,7 +44,7 @@ async fn user_quotas_are_enforced_and_locks_require_bypass() {
         .run_command(ClusterCommand::ChangeIdentities { change })
         .await;
     // User quotas apply only once the usage has been counted.
-    let bucket = gateway
+    let bucket_id = gateway
         .metadata()
         .config()
         .buckets
@@ -52,12 +52,18 @@ async fn user_quotas_are_enforced_and_locks_require_bypass() {
         .next()
         .unwrap()
         .id;
-    let wait_for_usage = async {
-        while gateway.metadata().usage(&[bucket]).await.unwrap().is_none() {
+    let usage_counted_future = async {
+        while gateway
+            .metadata()
+            .usage(&[bucket_id])
+            .await
+            .unwrap()
+            .is_none()
+        {
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(60), wait_for_usage)
+    tokio::time::timeout(std::time::Duration::from_secs(60), usage_counted_future)
         .await
         .unwrap();
     scripts::run(

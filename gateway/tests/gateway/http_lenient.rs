@@ -1,4 +1,4 @@
-//! Requests that S3 accepts, although s3s, the front end's S3 library, rejects their format.
+//! Tests of requests that S3 accepts, but whose format s3s (the front end's S3 library) rejects.
 
 use crate::support::client::{TestRequest, TestResponse, send};
 use crate::support::rdma_front::eventually;
@@ -46,11 +46,12 @@ async fn any_expires_value_is_stored() {
                 .body("hello"),
         )
         .await;
-        let copy = TestRequest::new("PUT", "/photos/copy", ALICE).header("expires", expires);
-        let copy = copy
+        let copy_request =
+            TestRequest::new("PUT", "/photos/copy", ALICE).header("expires", expires);
+        let copy_request = copy_request
             .header("x-amz-copy-source", "/photos/put")
             .header("x-amz-metadata-directive", "REPLACE");
-        send_ok(&server, copy).await;
+        send_ok(&server, copy_request).await;
         for key in ["put", "copy"] {
             let response = send_ok(
                 &server,
@@ -184,7 +185,7 @@ async fn response_expires_accepts_all_date_formats() {
 }
 
 #[tokio::test]
-async fn normalized_copy_respects_concurrency_limit() {
+async fn copy_with_normalized_date_header_respects_concurrency_limit() {
     let server = server_with_bucket().await;
     send_ok(
         &server,
@@ -195,23 +196,23 @@ async fn normalized_copy_respects_concurrency_limit() {
     let copy_request = |destination: &str| {
         TestRequest::new("PUT", destination, ALICE).header("x-amz-copy-source", "/photos/k")
     };
-    let mut copies = JoinSet::new();
-    // These copies take all the permits.
+    let mut copy_tasks = JoinSet::new();
+    // These hanging copies use up the limit on concurrent copies.
     for destination in ["/photos/1", "/photos/2", "/photos/3", "/photos/4"] {
         model.hang_next_write.store(true, Relaxed);
-        let copy = copy_request(destination);
-        copies.spawn(async move { copy.send(address).await });
+        let hanging_copy_request = copy_request(destination);
+        copy_tasks.spawn(async move { hanging_copy_request.send(address).await });
         eventually("a copy hangs", || !model.hang_next_write.load(Relaxed)).await;
     }
     let normalized_copy =
         copy_request("/photos/odd").header("x-amz-copy-source-if-modified-since", DATES[0]);
-    copies.spawn(async move { normalized_copy.send(address).await });
+    copy_tasks.spawn(async move { normalized_copy.send(address).await });
     // A copy that bypassed the limit would finish before these requests do.
     for _ in 0..30 {
         send_ok(&server, TestRequest::new("HEAD", "/photos/k", ALICE)).await;
     }
     assert_eq!(model.counts(), (5, 0), "the copy bypassed the limit");
-    copies.shutdown().await;
+    copy_tasks.shutdown().await;
     server.stop().await;
 }
 
@@ -247,9 +248,9 @@ async fn date_normalization_does_not_bypass_signature() {
         send(server.address, unsigned_request).await.code(),
         "AccessDenied"
     );
-    let digest = hex::encode(digest::digest(&SHA256, b"other"));
+    let wrong_payload_hash = hex::encode(digest::digest(&SHA256, b"other"));
     assert_eq!(
-        error_code(put_request(ALICE).payload_hash(&digest)).await,
+        error_code(put_request(ALICE).payload_hash(&wrong_payload_hash)).await,
         "XAmzContentSHA256Mismatch"
     );
     assert_eq!(server.model.counts(), (0, 0));
@@ -299,12 +300,17 @@ async fn self_copy_is_allowed_with_storage_class() {
             .body("hello"),
     )
     .await;
-    let copy = TestRequest::new("PUT", "/photos/k", ALICE).header("x-amz-copy-source", "/photos/k");
+    let copy_request =
+        TestRequest::new("PUT", "/photos/k", ALICE).header("x-amz-copy-source", "/photos/k");
     assert_eq!(
-        copy.clone().send(server.address).await.code(),
+        copy_request.clone().send(server.address).await.code(),
         "InvalidRequest"
     );
-    send_ok(&server, copy.header("x-amz-storage-class", "STANDARD")).await;
+    send_ok(
+        &server,
+        copy_request.header("x-amz-storage-class", "STANDARD"),
+    )
+    .await;
     let response = send_ok(&server, TestRequest::new("GET", "/photos/k", ALICE)).await;
     assert_eq!(
         (

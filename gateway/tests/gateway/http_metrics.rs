@@ -35,11 +35,11 @@ fn put_request(path: &str, body: &str) -> TestRequest {
 }
 
 /// Returns the number of requests with this operation and status class.
-fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64 {
+fn request_count(metrics: &RequestMetrics, operation: &str, status_class: &str) -> u64 {
     let matching_latencies = metrics
         .requests
         .iter()
-        .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status));
+        .filter(|latency| (&*latency.operation, &*latency.status) == (operation, status_class));
     matching_latencies
         .map(|latency| latency.times.count())
         .sum()
@@ -47,10 +47,10 @@ fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_request_is_counted_once_by_operation_and_status() {
-    let requests = Arc::<RequestCounters>::default();
-    requests.set_bucket_limit(10);
+    let request_counters = Arc::<RequestCounters>::default();
+    request_counters.set_bucket_limit(10);
     let model_server = start_server(HttpConfig {
-        request_counters: requests.clone(),
+        request_counters: request_counters.clone(),
         ..HttpConfig::default()
     })
     .await;
@@ -100,7 +100,7 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         200
     );
     model_server.stop().await;
-    let metrics = requests.metrics();
+    let metrics = request_counters.metrics();
     for (operation, status, count) in [
         ("CreateBucket", "2xx", 1),
         ("PutObject", "2xx", 1),
@@ -126,15 +126,18 @@ async fn each_request_is_counted_once_by_operation_and_status() {
         9,
         "health checks are not counted"
     );
-    let by_operation = metrics.by_operation();
+    let metrics_by_operation = metrics.by_operation();
     assert_eq!(
         (
-            by_operation["PutObject"].received,
-            by_operation["PutObject"].errors
+            metrics_by_operation["PutObject"].received,
+            metrics_by_operation["PutObject"].errors
         ),
         (5, 0)
     );
-    assert!(by_operation["GetObject"].sent >= 5 && by_operation["GetObject"].errors == 3);
+    assert!(
+        metrics_by_operation["GetObject"].sent >= 5
+            && metrics_by_operation["GetObject"].errors == 3
+    );
     assert_eq!(
         (
             metrics.errors["AccessDenied"],
@@ -168,8 +171,8 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
             let mut text = String::new();
             loop {
                 let mut chunk = [0; 4096];
-                let bytes = stream.read(&mut chunk).await.unwrap();
-                text.push_str(&String::from_utf8_lossy(&chunk[..bytes]));
+                let read_bytes = stream.read(&mut chunk).await.unwrap();
+                text.push_str(&String::from_utf8_lossy(&chunk[..read_bytes]));
                 let Some((head, body)) = text.split_once("\r\n\r\n") else {
                     continue;
                 };
@@ -181,7 +184,7 @@ async fn start_mock_collector() -> (String, mpsc::UnboundedReceiver<String>) {
                     .lines()
                     .next()
                     .unwrap();
-                if bytes == 0 || body.len() >= length.parse().unwrap() {
+                if read_bytes == 0 || body.len() >= length.parse().unwrap() {
                     break;
                 }
             }

@@ -21,8 +21,8 @@ use tenfour_s3::HttpConfig;
 use tenfour_types::native::Precondition;
 use tenfour_types::{BucketName, Headers, Level};
 
-/// Stores a policy that denies an action on a bucket's objects, without validation, as an earlier
-/// release could have.
+/// Stores a policy that denies an action on a bucket's objects. Validation is skipped, to mimic
+/// policies that earlier releases stored.
 async fn set_deny_policy(
     model: &Model,
     bucket: &str,
@@ -38,9 +38,9 @@ async fn set_deny_policy(
     )]
     .into();
     model.update_config(|config| {
-        let id = config.buckets[&BucketName::new(bucket).unwrap()].id;
+        let bucket_id = config.buckets[&BucketName::new(bucket).unwrap()].id;
         config.settings.insert(
-            id,
+            bucket_id,
             Arc::new(BucketSettings {
                 documents,
                 ..BucketSettings::default()
@@ -82,11 +82,11 @@ async fn policy_enforcement_matches_aws_documentation() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rdma_requests_have_an_address_and_a_region() {
+async fn source_ip_and_region_conditions_apply_to_rdma_requests() {
     let model = native_front::model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
     for provider in PROVIDERS {
-        let client = listener.client(provider, ALICE).await;
+        let client = rdma_server.client(provider, ALICE).await;
         for (condition, expects_denial) in [
             (json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), true),
             (
@@ -113,14 +113,14 @@ async fn rdma_requests_have_an_address_and_a_region() {
             );
         }
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rdma_and_http_need_same_permissions() {
     let model = native_front::model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let client = listener.client(Provider::Shm, ALICE).await;
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let client = rdma_server.client(Provider::Shm, ALICE).await;
     let body = client.buffer(1).await.unwrap().freeze();
     let tagged_options = PutOptions {
         headers: Headers(vec![("x-amz-tagging".into(), "a=b".into())]),
@@ -130,14 +130,14 @@ async fn rdma_and_http_need_same_permissions() {
         .put_object("photos", "k", &body, &tagged_options)
         .await
         .unwrap();
-    let head = async || {
+    let head_object = async || {
         client
             .head_object("photos", "k", &GetOptions::default())
             .await
             .unwrap()
             .object
     };
-    let object = head().await;
+    let object = head_object().await;
     assert_eq!(object.headers.get("x-amz-tagging-count"), Some("1"));
     set_deny_policy(
         &model,
@@ -147,7 +147,7 @@ async fn rdma_and_http_need_same_permissions() {
         json!({}),
     )
     .await;
-    assert_eq!(head().await.headers.get("x-amz-tagging-count"), None);
+    assert_eq!(head_object().await.headers.get("x-amz-tagging-count"), None);
 
     set_deny_policy(&model, "photos", json!("*"), "s3:GetObject", json!({})).await;
     let if_match = Precondition::Match(vec![object.etag]);
@@ -179,12 +179,12 @@ async fn rdma_and_http_need_same_permissions() {
         .await
         .unwrap();
     drop(client);
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn target_bucket_deny_stops_log_delivery() {
-    let put = |path: &str, body: &str| {
+async fn deny_policy_on_target_bucket_stops_log_delivery() {
+    let put_request = |path: &str, body: &str| {
         TestRequest::new("PUT", path, ALICE)
             .header("content-length", &body.len().to_string())
             .body(body.to_owned())
@@ -202,8 +202,8 @@ async fn target_bucket_deny_stops_log_delivery() {
         let model = native_front::model_with_bucket().await;
         let server = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
         for request in [
-            put("/logs", ""),
-            put("/photos?logging", logging_xml),
+            put_request("/logs", ""),
+            put_request("/photos?logging", logging_xml),
             TestRequest::new("GET", "/photos", ALICE),
         ] {
             assert!(request.send(server.address).await.status.is_success());
@@ -256,7 +256,7 @@ async fn stored_policies_with_never_matching_statements_load_and_are_reported() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deny_that_names_user_only_by_arn_blocks_rename() {
+async fn user_cannot_be_renamed_while_deny_policy_names_it_only_by_arn() {
     let model = native_front::model_with_bucket().await;
     model.add_user("ROOT", "root-secret-key", true);
     set_deny_policy(
@@ -282,12 +282,15 @@ async fn deny_that_names_user_only_by_arn_blocks_rename() {
 }
 
 #[test]
-fn principal_ids_are_stored_since_level_4() {
-    let ids = PrincipalIds::from([(
+fn principal_ids_are_stored_from_feature_level_4_on() {
+    let principal_ids = PrincipalIds::from([(
         "arn:aws:iam::000000000000:user/alice".to_owned(),
         "AIDA1".to_owned(),
     )]);
-    let policy = StoredPolicy { text: "{ }", ids };
+    let policy = StoredPolicy {
+        text: "{ }",
+        ids: principal_ids,
+    };
     assert_eq!(policy.to_document(Level(3)), "{ }");
     let settings = BucketSettings {
         documents: [(POLICY_DOCUMENT.to_owned(), policy.to_document(Level(4)))].into(),

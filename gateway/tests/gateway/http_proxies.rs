@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_ops::audit::{AuditConfig, AuditLog, AuditTarget, FileTarget, OnFailure};
 use tenfour_ops::requester::POLICY_DOCUMENT;
-use tenfour_s3::{HttpConfig, Proxies};
+use tenfour_s3::{HttpConfig, TrustedProxies};
 
 /// Denies reads unless they use TLS and come from 203.0.113.0/24.
 const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
@@ -18,7 +18,7 @@ const RESTRICTIVE_POLICY: &str = r#"{"Version": "2012-10-17", "Statement": [
 /// Sends a GET with each set of forwarding headers, and returns the statuses and the audit log's
 /// source addresses.
 async fn get_via_proxies(
-    proxies: Proxies,
+    proxies: TrustedProxies,
     forwarding_headers: &[&[(&str, &str)]],
 ) -> (Vec<StatusCode>, Vec<String>) {
     let dir = tempfile::tempdir().unwrap();
@@ -28,7 +28,7 @@ async fn get_via_proxies(
         rotate_bytes: 0,
         max_rotated_files: 1,
     });
-    let audit = AuditLog::open(AuditConfig {
+    let audit_log = AuditLog::open(AuditConfig {
         target,
         on_failure: OnFailure::Drop,
     })
@@ -37,7 +37,7 @@ async fn get_via_proxies(
     model.add_user(ALICE.0, ALICE.1, false);
     let config = HttpConfig {
         proxies,
-        audit: audit.clone(),
+        audit: audit_log.clone(),
         ..HttpConfig::default()
     };
     let server = ModelServer::with_model(model, config).await;
@@ -69,7 +69,7 @@ async fn get_via_proxies(
         statuses.push(request.send(server.address).await.status);
     }
     server.stop().await;
-    audit.close().await;
+    audit_log.close().await;
     let log = std::fs::read_to_string(&path).unwrap();
     let source_address = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
@@ -90,7 +90,7 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         &[],
         &[allowed_client, ("x-forwarded-proto", "http")],
     ];
-    let trusted_proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
+    let trusted_proxies = TrustedProxies::new(&["127.0.0.0/8"], true).unwrap();
     let (statuses, sources) = get_via_proxies(trusted_proxies, &forwarding_headers).await;
     assert_eq!(statuses, [200_u16, 403, 403, 403]);
     assert_eq!(
@@ -100,7 +100,7 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
     // If the proxy does not terminate TLS, or is not trusted, the connection's own properties
     // apply.
     let (statuses, sources) = get_via_proxies(
-        Proxies::new(&["127.0.0.1"], false).unwrap(),
+        TrustedProxies::new(&["127.0.0.1"], false).unwrap(),
         &forwarding_headers[..1],
     )
     .await;
@@ -108,7 +108,7 @@ async fn policies_and_audit_log_see_clients_behind_trusted_proxies() {
         (statuses, sources),
         (vec![StatusCode::FORBIDDEN], vec!["203.0.113.9".to_owned()])
     );
-    let other_proxies = Proxies::new(&["203.0.113.0/24"], true).unwrap();
+    let other_proxies = TrustedProxies::new(&["203.0.113.0/24"], true).unwrap();
     let (statuses, sources) = get_via_proxies(
         other_proxies,
         &[&[allowed_client, ("x-forwarded-proto", "https")]],

@@ -21,7 +21,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
 
-    let limits = [
+    let bucket_quotas = [
         (
             "small",
             Quota {
@@ -37,7 +37,7 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             },
         ),
     ];
-    for (name, quota) in limits {
+    for (name, quota) in bucket_quotas {
         let create_response = TestRequest::new("PUT", &format!("/{name}"), ROOT)
             .send(address)
             .await;
@@ -47,22 +47,31 @@ async fn bucket_quota_limits_uploads_copies_and_versions() {
             create_response.text()
         );
         let config = gateway.metadata().refresh_config().await.unwrap();
-        let bucket: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
+        let bucket_id: BucketId = config.buckets[&BucketName::new(name).unwrap()].id;
         let wait_for_usage = async || {
-            while gateway.metadata().usage(&[bucket]).await.unwrap().is_none() {
+            while gateway
+                .metadata()
+                .usage(&[bucket_id])
+                .await
+                .unwrap()
+                .is_none()
+            {
                 sleep(Duration::from_millis(20)).await;
             }
         };
         timeout(Duration::from_secs(60), wait_for_usage())
             .await
             .unwrap();
-        // Gateways distribute the quota's shares on first use.
+        // Setting the quota is enough: a gateway divides it among the metadata groups on first use.
         let change = BucketChange::Document {
             name: Quota::BUCKET_DOCUMENT.to_owned(),
             text: Some(quota.to_string()),
         };
         cluster
-            .run_command(ClusterCommand::ChangeBucket { bucket, change })
+            .run_command(ClusterCommand::ChangeBucket {
+                bucket: bucket_id,
+                change,
+            })
             .await;
     }
     scripts::run(

@@ -1,5 +1,5 @@
-//! Health and readiness probes, over a real gateway, nodes and metadata replicas, all in this
-//! process.
+//! Tests the health and readiness probes against a real gateway, nodes and metadata replicas, all
+//! running in this process.
 
 use crate::support::client::send;
 use crate::support::front::bind_http;
@@ -31,10 +31,10 @@ async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     (response.status, response.text())
 }
 
-/// Waits until the gateway is not ready for `reason`, or is ready if that is `None`. The health
-/// probe must succeed throughout.
+/// Waits until the gateway reports that it is not ready because of `reason`, or, if `reason` is
+/// `None`, that it is ready. The health probe must succeed throughout.
 async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         assert_eq!(
             probe(address, HEALTH_PATH).await,
@@ -47,7 +47,7 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
                 return;
             }
             _ => assert!(
-                started.elapsed() < TIMEOUT,
+                started_at.elapsed() < TIMEOUT,
                 "got {status} {text}, expected {reason:?}"
             ),
         }
@@ -56,7 +56,7 @@ async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readiness_reflects_ability_to_serve_with_reason() {
+async fn readiness_probe_reports_why_gateway_cannot_serve() {
     let mut cluster = Cluster::start(3, 1).await;
     let gateway = cluster.gateway().await;
     let server = bind_http(gateway.clone(), loopback_config()).await.unwrap();
@@ -77,7 +77,7 @@ async fn readiness_reflects_ability_to_serve_with_reason() {
 }
 
 #[tokio::test]
-async fn requests_before_startup_get_not_ready() {
+async fn requests_during_startup_get_service_unavailable() {
     let socket = ListenSocket::bind(&loopback_config()).await.unwrap();
     let address = socket.local_addr();
     let probes = async {

@@ -1,4 +1,4 @@
-//! Object lock, tags and settings of buckets over a real cluster.
+//! Tests Object Lock, tags and bucket settings against a real cluster.
 
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::serve;
@@ -25,7 +25,7 @@ async fn send_ok(request: TestRequest, address: SocketAddr) -> TestResponse {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retention_ends_by_cluster_time_and_locks_match_s3() {
+async fn retention_expires_according_to_cluster_time_and_object_lock_matches_s3() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, server_task) = serve(&gateway).await;
@@ -41,17 +41,17 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     run_boto3_script(address).await;
 
     let until_ms = now_ms() + HOUR_MS;
-    let put = TestRequest::new("PUT", "/locked/k", ROOT)
+    let put_request = TestRequest::new("PUT", "/locked/k", ROOT)
         .header("x-amz-object-lock-mode", "COMPLIANCE")
         .header("x-amz-object-lock-retain-until-date", &iso_date(until_ms))
         .header("content-md5", "XUFAKrxLKna5cZ2REBfFkg==")
         .body("hello");
-    let put_response = send_ok(put, address).await;
+    let put_response = send_ok(put_request, address).await;
     let version_path = format!(
         "/locked/k?versionId={}",
         put_response.headers["x-amz-version-id"].to_str().unwrap()
     );
-    let delete = async || {
+    let delete_version = async || {
         TestRequest::new("DELETE", &version_path, ROOT)
             .send(address)
             .await
@@ -62,7 +62,7 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
                 .run_command(ClusterCommand::SetTime { now_ms })
                 .await;
         }
-        let error_response = delete().await;
+        let error_response = delete_version().await;
         assert_eq!(
             (error_response.status, error_response.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied")
@@ -72,7 +72,7 @@ async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     cluster
         .run_command(ClusterCommand::SetTime { now_ms: until_ms })
         .await;
-    let delete_response = delete().await;
+    let delete_response = delete_version().await;
     assert_eq!(
         delete_response.status,
         StatusCode::NO_CONTENT,

@@ -35,7 +35,7 @@ async fn server_with_bucket(config: HttpConfig) -> ModelServer {
 }
 
 #[tokio::test]
-async fn date_header_is_accepted() {
+async fn signed_date_header_can_replace_x_amz_date() {
     let server = server_with_bucket(HttpConfig::default()).await;
     let put_response = TestRequest::new("PUT", "/photos/k", ALICE)
         .date_header("date")
@@ -117,10 +117,10 @@ async fn wrong_region_error_names_the_right_region() {
         .header("host", "x")
         .body(Full::new(Bytes::new()))
         .unwrap();
-    let error_response = send(server.address, request).await.text();
+    let error_text = send(server.address, request).await.text();
     assert!(
-        error_response.contains("<Region>eu-test-1</Region>"),
-        "{error_response}"
+        error_text.contains("<Region>eu-test-1</Region>"),
+        "{error_text}"
     );
     server.stop().await;
 }
@@ -128,17 +128,17 @@ async fn wrong_region_error_names_the_right_region() {
 #[tokio::test]
 async fn recreating_bucket_succeeds_only_in_us_east_1() {
     let server = server_with_bucket(HttpConfig::default()).await;
-    let recreate = async |user| {
+    let recreate_bucket = async |user| {
         TestRequest::new("PUT", "/photos", user)
             .send(server.address)
             .await
     };
-    let create_response = recreate(ALICE).await;
+    let create_response = recreate_bucket(ALICE).await;
     assert_eq!(
         (create_response.status, &create_response.headers["location"]),
         (StatusCode::OK, &"/photos".parse().unwrap())
     );
-    assert_eq!(recreate(BOB).await.code(), "BucketAlreadyExists");
+    assert_eq!(recreate_bucket(BOB).await.code(), "BucketAlreadyExists");
     server.model.update_config(|config| {
         config
             .buckets
@@ -147,9 +147,9 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
             .state = BucketState::Closing;
     });
     assert_eq!(
-        recreate(ALICE).await.code(),
+        recreate_bucket(ALICE).await.code(),
         "OperationAborted",
-        "the bucket is being deleted"
+        "a bucket that is being deleted must not be recreated"
     );
     server.stop().await;
     let region = "eu-test-1".to_owned();
@@ -166,8 +166,8 @@ async fn recreating_bucket_succeeds_only_in_us_east_1() {
     server.stop().await;
 }
 
-/// Builds a SigV2-signed POST form that stores `a b/ä`.
-fn form_v2(
+/// Builds a SigV2-signed POST form that uploads an object with the key `a b/ä`.
+fn sigv2_form_request(
     user: (&str, &str),
     expiration: OffsetDateTime,
     extra_fields: &[(&str, &str)],
@@ -183,8 +183,8 @@ fn form_v2(
         conditions.join(",")
     );
     let policy = STANDARD.encode(policy);
-    let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, user.1.as_bytes());
-    let mac = hmac::sign(&secret, policy.as_bytes());
+    let signing_key = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, user.1.as_bytes());
+    let mac = hmac::sign(&signing_key, policy.as_bytes());
     let signature = STANDARD.encode(mac);
     let signature_fields = [
         ("AWSAccessKeyId", user.0),
@@ -209,7 +209,7 @@ async fn forms_accept_sigv2() {
     let server = server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
     let error_code = async |user, expiration| {
-        send(server.address, form_v2(user, expiration, &[]))
+        send(server.address, sigv2_form_request(user, expiration, &[]))
             .await
             .code()
     };
@@ -236,7 +236,7 @@ async fn forms_accept_sigv2() {
     })
     .await;
     assert_eq!(
-        send(server.address, form_v2(ALICE, future_time, &[]))
+        send(server.address, sigv2_form_request(ALICE, future_time, &[]))
             .await
             .code(),
         "AccessDenied"
@@ -249,7 +249,7 @@ async fn forms_accept_sigv2() {
 async fn form_violating_its_policy_is_denied() {
     let server = server_with_bucket(HttpConfig::default()).await;
     let future_time = OffsetDateTime::now_utc() + Duration::HOUR;
-    let (parts, body) = form_v2(ALICE, future_time, &[]).into_parts();
+    let (parts, body) = sigv2_form_request(ALICE, future_time, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let tampered_body = String::from_utf8(body.to_vec())
         .unwrap()
@@ -270,7 +270,7 @@ async fn form_violating_its_policy_is_denied() {
     );
     let expired_error = send(
         server.address,
-        form_v2(ALICE, future_time - Duration::HOUR * 2, &[]),
+        sigv2_form_request(ALICE, future_time - Duration::HOUR * 2, &[]),
     )
     .await
     .text();
@@ -291,7 +291,11 @@ async fn form_response_has_object_location() {
     for (status, expected) in [("200", 200), ("201", 201), ("", 204)] {
         let field = [("success_action_status", status)];
         let extra_fields = if status.is_empty() { &[][..] } else { &field };
-        let response = send(server.address, form_v2(ALICE, future_time, extra_fields)).await;
+        let response = send(
+            server.address,
+            sigv2_form_request(ALICE, future_time, extra_fields),
+        )
+        .await;
         assert_eq!(response.status.as_u16(), expected, "{}", response.text());
         assert_eq!(
             (&response.headers["location"], &response.headers["etag"]),
@@ -309,8 +313,12 @@ async fn form_response_has_object_location() {
             }
         }
     }
-    let redirect = [("success_action_redirect", "http://example.com/done")];
-    let response = send(server.address, form_v2(ALICE, future_time, &redirect)).await;
+    let redirect_fields = [("success_action_redirect", "http://example.com/done")];
+    let response = send(
+        server.address,
+        sigv2_form_request(ALICE, future_time, &redirect_fields),
+    )
+    .await;
     assert_eq!(response.status, StatusCode::SEE_OTHER);
     assert!(
         response.headers["location"]
@@ -322,7 +330,8 @@ async fn form_response_has_object_location() {
     server.stop().await;
 }
 
-/// Writes TLS files as `openssl req -x509` does: the certificate is marked as a CA.
+/// Writes a self-signed certificate and its key. As with `openssl req -x509`, the certificate is
+/// marked as a CA.
 fn write_certificate(dir: &std::path::Path) -> TlsFiles {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();

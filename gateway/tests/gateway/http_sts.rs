@@ -24,20 +24,19 @@ const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 /// Time within which a revoked session must be disconnected.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Lifetime of the credentials that expire during the test.
-const LIFETIME: Duration = Duration::from_secs(6);
+const SHORT_CREDENTIALS_LIFETIME: Duration = Duration::from_secs(6);
 
-fn put_alice(enabled: bool) -> ClusterCommand {
-    put_alice_with_secret(ALICE.1, enabled)
+fn put_alice_command(is_enabled: bool) -> ClusterCommand {
+    put_alice_with_secret_command(ALICE.1, is_enabled)
 }
 
-fn put_alice_with_secret(secret_key: &str, enabled: bool) -> ClusterCommand {
+fn put_alice_with_secret_command(secret_key: &str, is_enabled: bool) -> ClusterCommand {
     let (access_key, secret_key) = (ALICE.0.to_owned(), secret_key.to_owned());
     let user = User {
         access_key,
         secret_key,
         display_name: "alice".to_owned(),
-        enabled,
+        enabled: is_enabled,
         root: false,
     };
     ClusterCommand::PutUser { user }
@@ -62,30 +61,32 @@ async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret_byte: 
 
 /// Issues temporary credentials for Alice: access key, secret key and token.
 fn issue_credentials(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
-    let keys = sessions::session_keyring(config).unwrap();
+    let keyring = sessions::session_keyring(config).unwrap();
     let now_s = now_ms() / 1000;
     let session = Session {
         access_key: format!("ASIA{name}"),
         of: SessionSubject::User {
             access_key: ALICE.0.to_owned(),
-            secret_digest: keys.digest(ALICE.1),
+            secret_digest: keyring.digest(ALICE.1),
         },
         policies: Vec::new(),
         context: Vec::new(),
         issued_s: now_s,
         expires_s: now_s + lifetime.as_secs(),
     };
-    let token = keys.issue_token(&session, config, rand::random()).unwrap();
-    let secret_key = keys.secret_key(&session.access_key);
+    let token = keyring
+        .issue_token(&session, config, rand::random())
+        .unwrap();
+    let secret_key = keyring.secret_key(&session.access_key);
     (session.access_key, secret_key, token)
 }
 
 fn session_config(
-    listener: &RdmaTestServer,
+    rdma_server: &RdmaTestServer,
     provider: Provider,
     credentials: &(String, String, String),
 ) -> ClientConfig {
-    let mut config = listener.config(provider, (&credentials.0, &credentials.1));
+    let mut config = rdma_server.config(provider, (&credentials.0, &credentials.1));
     config.session_token = Some(credentials.2.clone());
     config.retry.attempts_max = 1;
     config
@@ -104,15 +105,15 @@ async fn put_and_head(client: &Client) -> Result<(), Error> {
 }
 
 /// Sends requests until one is rejected. Returns the elapsed time and the error code.
-async fn wait_for_termination(client: &Client) -> (Duration, String) {
-    let started = Instant::now();
+async fn wait_for_rejection(client: &Client) -> (Duration, String) {
+    let started_at = Instant::now();
     loop {
         match client
             .head_object("data", "k", &GetOptions::default())
             .await
         {
             Ok(_) => sleep(Duration::from_millis(20)).await,
-            Err(Error::Refused(rejection)) => return (started.elapsed(), rejection.code),
+            Err(Error::Refused(rejection)) => return (started_at.elapsed(), rejection.code),
             Err(Error::Broken) => {}
             Err(error) => panic!("{error}"),
         }
@@ -124,9 +125,9 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
     rdma_front::scale_timeouts();
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let listener = RdmaTestServer::for_gateway(gateway.clone()).await;
+    let rdma_server = RdmaTestServer::for_gateway(gateway.clone()).await;
     let (address, server_task) = serve(&gateway).await;
-    cluster.run_command(put_alice(true)).await;
+    cluster.run_command(put_alice_command(true)).await;
     let refresh_config = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
     rotate_session_secret(&cluster, &*refresh_config().await, 1).await;
     let config = refresh_config().await;
@@ -138,18 +139,19 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         create_response.text()
     );
 
-    let hour = Duration::from_secs(3600);
+    let one_hour = Duration::from_secs(3600);
     for provider in [Provider::Shm, Provider::Tcp] {
         let connect = async |credentials: &_| {
-            Client::connect(session_config(&listener, provider, credentials)).await
+            Client::connect(session_config(&rdma_server, provider, credentials)).await
         };
-        let short_lived_credentials = issue_credentials(&config, "SHORT", LIFETIME);
+        let short_lived_credentials =
+            issue_credentials(&config, "SHORT", SHORT_CREDENTIALS_LIFETIME);
         let client = connect(&short_lived_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
-        let (elapsed, code) = wait_for_termination(&client).await;
+        let (elapsed, code) = wait_for_rejection(&client).await;
         assert_eq!(code, "ExpiredToken");
         assert!(
-            elapsed < LIFETIME + rdma_front::scaled(REVOCATION_TIMEOUT),
+            elapsed < SHORT_CREDENTIALS_LIFETIME + rdma_front::scaled(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
         let expired_request = TestRequest::new(
@@ -160,8 +162,8 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         .header("x-amz-security-token", &short_lived_credentials.2);
         assert_eq!(expired_request.send(address).await.code(), "ExpiredToken");
 
-        let valid_credentials = issue_credentials(&config, "GOOD", hour);
-        let other_token = issue_credentials(&config, "OTHER", hour).2;
+        let valid_credentials = issue_credentials(&config, "GOOD", one_hour);
+        let other_token = issue_credentials(&config, "OTHER", one_hour).2;
         for token in [
             Some(other_token),
             Some("nonsense".to_owned()),
@@ -170,7 +172,7 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
         ] {
             let config = ClientConfig {
                 session_token: token.clone(),
-                ..session_config(&listener, provider, &valid_credentials)
+                ..session_config(&rdma_server, provider, &valid_credentials)
             };
             let connect_error = Client::connect(config).await.err();
             assert!(
@@ -181,21 +183,21 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
 
         let client = connect(&valid_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
-        cluster.run_command(put_alice(false)).await;
-        let (elapsed, code) = wait_for_termination(&client).await;
+        cluster.run_command(put_alice_command(false)).await;
+        let (elapsed, code) = wait_for_rejection(&client).await;
         assert_eq!(code, "AccessDenied");
         assert!(
             elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
             "{elapsed:?}"
         );
-        cluster.run_command(put_alice(true)).await;
+        cluster.run_command(put_alice_command(true)).await;
 
         let client = connect(&valid_credentials).await.unwrap();
         put_and_head(&client).await.unwrap();
         cluster
-            .run_command(put_alice_with_secret("renewed-secret-key", true))
+            .run_command(put_alice_with_secret_command("renewed-secret-key", true))
             .await;
-        let (elapsed, code) = wait_for_termination(&client).await;
+        let (elapsed, code) = wait_for_rejection(&client).await;
         assert!(
             code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
             "{code} {elapsed:?}"
@@ -204,26 +206,26 @@ async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
             connect(&valid_credentials).await.is_err(),
             "the session should be invalid after the user's secret key changed"
         );
-        cluster.run_command(put_alice(true)).await;
+        cluster.run_command(put_alice_command(true)).await;
     }
 
     let client = Client::connect(session_config(
-        &listener,
+        &rdma_server,
         Provider::Tcp,
-        &issue_credentials(&config, "LAST", hour),
+        &issue_credentials(&config, "LAST", one_hour),
     ))
     .await
     .unwrap();
     put_and_head(&client).await.unwrap();
     rotate_session_secret(&cluster, &*refresh_config().await, 2).await;
-    let (elapsed, code) = wait_for_termination(&client).await;
+    let (elapsed, code) = wait_for_rejection(&client).await;
     assert!(
         code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_TIMEOUT),
         "{code} {elapsed:?}"
     );
     drop(client);
     server_task.abort();
-    listener.stop().await;
+    rdma_server.stop().await;
     gateway.shutdown().await;
 }
 

@@ -60,9 +60,9 @@ async fn non_ascii_file_names_round_trip() {
         response
     };
     send_ok(with_headers(TestRequest::new("PUT", "/photos/put", ALICE)).body("x")).await;
-    let copy = with_headers(TestRequest::new("PUT", "/photos/copied", ALICE))
+    let copy_request = with_headers(TestRequest::new("PUT", "/photos/copied", ALICE))
         .header("x-amz-copy-source", "/photos/put");
-    send_ok(copy.header("x-amz-metadata-directive", "REPLACE")).await;
+    send_ok(copy_request.header("x-amz-metadata-directive", "REPLACE")).await;
     let create_response = send_ok(with_headers(TestRequest::new(
         "POST",
         "/photos/parts?uploads",
@@ -70,7 +70,7 @@ async fn non_ascii_file_names_round_trip() {
     )))
     .await
     .text();
-    let id = create_response
+    let upload_id = create_response
         .split_once("<UploadId>")
         .unwrap()
         .1
@@ -79,7 +79,7 @@ async fn non_ascii_file_names_round_trip() {
         .0;
     let part_request = TestRequest::new(
         "PUT",
-        &format!("/photos/parts?partNumber=1&uploadId={id}"),
+        &format!("/photos/parts?partNumber=1&uploadId={upload_id}"),
         ALICE,
     )
     .body("x");
@@ -91,7 +91,12 @@ async fn non_ascii_file_names_round_trip() {
         "<CompleteMultipartUpload><Part><ETag>{etag}</ETag><PartNumber>1</PartNumber></Part></CompleteMultipartUpload>"
     );
     send_ok(
-        TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(part_list),
+        TestRequest::new(
+            "POST",
+            &format!("/photos/parts?uploadId={upload_id}"),
+            ALICE,
+        )
+        .body(part_list),
     )
     .await;
     for key in ["put", "copied", "parts"] {
@@ -100,7 +105,7 @@ async fn non_ascii_file_names_round_trip() {
             .iter()
             .for_each(|(name, value)| assert_header(&get_response, name, value));
     }
-    // Normalisation must not bypass signature verification.
+    // Normalising non-ASCII headers must not bypass signature verification.
     let wrong_secret_request = TestRequest::new("PUT", "/photos/k", (ALICE.0, "wrong"))
         .header("content-disposition", NON_ASCII_DISPOSITION);
     assert_eq!(
@@ -126,11 +131,13 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
         ("x-amz-meta-ascii", "=?UTF-8?B?cGxhaW4=?="),
         ("x-amz-meta-no-word", "=?UTF-8?B?w6?="),
     ];
-    let put = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
-    let put = metadata_headers
+    let put_request = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
+    let put_request = metadata_headers
         .iter()
-        .fold(put, |request, (name, value)| request.header(name, value));
-    let put_response = put.send(server.address).await;
+        .fold(put_request, |request, (name, value)| {
+            request.header(name, value)
+        });
+    let put_response = put_request.send(server.address).await;
     assert_eq!(
         put_response.status,
         StatusCode::OK,
@@ -160,7 +167,7 @@ async fn non_ascii_metadata_is_returned_as_encoded_words() {
 #[tokio::test]
 async fn metadata_is_limited_only_by_size() {
     let server = server_with_bucket().await;
-    let put = |entry_count: usize, value: &str| {
+    let put_with_metadata = |entry_count: usize, value: &str| {
         let request = TestRequest::new("PUT", "/photos/k", ALICE).body("x");
         let numbers = 0..entry_count;
         let request = numbers.fold(request, |request, number| {
@@ -170,7 +177,7 @@ async fn metadata_is_limited_only_by_size() {
         async move { request.send(address).await }
     };
     for entry_count in [125, 500] {
-        let put_response = put(entry_count, "v").await;
+        let put_response = put_with_metadata(entry_count, "v").await;
         assert_eq!(
             put_response.status,
             StatusCode::OK,
@@ -187,9 +194,18 @@ async fn metadata_is_limited_only_by_size() {
             .count();
         assert_eq!(stored_count, entry_count);
     }
-    assert_eq!(put(500, "vv").await.code(), "MetadataTooLarge");
-    assert_eq!(put(1, &"v".repeat(2046)).await.code(), "MetadataTooLarge");
-    assert_eq!(put(1, &"v".repeat(2045)).await.status, StatusCode::OK);
+    assert_eq!(
+        put_with_metadata(500, "vv").await.code(),
+        "MetadataTooLarge"
+    );
+    assert_eq!(
+        put_with_metadata(1, &"v".repeat(2046)).await.code(),
+        "MetadataTooLarge"
+    );
+    assert_eq!(
+        put_with_metadata(1, &"v".repeat(2045)).await.status,
+        StatusCode::OK
+    );
     server.stop().await;
 }
 
@@ -211,7 +227,7 @@ async fn expiration_header_works_with_any_rule_id() {
 }
 
 #[tokio::test]
-async fn upload_starts_with_any_abort_rule_id() {
+async fn upload_is_created_even_if_abort_rule_id_is_invalid_in_a_header() {
     let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
     let server = server_with_rule(action).await;
     let create_response = TestRequest::new("POST", "/photos/k?uploads", ALICE)

@@ -16,14 +16,14 @@ use tokio::time::timeout;
 const ROOT: (&str, &str) = ("root", "secret");
 
 /// A gateway and its HTTP server.
-struct HttpFront {
+struct HttpGateway {
     gateway: Gateway,
     address: SocketAddr,
     stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
 
-impl HttpFront {
+impl HttpGateway {
     async fn open(cluster: &Cluster) -> Self {
         let gateway = cluster.gateway().await;
         let config = HttpConfig {
@@ -51,7 +51,7 @@ impl HttpFront {
             .await
     }
 
-    async fn close(self) {
+    async fn stop(self) {
         let _ = self.stop_tx.send(());
         self.server_task.await.unwrap();
         self.gateway.shutdown().await;
@@ -77,14 +77,14 @@ fn output_text(output: &Output) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versioning_matches_s3_for_boto3() {
     if !has_boto3() {
-        eprintln!("python3 has no boto3: not run (pip install boto3)");
+        eprintln!("test skipped: boto3 is not installed for python3 (pip install boto3)");
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let front = HttpFront::open(&cluster).await;
+    let http_gateway = HttpGateway::open(&cluster).await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_versions.py"));
-    command.args([&format!("http://{}", front.address), ROOT.0, ROOT.1]);
+    command.args([&format!("http://{}", http_gateway.address), ROOT.0, ROOT.1]);
     if let Ok(filter) = std::env::var("ONLY") {
         command.args(["--only", &filter]);
     }
@@ -96,7 +96,7 @@ async fn versioning_matches_s3_for_boto3() {
     let output = output.expect("the boto3 script timed out").unwrap();
     println!("{}", output_text(&output));
     assert!(output.status.success(), "{}", output_text(&output));
-    front.close().await;
+    http_gateway.stop().await;
 }
 
 /// Gateways cache bucket settings, and learn of a change from the next metadata response.
@@ -104,8 +104,8 @@ async fn versioning_matches_s3_for_boto3() {
 async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;
     let (first_gateway, second_gateway) = (
-        HttpFront::open(&cluster).await,
-        HttpFront::open(&cluster).await,
+        HttpGateway::open(&cluster).await,
+        HttpGateway::open(&cluster).await,
     );
     let versioning_xml =
         "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
@@ -117,7 +117,7 @@ async fn gateway_with_stale_settings_serves_versions() {
             first_gateway.request("PUT", &path, "").await.status,
             StatusCode::OK
         );
-        // The other gateway now has the bucket cached as unversioned.
+        // After this request, the second gateway has the bucket cached as unversioned.
         assert_eq!(
             second_gateway
                 .request("PUT", &format!("{path}/k"), "0")
@@ -186,6 +186,6 @@ async fn gateway_with_stale_settings_serves_versions() {
         second_gateway.request("DELETE", &path, "").await.code(),
         "BucketNotEmpty"
     );
-    first_gateway.close().await;
-    second_gateway.close().await;
+    first_gateway.stop().await;
+    second_gateway.stop().await;
 }

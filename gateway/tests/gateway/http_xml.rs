@@ -51,9 +51,9 @@ fn percent_decode(text: &str) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Extracts the keys from a response as an XML 1.0 parser would, or returns its error. A `lenient`
-/// parser accepts references to any character.
-fn parse_keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
+/// Extracts the keys from a response as an XML 1.0 parser would, or returns that parser's error.
+/// With `is_lenient`, character references to any character are accepted.
+fn parse_keys(xml: &str, is_lenient: bool) -> Result<Vec<String>, String> {
     let check_character = |character: char| match character {
         '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'.. => Ok(character),
         other => Err(format!("the character {other:?} is not allowed in XML 1.0")),
@@ -74,7 +74,7 @@ fn parse_keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
                 Some(digits) => {
                     let character =
                         char::from_u32(u32::from_str_radix(digits, 16).unwrap()).unwrap();
-                    text.push(if lenient {
+                    text.push(if is_lenient {
                         character
                     } else {
                         check_character(character)?
@@ -98,7 +98,8 @@ fn first_escaped_key(xml: &str) -> &str {
         .0
 }
 
-/// Stores a key, lists it, and deletes it using the listed form.
+/// Stores an object and lists it. Then deletes it, using the key exactly as it appears in the
+/// listing's XML.
 async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", percent_encode(key));
     send_ok(server, TestRequest::new("PUT", &path, ALICE).body("x")).await;
@@ -141,8 +142,8 @@ async fn round_trip(server: &ModelServer, key: &str) -> Result<(), String> {
     }
     match server.model.counts() {
         (0, 0) => Ok(()),
-        remaining => Err(format!(
-            "objects and uploads remain after the deletion: {remaining:?}"
+        remaining_counts => Err(format!(
+            "objects and uploads remain after the deletion: {remaining_counts:?}"
         )),
     }
 }
@@ -242,7 +243,7 @@ async fn xml_is_parsed_like_s3() {
     );
     assert_eq!(server.model.counts(), (0, 0));
 
-    // With a key that XML 1.0 cannot represent, all responses are still well-formed.
+    // Even if a key cannot be represented in XML 1.0, all responses must be well-formed.
     let create_response = send_ok(
         &server,
         TestRequest::new("POST", "/photos/a%01?uploads", ALICE),
@@ -313,8 +314,9 @@ async fn xml_is_parsed_like_s3() {
 #[tokio::test]
 async fn xml_objects_are_returned_unchanged() {
     let server = server_with_bucket().await;
-    let put = TestRequest::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
-    send_ok(&server, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
+    let put_request =
+        TestRequest::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
+    send_ok(&server, put_request.body("<a>\u{1}\r\u{fffe}</a>")).await;
     assert_eq!(
         send_ok(&server, TestRequest::new("GET", "/photos/k", ALICE))
             .await
@@ -406,43 +408,51 @@ async fn checksums_of_all_kinds_are_verified() {
     ] {
         let header_name = format!("x-amz-checksum-{kind}");
         for path in ["/photos/k", &part_path] {
-            let put = |body: &'static str| {
+            let put_request = |body: &'static str| {
                 TestRequest::new("PUT", path, ALICE)
                     .header(&header_name, &checksum)
                     .body(body)
             };
-            send_ok(&server, put("hello world")).await;
-            assert_eq!(error_code(put("hello worlds")).await, "BadDigest", "{kind}");
-            let put_with_algorithm =
-                put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
+            send_ok(&server, put_request("hello world")).await;
+            assert_eq!(
+                error_code(put_request("hello worlds")).await,
+                "BadDigest",
+                "{kind}"
+            );
+            let put_with_algorithm = put_request("hello world")
+                .header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
             send_ok(&server, put_with_algorithm).await;
         }
-        let delete =
+        let delete_request =
             TestRequest::new("POST", "/photos?delete", ALICE).header(&header_name, &checksum);
         let delete_xml = "<Delete><Object><Key>k</Key></Object></Delete>";
         assert_eq!(
-            error_code(delete.body(delete_xml)).await,
+            error_code(delete_request.body(delete_xml)).await,
             "BadDigest",
             "{kind}"
         );
         // These requests carry no object data to verify the checksum against.
-        let copy =
+        let copy_request =
             TestRequest::new("PUT", "/photos/copy", ALICE).header("x-amz-copy-source", "/photos/k");
-        let complete = TestRequest::new(
+        let complete_request = TestRequest::new(
             "POST",
             &format!("/photos/parts?uploadId={upload_id}"),
             ALICE,
         )
         .body("<a/>");
-        let create = TestRequest::new("POST", "/photos/other?uploads", ALICE);
-        for request in [copy.clone(), complete, create.clone()] {
+        let create_request = TestRequest::new("POST", "/photos/other?uploads", ALICE);
+        for request in [
+            copy_request.clone(),
+            complete_request,
+            create_request.clone(),
+        ] {
             assert_eq!(
                 error_code(request.header(&header_name, &checksum)).await,
                 "InvalidRequest",
                 "{kind}"
             );
         }
-        for request in [copy, create] {
+        for request in [copy_request, create_request] {
             assert_eq!(
                 error_code(request.header("x-amz-checksum-algorithm", &kind.to_uppercase())).await,
                 "InvalidRequest"

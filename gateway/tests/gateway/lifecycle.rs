@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ObjectLock};
-use tenfour_metadata_client::api::index::LifecycleRound;
+use tenfour_metadata_client::api::index::LifecycleScanProgress;
 use tenfour_metadata_client::api::{
     ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
@@ -42,7 +42,7 @@ async fn advance_cluster_time(cluster: &Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lifecycle_rules_expire_objects_for_boto3() {
     if !has_boto3() {
-        eprintln!("python3 has no boto3: not run (pip install boto3)");
+        eprintln!("test skipped: boto3 is not installed for python3 (pip install boto3)");
         return;
     }
     let cluster = Cluster::start(14, 1).await;
@@ -96,7 +96,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     ] {
         assert!(
             counter.load(Ordering::Relaxed) > 0,
-            "no {name} were counted"
+            "no expired {name} were counted"
         );
     }
     drop(lifecycle_task);
@@ -104,7 +104,7 @@ async fn lifecycle_rules_expire_objects_for_boto3() {
     gateway.shutdown().await;
 }
 
-async fn fetch_round(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
+async fn fetch_scan_progress(gateway: &Gateway, group: MetaGroupId) -> LifecycleScanProgress {
     match gateway
         .metadata()
         .query(group, IndexQuery::Lifecycle)
@@ -112,34 +112,41 @@ async fn fetch_round(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
         .unwrap()
         .response
     {
-        IndexResponse::Lifecycle(round) => round,
+        IndexResponse::Lifecycle(progress) => progress,
         other => panic!("{other:?}"),
     }
 }
 
-async fn wait_for_round(gateway: &Gateway, group: MetaGroupId, midnight_ms: u64) -> LifecycleRound {
-    let started = Instant::now();
+async fn wait_for_scan(
+    gateway: &Gateway,
+    group: MetaGroupId,
+    midnight_ms: u64,
+) -> LifecycleScanProgress {
+    let started_at = Instant::now();
     loop {
-        let round = fetch_round(gateway, group).await;
-        if round.is_done && round.midnight_ms == midnight_ms {
-            return round;
+        let progress = fetch_scan_progress(gateway, group).await;
+        if progress.is_done && progress.midnight_ms == midnight_ms {
+            return progress;
         }
-        assert!(started.elapsed() < Duration::from_secs(60), "{round:?}");
+        assert!(
+            started_at.elapsed() < Duration::from_secs(60),
+            "{progress:?}"
+        );
         sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn round_resumes_from_another_gateways_checkpoint() {
+async fn lifecycle_scan_resumes_from_another_gateways_checkpoint() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = gateway_with_short_days(&cluster).await;
     let config = gateway.metadata().refresh_config().await.unwrap();
-    let bucket = config.buckets[&BucketName::new("bucket").unwrap()].id;
+    let bucket_id = config.buckets[&BucketName::new("bucket").unwrap()].id;
     let group = gateway.metadata().index_groups()[0];
     let is_in_group = |key: &String| {
         gateway
             .metadata()
-            .group_of(bucket, &ObjectKey::new(key).unwrap())
+            .group_of(bucket_id, &ObjectKey::new(key).unwrap())
             == group
     };
     let keys: Vec<String> = (10..99)
@@ -178,10 +185,14 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         text: document,
     };
     cluster
-        .run_command(ClusterCommand::ChangeBucket { bucket, change })
+        .run_command(ClusterCommand::ChangeBucket {
+            bucket: bucket_id,
+            change,
+        })
         .await;
 
-    // Jump a year ahead, so that cluster time advances only when the test sets it.
+    // Jump a year ahead of the real clock, so that cluster time advances only when the test sets
+    // it.
     let day_ms = DAY.as_millis() as u64;
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster
@@ -190,19 +201,19 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         })
         .await;
     let last_scanned_key = Some(ObjectKey::new(&keys[1]).unwrap());
-    let checkpoint = LifecycleRound {
+    let checkpoint = LifecycleScanProgress {
         midnight_ms,
-        bucket,
+        bucket: bucket_id,
         after: last_scanned_key,
         rows: 2,
-        ..LifecycleRound::default()
+        ..LifecycleScanProgress::default()
     };
-    let id = CommandId {
+    let command_id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
     };
     let envelope = Envelope {
-        id,
+        id: command_id,
         config: ConfigVersion(u64::MAX),
         command: IndexCommand::RecordLifecycle(checkpoint),
     };
@@ -213,8 +224,8 @@ async fn round_resumes_from_another_gateways_checkpoint() {
         .unwrap()
         .unwrap();
     let lifecycle_task = gateway.start_lifecycle();
-    let round = wait_for_round(&gateway, group, midnight_ms).await;
-    assert_eq!((round.rows, round.removed), (3, 1));
+    let progress = wait_for_scan(&gateway, group, midnight_ms).await;
+    assert_eq!((progress.rows, progress.removed), (3, 1));
     assert_eq!(
         keys_exist().await,
         [true, true, false],
@@ -226,8 +237,8 @@ async fn round_resumes_from_another_gateways_checkpoint() {
             now_ms: midnight_ms + day_ms,
         })
         .await;
-    let round = wait_for_round(&gateway, group, midnight_ms + day_ms).await;
-    assert_eq!((round.rows, round.removed), (2, 2));
+    let progress = wait_for_scan(&gateway, group, midnight_ms + day_ms).await;
+    assert_eq!((progress.rows, progress.removed), (2, 2));
     assert_eq!(keys_exist().await, [false; 3]);
     drop(lifecycle_task);
     gateway.shutdown().await;

@@ -1,5 +1,6 @@
-//! Integration tests of the gateway: its pipelines against real nodes and metadata replicas, and
-//! its HTTP and RDMA front ends against both those and a reference model.
+//! Integration tests of the gateway. The data path is tested against real nodes and metadata
+//! replicas. The HTTP and RDMA front ends are tested against both a real cluster and an in-memory
+//! reference backend (`Model`).
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 

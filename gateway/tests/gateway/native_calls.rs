@@ -1,5 +1,5 @@
-//! Tests SDK calls over RDMA against the reference model: connection loss, gateway shutdown and
-//! unknown outcomes.
+//! Tests SDK calls over RDMA against the in-memory reference backend: connection loss, gateway
+//! shutdown and unknown outcomes.
 
 use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
 use crate::support::rdma_front::{self, RdmaTestServer, eventually};
@@ -11,9 +11,9 @@ use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_calls_share_one_connection() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let client = listener.client(provider, ALICE).await;
+        let client = rdma_server.client(provider, ALICE).await;
         let calls = (0..200_usize).map(|number| {
             let client = client.clone();
             async move {
@@ -35,18 +35,18 @@ async fn concurrent_calls_share_one_connection() {
             }
         });
         futures::future::join_all(calls).await;
-        assert_eq!(listener.status.connection_count(), 1);
+        assert_eq!(rdma_server.status.connection_count(), 1);
         drop(client);
-        listener.wait_until_idle().await;
+        rdma_server.wait_until_idle().await;
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buckets_are_created_listed_and_removed() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let client = listener.client(provider, ALICE).await;
+        let client = rdma_server.client(provider, ALICE).await;
         let error_code =
             |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
@@ -73,17 +73,17 @@ async fn buckets_are_created_listed_and_removed() {
             "BucketNotEmpty"
         );
         drop(client);
-        listener.wait_until_idle().await;
+        rdma_server.wait_until_idle().await;
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
-/// Both in-flight reads and those queued for the connection must survive its loss.
+/// When the connection is lost, both the reads in flight and those still queued must succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_survive_connection_loss() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
-        let client = listener.client(provider, ALICE).await;
+        let client = rdma_server.client(provider, ALICE).await;
         store(&client, "k", &[7; 1000]).await.unwrap();
         let reads = (0..4 * REQUESTS_MAX).map(|_| {
             let client = client.clone();
@@ -106,9 +106,9 @@ async fn reads_survive_connection_loss() {
             .unwrap()
             .unwrap();
         drop(client);
-        listener.wait_until_idle().await;
+        rdma_server.wait_until_idle().await;
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 /// A request in progress continues on the stopping gateway until the client disconnects.
@@ -137,7 +137,7 @@ async fn client_fails_over_from_stopping_gateway() {
         result = &mut long_put => panic!("{result:?}"),
         () = eventually("the object is stored", || model.put_count.load(Relaxed) == 1) => {}
     }
-    let status = first_gateway.status.clone();
+    let first_gateway_status = first_gateway.status.clone();
     let stop_task = tokio::spawn(first_gateway.stop());
     let failover = async {
         while second_gateway.status.connection_count() == 0 {
@@ -152,7 +152,7 @@ async fn client_fails_over_from_stopping_gateway() {
         failover_result = timeout(rdma_front::scaled(Duration::from_secs(30)), failover) => failover_result.expect("the client should fail over to the second gateway"),
     }
     assert_eq!(
-        status.connection_count(),
+        first_gateway_status.connection_count(),
         1,
         "the request in progress should continue"
     );
@@ -172,8 +172,8 @@ async fn client_fails_over_from_stopping_gateway() {
 async fn unknown_outcome_is_retried_only_when_safe() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let mut config = listener.config(Provider::Tcp, ALICE);
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let mut config = rdma_server.config(Provider::Tcp, ALICE);
     config.answer_deadline = Duration::from_millis(300);
     let client = Client::connect(config.clone()).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
@@ -188,8 +188,8 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .await;
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.put_count.load(Relaxed), 1);
-    // A conditional PUT is retried, but the existing object that the retry finds could come from
-    // the first attempt or from another client.
+    // A conditional PUT is retried. The retry finds an existing object, which could have been
+    // written by the first attempt or by another client, so the outcome stays unknown.
     model.hang_next_write.store(true, Relaxed);
     let result = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))
@@ -214,11 +214,11 @@ async fn unknown_outcome_is_retried_only_when_safe() {
     assert!(matches!(result, Err(Error::OutcomeUnknown)), "{result:?}");
     assert_eq!(model.put_count.load(Relaxed), 3);
     // A conflict on the first attempt is a definite failure.
-    let conflict = client
+    let conflict_error = client
         .put_object("photos", "b", &body, &put_options(Precondition::Absent))
         .await
         .unwrap_err();
-    assert_eq!(conflict.code(), Some("PreconditionFailed"));
+    assert_eq!(conflict_error.code(), Some("PreconditionFailed"));
     // An unconditional delete is not retried either.
     model.hang_next_write.store(true, Relaxed);
     let result = client
@@ -236,22 +236,22 @@ async fn unknown_outcome_is_retried_only_when_safe() {
         .unwrap();
     assert_eq!(model.put_count.load(Relaxed), 5);
     drop((overwrite_client, client));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_retry_leaves_outcome_unknown() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
-    let mut config = listener.config(Provider::Tcp, ALICE);
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let mut config = rdma_server.config(Provider::Tcp, ALICE);
     config.retry.overwrite = true;
     let client = Client::connect(config).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
     model.hang_next_write.store(true, Relaxed);
     let options = PutOptions::default();
-    let disable_user = async {
+    let disable_user_future = async {
         eventually("the object is stored", || {
             model.put_count.load(Relaxed) == 1
         })
@@ -260,7 +260,7 @@ async fn rejected_retry_leaves_outcome_unknown() {
     };
     let (put_result, ()) = tokio::join!(
         client.put_object("photos", "a", &body, &options),
-        disable_user
+        disable_user_future
     );
     assert!(
         matches!(put_result, Err(Error::OutcomeUnknown)),
@@ -276,18 +276,18 @@ async fn rejected_retry_leaves_outcome_unknown() {
         "a call that was never sent should have a definite outcome"
     );
     drop((client, body));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn push_waits_for_client_memory_until_request_timeout() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let mut config = listener.config(Provider::Shm, ALICE);
+async fn put_from_unregistered_memory_waits_for_client_pool_until_timeout() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let mut config = rdma_server.config(Provider::Shm, ALICE);
     (config.pool_bytes, config.answer_deadline) = (1 << 20, Duration::from_millis(300));
     config.retry.attempts_max = 1;
     let client = Client::connect(config).await.unwrap();
-    let whole_pool = client.buffer(1 << 20).await.unwrap();
+    let whole_pool_buffer = client.buffer(1 << 20).await.unwrap();
     let source = client
         .adopt_bytes(vec![7; 3 << 20].into_boxed_slice())
         .freeze();
@@ -301,12 +301,12 @@ async fn push_waits_for_client_memory_until_request_timeout() {
         matches!(put_result, Ok(Err(Error::Memory(_)))),
         "{put_result:?}"
     );
-    drop(whole_pool);
+    drop(whole_pool_buffer);
     client
         .put_object("photos", "k", &source, &options)
         .await
         .unwrap();
     drop((client, source));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }

@@ -52,12 +52,12 @@ impl ClusterFixture {
         let server_task = tokio::spawn(server.run(async move {
             let _ = stop_rx.await;
         }));
-        let listener = RdmaTestServer::for_gateway(gateway.clone()).await;
+        let rdma_server = RdmaTestServer::for_gateway(gateway.clone()).await;
         Self {
             cluster,
             gateway,
             http_address,
-            listener,
+            listener: rdma_server,
             stop_tx,
             server_task,
         }
@@ -155,12 +155,12 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
                     fixture.read_over_http(&key).await == bytes,
                     "{key} over HTTP"
                 );
-                let head = client
+                let head_output = client
                     .head_object("bucket", &key, &GetOptions::default())
                     .await
                     .unwrap();
                 assert_eq!(
-                    (head.object.size, head.object.etag),
+                    (head_output.object.size, head_output.object.etag),
                     (size as u64, put_result.etag)
                 );
             }
@@ -212,7 +212,8 @@ async fn objects_of_every_size_round_trip_in_all_modes() {
     fixture.stop().await;
 }
 
-/// Transfers use the caller's own memory; the client's pool is far too small for them.
+/// Transfers must use the caller's own buffers, because the client's pool is far too small for
+/// these objects.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn caller_memory_is_used_in_place() {
     let fixture = ClusterFixture::start().await;
@@ -261,28 +262,28 @@ async fn caller_memory_is_used_in_place() {
             (counters.zero_copy_bytes, counters.copied_bytes),
             (0, transferred_bytes)
         );
-        // A cancelled call must not free memory that the gateway may still access, and all memory
-        // is freed eventually.
+        // Cancelling a call must not free a buffer that the gateway may still access, but every
+        // buffer must be freed eventually.
         let source = client
             .adopt_bytes(pattern(1, 5 << 20).into_boxed_slice())
             .freeze();
-        for wait_ms in [0, 1, 3, 10] {
-            let cancel_after = Duration::from_millis(wait_ms);
+        for cancel_after_ms in [0, 1, 3, 10] {
+            let cancel_delay = Duration::from_millis(cancel_after_ms);
             let options = PutOptions::default();
-            let put = client.put_object("bucket", "given-up", &source, &options);
-            let _ = tokio::time::timeout(cancel_after, put).await;
+            let put_future = client.put_object("bucket", "given-up", &source, &options);
+            let _ = tokio::time::timeout(cancel_delay, put_future).await;
             let destination = client.adopt_bytes(vec![0; 5 << 20].into_boxed_slice());
             let key = format!("own-{provider}-{}-Pull", 5 << 20);
             let options = GetOptions::default();
-            let get = client.get_object("bucket", &key, destination, &options);
-            let _ = tokio::time::timeout(cancel_after, get).await;
+            let get_future = client.get_object("bucket", &key, destination, &options);
+            let _ = tokio::time::timeout(cancel_delay, get_future).await;
         }
         drop(source);
-        let started = Instant::now();
+        let started_at = Instant::now();
         while client.host_memory_counters().held_bytes > 0 {
             assert!(
-                started.elapsed() < Duration::from_secs(30),
-                "memory was not released"
+                started_at.elapsed() < Duration::from_secs(30),
+                "the client did not release the buffers of the cancelled calls within 30 s"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -297,7 +298,8 @@ async fn caller_memory_is_used_in_place() {
     fixture.stop().await;
 }
 
-/// Returns the memory that a gateway reserves at startup. Any more in use would be a leak.
+/// Returns the number of pool bytes that a newly started gateway reserves. An idle gateway that
+/// uses more has leaked memory.
 async fn baseline_reserved_bytes(fixture: &ClusterFixture) -> usize {
     let new_gateway = fixture.cluster.gateway().await;
     let reserved_bytes = fixture.cluster.gateway_config().pool_bytes - new_gateway.free_bytes();
@@ -333,22 +335,22 @@ async fn conditions_checksums_and_headers_match_s3() {
         "5eb63bbbe01eeed093cb22bb8f5acdc3"
     );
     assert_eq!(put_result.checksums, std::slice::from_ref(&crc));
-    let head = client
+    let object_metadata = client
         .head_object("bucket", "k", &GetOptions::default())
         .await
         .unwrap()
         .object;
     assert_eq!(
-        (head.headers, head.checksums),
+        (object_metadata.headers, object_metadata.checksums),
         (options.headers.clone(), vec![crc.clone()])
     );
     let error_code = |error: Error| error.code().unwrap_or("none").to_owned();
     // The same PUT now fails, because the object exists.
-    let conflict = client
+    let conflict_error = client
         .put_object("bucket", "k", &content, &options)
         .await
         .unwrap_err();
-    assert_eq!(error_code(conflict), "PreconditionFailed");
+    assert_eq!(error_code(conflict_error), "PreconditionFailed");
     let put_options = |change: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
         change(&mut options);
@@ -438,10 +440,10 @@ async fn conditions_checksums_and_headers_match_s3() {
             stored_checksums
         );
     }
-    let conditional_options = |matches, none_matches| GetOptions {
+    let conditional_options = |if_match_tags, if_none_match_tags| GetOptions {
         conditions: Conditions {
-            matches,
-            none_matches,
+            matches: if_match_tags,
+            none_matches: if_none_match_tags,
             ..Conditions::default()
         },
         ..GetOptions::default()
@@ -465,11 +467,11 @@ async fn conditions_checksums_and_headers_match_s3() {
         )
         .await;
     assert_eq!(error_code(result.unwrap_err()), "PreconditionFailed");
-    let mismatch = client
+    let mismatch_error = client
         .delete_object("bucket", "k", &Precondition::Match(vec![wrong_etag]))
         .await
         .unwrap_err();
-    assert_eq!(error_code(mismatch), "PreconditionFailed");
+    assert_eq!(error_code(mismatch_error), "PreconditionFailed");
     client
         .delete_object("bucket", "k", &Precondition::Match(vec![put_result.etag]))
         .await
@@ -504,10 +506,10 @@ async fn listings_stream_and_uploads_complete() {
     let puts = keys
         .iter()
         .map(|key| client.put_object("bucket", key, &empty_body, &options));
-    for put in futures::future::join_all(puts).await {
-        put.unwrap();
+    for put_result in futures::future::join_all(puts).await {
+        put_result.unwrap();
     }
-    let list_all = ListOptions {
+    let list_all_options = ListOptions {
         prefix: "list/".into(),
         most: u64::MAX,
         ..ListOptions::default()
@@ -517,7 +519,7 @@ async fn listings_stream_and_uploads_complete() {
         Entry::CommonPrefix(prefix) => prefix.clone(),
     };
     for client in &clients {
-        let listing = client.list("bucket", &list_all).await.unwrap();
+        let listing = client.list("bucket", &list_all_options).await.unwrap();
         assert_eq!(
             listing.entries.iter().map(entry_key).collect::<Vec<_>>(),
             keys
@@ -526,7 +528,7 @@ async fn listings_stream_and_uploads_complete() {
         let delimiter_options = ListOptions {
             delimiter: "/".into(),
             most: 3,
-            ..list_all.clone()
+            ..list_all_options.clone()
         };
         let first_page = client.list("bucket", &delimiter_options).await.unwrap();
         assert_eq!(
@@ -549,7 +551,7 @@ async fn listings_stream_and_uploads_complete() {
         );
         let start_after_options = ListOptions {
             from: From::After(keys[297].clone()),
-            ..list_all.clone()
+            ..list_all_options.clone()
         };
         assert_eq!(
             client
@@ -560,22 +562,22 @@ async fn listings_stream_and_uploads_complete() {
                 .len(),
             2
         );
-        let invalid_token = ListOptions {
+        let invalid_token_options = ListOptions {
             from: From::Token("?".into()),
-            ..list_all.clone()
+            ..list_all_options.clone()
         };
         assert_eq!(
             client
-                .list("bucket", &invalid_token)
+                .list("bucket", &invalid_token_options)
                 .await
                 .unwrap_err()
                 .code(),
             Some("InvalidArgument")
         );
     }
-    // A multipart upload using push and pull, both providers, and a part list too long for one
-    // message.
-    let upload = client
+    // Upload the parts in all PUT modes and over both providers. Also send a part list that is too
+    // long for one message.
+    let upload_id = client
         .create_upload("bucket", "big", &Headers::default(), None)
         .await
         .unwrap();
@@ -604,7 +606,7 @@ async fn listings_stream_and_uploads_complete() {
             .upload_part(
                 "bucket",
                 "big",
-                &upload,
+                &upload_id,
                 number,
                 &buffer_with(client, bytes).await,
                 &options,
@@ -622,7 +624,7 @@ async fn listings_stream_and_uploads_complete() {
         .complete_upload(
             "bucket",
             "big",
-            &upload,
+            &upload_id,
             &unordered_parts,
             &CompleteOptions::default(),
         )
@@ -638,7 +640,7 @@ async fn listings_stream_and_uploads_complete() {
         .complete_upload(
             "bucket",
             "big",
-            &upload,
+            &upload_id,
             &too_many_parts,
             &CompleteOptions::default(),
         )
@@ -653,7 +655,7 @@ async fn listings_stream_and_uploads_complete() {
         ..CompleteOptions::default()
     };
     let completion = tcp_client
-        .complete_upload("bucket", "big", &upload, &parts, &options)
+        .complete_upload("bucket", "big", &upload_id, &parts, &options)
         .await
         .unwrap();
     assert_eq!(completion.etag.parts, Some(3));
@@ -661,7 +663,7 @@ async fn listings_stream_and_uploads_complete() {
         .complete_upload(
             "bucket",
             "big",
-            &upload,
+            &upload_id,
             &parts,
             &CompleteOptions::default(),
         )
@@ -680,17 +682,17 @@ async fn listings_stream_and_uploads_complete() {
             == expected
     );
     assert!(read(tcp_client, "big", 1000, Range::Part(3)).await.unwrap() == small_part);
-    let upload = client
+    let upload_id = client
         .create_upload("bucket", "gone", &Headers::default(), None)
         .await
         .unwrap();
     client
-        .abort_upload("bucket", "gone", &upload)
+        .abort_upload("bucket", "gone", &upload_id)
         .await
         .unwrap();
     assert_eq!(
         client
-            .abort_upload("bucket", "gone", &upload)
+            .abort_upload("bucket", "gone", &upload_id)
             .await
             .unwrap_err()
             .code(),
@@ -734,11 +736,11 @@ async fn calls_fall_back_to_http_without_rdma() {
         ),
         ("http", ChecksumKind::Sha256)
     );
-    let conflict = client
+    let conflict_error = client
         .put_object("bucket", "http", &content, &options)
         .await
         .unwrap_err();
-    assert_eq!(conflict.code(), Some("PreconditionFailed"));
+    assert_eq!(conflict_error.code(), Some("PreconditionFailed"));
     assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
     assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
     let rdma_client = fixture.client(Provider::Tcp).await;
@@ -808,7 +810,7 @@ async fn calls_fall_back_to_http_without_rdma() {
             "{key}"
         );
     }
-    let upload = client
+    let upload_id = client
         .create_upload("bucket", "parts", &Headers::default(), None)
         .await
         .unwrap();
@@ -816,7 +818,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         .upload_part(
             "bucket",
             "parts",
-            &upload,
+            &upload_id,
             7,
             &content,
             &PutOptions::default(),
@@ -832,7 +834,7 @@ async fn calls_fall_back_to_http_without_rdma() {
         .complete_upload(
             "bucket",
             "parts",
-            &upload,
+            &upload_id,
             &parts,
             &CompleteOptions::default(),
         )
@@ -875,8 +877,8 @@ async fn assert_same_rejections(client: &Client, rdma_client: &Client) {
                 range,
                 ..GetOptions::default()
             };
-            let head = client.head_object("bucket", "http", &options).await;
-            assert_eq!(error_code(head.unwrap_err()), "InvalidArgument");
+            let head_result = client.head_object("bucket", "http", &options).await;
+            assert_eq!(error_code(head_result.unwrap_err()), "InvalidArgument");
         }
         let content = buffer_with(client, b"x").await;
         for (bucket, key, header, expected) in [
@@ -910,9 +912,9 @@ async fn assert_same_rejections(client: &Client, rdma_client: &Client) {
     }
 }
 
-/// Starts a proxy that corrupts 0xee bytes in both directions. That value does not occur in HTTP
-/// headers.
-async fn tampering_proxy(server_address: SocketAddr) -> SocketAddr {
+/// Starts a proxy that changes every 0xee byte to 0xef, in both directions. Only bodies are
+/// corrupted, because 0xee does not occur in HTTP headers.
+async fn start_tampering_proxy(server_address: SocketAddr) -> SocketAddr {
     async fn tamper(mut reader: impl AsyncRead + Unpin, mut writer: impl AsyncWrite + Unpin) {
         let mut bytes = vec![0; 1 << 16];
         while let Ok(len @ 1..) = reader.read(&mut bytes).await {
@@ -947,7 +949,7 @@ async fn corruption_in_transit_over_http_is_detected() {
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
     config.fallback_http = Some(format!(
         "http://{}",
-        tampering_proxy(fixture.http_address).await
+        start_tampering_proxy(fixture.http_address).await
     ));
     let client = Client::connect(config).await.unwrap();
     let content = buffer_with(&client, &[0xee; 1000]).await;
@@ -959,10 +961,10 @@ async fn corruption_in_transit_over_http_is_detected() {
         Some("XAmzContentSHA256Mismatch")
     );
     let rdma_client = fixture.client(Provider::Tcp).await;
-    let head = rdma_client
+    let head_result = rdma_client
         .head_object("bucket", "k", &GetOptions::default())
         .await;
-    assert_eq!(head.unwrap_err().code(), Some("NoSuchKey"));
+    assert_eq!(head_result.unwrap_err().code(), Some("NoSuchKey"));
     rdma_client
         .put_object(
             "bucket",
@@ -985,16 +987,18 @@ async fn corruption_in_transit_over_http_is_detected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disabled_user_is_disconnected_and_client_reconnects() {
     let fixture = ClusterFixture::start().await;
-    let user = |enabled| User {
+    let alice_user = |is_enabled| User {
         access_key: "alice".into(),
         secret_key: "alice-secret".into(),
         display_name: "alice".into(),
-        enabled,
+        enabled: is_enabled,
         root: false,
     };
     let metadata = fixture.gateway.metadata();
     metadata
-        .cluster_command(ClusterCommand::PutUser { user: user(true) })
+        .cluster_command(ClusterCommand::PutUser {
+            user: alice_user(true),
+        })
         .await
         .unwrap()
         .unwrap();
@@ -1007,24 +1011,28 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
         .client(Provider::Shm, ("alice", "alice-secret"))
         .await;
     metadata
-        .cluster_command(ClusterCommand::PutUser { user: user(false) })
+        .cluster_command(ClusterCommand::PutUser {
+            user: alice_user(false),
+        })
         .await
         .unwrap()
         .unwrap();
-    let started = Instant::now();
+    let started_at = Instant::now();
     tokio::time::timeout(Duration::from_secs(1), raw_client.receive())
         .await
         .expect("the connection should close within a second");
-    assert!(started.elapsed() < Duration::from_secs(1));
+    assert!(started_at.elapsed() < Duration::from_secs(1));
     raw_client.assert_disconnected().await;
-    let rejected = client
+    let login_error = client
         .head_object("bucket", "k", &GetOptions::default())
         .await
         .unwrap_err();
-    assert_eq!(rejected.code(), Some("AccessDenied"));
+    assert_eq!(login_error.code(), Some("AccessDenied"));
     // Once the user is enabled again, the same client reconnects automatically.
     metadata
-        .cluster_command(ClusterCommand::PutUser { user: user(true) })
+        .cluster_command(ClusterCommand::PutUser {
+            user: alice_user(true),
+        })
         .await
         .unwrap()
         .unwrap();
@@ -1052,8 +1060,8 @@ async fn disabled_user_is_disconnected_and_client_reconnects() {
     fixture.stop().await;
 }
 
-/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/gateway-…
-/// --ignored verbs::`.
+/// Run these tests in a virtual machine with an RDMA device: `tools/with-rxe --
+/// target/release/deps/gateway-… --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;
@@ -1068,7 +1076,7 @@ mod verbs {
             let bytes = pattern(size as u64 + 1, size);
             for mode in [PutMode::Push, PutMode::Pull] {
                 let key = format!("{size}-{mode:?}");
-                let started = Instant::now();
+                let started_at = Instant::now();
                 let options = PutOptions {
                     mode,
                     ..PutOptions::default()
@@ -1096,7 +1104,7 @@ mod verbs {
                 );
                 println!(
                     "{key}: identical over verbs and HTTP, took {:?}",
-                    started.elapsed()
+                    started_at.elapsed()
                 );
             }
         }

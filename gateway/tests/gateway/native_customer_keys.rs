@@ -1,5 +1,5 @@
-//! Tests SSE-C over RDMA: objects are interchangeable with HTTP, and keys are never sent over an
-//! unencrypted connection.
+//! Tests SSE-C over RDMA. An object written over RDMA can be read over HTTP and vice versa, and
+//! customer keys are never sent over an unencrypted connection.
 
 use crate::native_cluster::buffer_with;
 use crate::native_front::{ALICE, PROVIDERS, model_with_bucket, store};
@@ -24,20 +24,23 @@ use tenfour_types::native::{Operation, Read, Request, ToClient, ToGateway};
 
 const ROOT: (&str, &str) = ("root", "secret");
 const KEY: CustomerKey = CustomerKey([0; 32]);
-const ALGORITHM: &str = "x-amz-server-side-encryption-customer-algorithm";
+const ALGORITHM_HEADER: &str = "x-amz-server-side-encryption-customer-algorithm";
 
-async fn connect_with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Error> {
+async fn connect_with_key(
+    config: ClientConfig,
+    customer_key: CustomerKey,
+) -> Result<Client, Error> {
     Client::connect(ClientConfig {
-        customer_key: Some(key),
+        customer_key: Some(customer_key),
         ..config
     })
     .await
 }
 
-/// Builds an HTTP request with the SSE-C headers for `KEY`.
+/// Builds an HTTP request with the SSE-C headers for `CUSTOMER_KEY`.
 fn http_request(method: &'static str, key: &str) -> TestRequest {
     TestRequest::new(method, &format!("/bucket/{key}"), ROOT)
-        .header(ALGORITHM, "AES256")
+        .header(ALGORITHM_HEADER, "AES256")
         .header(
             "x-amz-server-side-encryption-customer-key",
             "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=",
@@ -111,7 +114,8 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             b"hello"
         );
 
-        // Cover objects that fit in a slot, share a stripe or have their own stripe, and then a
+        // Store objects of several sizes: small enough to be sent inline with the request, small
+        // enough to share a stripe, and large enough for a stripe of their own. Then store a
         // multipart object.
         for length in [0, 1000, 70_000, 1 << 20] {
             let content = buffer_with(&client, &bytes[..length]).await;
@@ -121,7 +125,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 .unwrap();
         }
         let key = &bytes.len().to_string();
-        let upload = client
+        let upload_id = client
             .create_upload("bucket", key, &Headers::default(), None)
             .await
             .unwrap();
@@ -130,13 +134,13 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             for wrong_client in [&wrong_key_client, &keyless_client] {
                 let content = buffer_with(wrong_client, b"x").await;
                 let result = wrong_client
-                    .upload_part("bucket", key, &upload, number, &content, &put_options)
+                    .upload_part("bucket", key, &upload_id, number, &content, &put_options)
                     .await;
                 assert_eq!(error_code(result), "InvalidRequest");
             }
             let content = buffer_with(&client, part).await;
             let put_result = client
-                .upload_part("bucket", key, &upload, number, &content, &put_options)
+                .upload_part("bucket", key, &upload_id, number, &content, &put_options)
                 .await;
             parts.push(NamedPart {
                 number,
@@ -145,7 +149,13 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
             });
         }
         client
-            .complete_upload("bucket", key, &upload, &parts, &CompleteOptions::default())
+            .complete_upload(
+                "bucket",
+                key,
+                &upload_id,
+                &parts,
+                &CompleteOptions::default(),
+            )
             .await
             .unwrap();
 
@@ -164,12 +174,15 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                     == bytes[..length],
                 "{key}"
             );
-            let head = client
+            let head_output = client
                 .head_object("bucket", key, &get_options)
                 .await
                 .unwrap();
             assert_eq!(
-                (head.object.size, head.object.headers.get(ALGORITHM)),
+                (
+                    head_output.object.size,
+                    head_output.object.headers.get(ALGORITHM_HEADER)
+                ),
                 (length as u64, Some("AES256"))
             );
             for (wrong_client, expected_code) in [
@@ -211,7 +224,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
         );
         for (header, expected_code) in [
             ("x-amz-server-side-encryption", "InvalidArgument"),
-            (ALGORITHM, "InvalidRequest"),
+            (ALGORITHM_HEADER, "InvalidRequest"),
         ] {
             let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
             let (content, options) = (
@@ -230,7 +243,7 @@ async fn objects_and_parts_need_their_key_over_rdma_and_http() {
                 expected_code
             );
         }
-        // Operations that need no key work even if the client has one.
+        // Operations that need no customer key succeed even if the client is configured with one.
         client.create_bucket("another").await.unwrap();
         client
             .delete_object("bucket", "plain", &Precondition::None)
@@ -345,7 +358,7 @@ async fn policies_can_require_encrypted_connection_and_key() {
             ["AccessDenied", "none", "none"],
         ),
         (
-            json!({ "StringNotEquals": { format!("s3:{ALGORITHM}"): "AES256" } }),
+            json!({ "StringNotEquals": { format!("s3:{ALGORITHM_HEADER}"): "AES256" } }),
             ["AccessDenied", "AccessDenied", "none"],
         ),
     ] {

@@ -1,12 +1,12 @@
 //! Tests S3 over RDMA on an untrusted network: what an attacker between client and gateway can read
-//! or do over TCP.
+//! or do when the transport is TCP.
 
 #[path = "../../../rdma/tests/rdma/recorder.rs"]
 mod recorder;
 
 use crate::native_front::{ALICE, model_with_bucket, store};
 use crate::support::rdma_front::{RdmaTestServer, connect_unauthenticated, open_domain};
-use recorder::Recorder;
+use recorder::RecordingProxy;
 use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider,
@@ -24,9 +24,9 @@ fn client_config(endpoint: Endpoint, encryption: WireEncryption) -> ClientConfig
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_and_keys_are_encrypted_on_the_wire() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
+async fn data_and_object_keys_are_encrypted_on_the_wire() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
     let data: Vec<u8> = (0..100_000_u32)
@@ -34,11 +34,12 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
         .collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_readable) in [(Always, false), (Never, true)] {
-        let recorder = Recorder::start(address).await;
+        let recorder = RecordingProxy::start(address).await;
         let client = Client::connect(client_config(Endpoint::Tcp(recorder.address), encryption))
             .await
             .unwrap();
-        // Cover an inline PUT in a slot, and one that the gateway READs from the client's memory.
+        // The small PUT is sent inline in a request slot. The gateway fetches the large one from
+        // the client's memory with an RDMA READ.
         for size in [2_000, data.len()] {
             store(&client, key, &data[..size]).await.unwrap();
             let destination = client.buffer(size).await.unwrap();
@@ -59,17 +60,17 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
             "{encryption}"
         );
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn customer_key_forces_encryption_on_loopback() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let Endpoint::Tcp(address) = rdma_server.endpoint(Provider::Tcp) else {
         panic!("expected a TCP endpoint")
     };
     let (recorder, key) = (
-        Recorder::start(address).await,
+        RecordingProxy::start(address).await,
         *blake3::hash(b"a key").as_bytes(),
     );
     let customer_key = Some(CustomerKey(key));
@@ -78,27 +79,27 @@ async fn customer_key_forces_encryption_on_loopback() {
         ..client_config(Endpoint::Tcp(recorder.address), Auto)
     });
     let client = client.await.unwrap();
-    // The key is sent once in a slot and once in a message.
+    // The PUT sends the customer key in a request slot, and the HEAD sends it in a message.
     store(&client, "k", b"hello").await.unwrap();
     client
         .head_object("photos", "k", &GetOptions::default())
         .await
         .unwrap();
     assert_eq!(recorder.count_leaked_chunks(&key), 0);
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
-/// Data is encrypted before the gateway writes it into the client's memory. Also runs over verbs if
-/// a device is present.
+/// The gateway encrypts data before writing it into the client's memory, and the client decrypts it
+/// there. This test also runs over verbs if an RDMA device is present.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_sided_writes_arrive_decrypted() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+async fn encrypted_one_sided_writes_round_trip() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let bytes: Vec<u8> = (0..3_000_000_u32)
         .map(|index| (index ^ (index >> 9)) as u8)
         .collect();
-    let verbs_provider = listener.verbs.as_ref().map(|_| Provider::Verbs);
+    let verbs_provider = rdma_server.verbs_endpoint.as_ref().map(|_| Provider::Verbs);
     for provider in [Provider::Shm].into_iter().chain(verbs_provider) {
-        let client = Client::connect(client_config(listener.endpoint(provider), Always))
+        let client = Client::connect(client_config(rdma_server.endpoint(provider), Always))
             .await
             .unwrap();
         // Cover inline and chunked transfers.
@@ -115,9 +116,10 @@ async fn one_sided_writes_arrive_decrypted() {
             );
         }
         // A client without encryption reads the same data.
-        let plaintext_client = Client::connect(client_config(listener.endpoint(provider), Never))
-            .await
-            .unwrap();
+        let plaintext_client =
+            Client::connect(client_config(rdma_server.endpoint(provider), Never))
+                .await
+                .unwrap();
         let destination = plaintext_client.buffer(70_000).await.unwrap();
         let key = format!("{provider}-70000");
         let (buffer, result) = plaintext_client
@@ -126,19 +128,19 @@ async fn one_sided_writes_arrive_decrypted() {
         assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..70_000]);
         drop((client, plaintext_client));
     }
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 /// Clients without encryption are served unless the operator forbids it, and a client that requires
 /// encryption cannot be downgraded.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn either_side_can_require_encryption() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.encryption = Always;
     })
     .await;
-    let endpoint = listener.endpoint(Provider::Tcp);
+    let endpoint = rdma_server.endpoint(Provider::Tcp);
     store(
         &Client::connect(client_config(endpoint.clone(), Auto))
             .await
@@ -157,13 +159,13 @@ async fn either_side_can_require_encryption() {
         "{error}"
     );
     store(
-        &listener.client(Provider::Shm, ALICE).await,
+        &rdma_server.client(Provider::Shm, ALICE).await,
         "k",
         b"said in private",
     )
     .await
     .unwrap();
-    let error = Client::connect(client_config(listener.endpoint(Provider::Shm), Never))
+    let error = Client::connect(client_config(rdma_server.endpoint(Provider::Shm), Never))
         .await
         .err()
         .unwrap();
@@ -171,13 +173,13 @@ async fn either_side_can_require_encryption() {
         error.to_string().contains("supports only plain text"),
         "{error}"
     );
-    listener.stop().await;
+    rdma_server.stop().await;
 
-    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
         config.encryption = Never;
     })
     .await;
-    let endpoint = listener.endpoint(Provider::Tcp);
+    let endpoint = rdma_server.endpoint(Provider::Tcp);
     drop(connect_unauthenticated(&open_domain(Provider::Tcp), &endpoint).await);
     let error = Client::connect(client_config(endpoint, Always))
         .await
@@ -187,12 +189,15 @@ async fn either_side_can_require_encryption() {
         error.to_string().contains("supports only plain text"),
         "{error}"
     );
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 /// Starts a man-in-the-middle proxy. The handshake key for gateway connections is public, so anyone
-/// can encrypt to both sides and relay their messages.
-async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> Endpoint {
+/// can open an encrypted connection to each side and relay the messages.
+async fn start_reencrypting_proxy(
+    gateway_endpoint: Endpoint,
+    encryption: WireEncryption,
+) -> Endpoint {
     let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let mut config = DomainConfig::new(Provider::Tcp, "in-between", key, 4 << 20);
     config.encryption = encryption;
@@ -209,7 +214,7 @@ async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> E
                 private_data,
                 ..ConnectOptions::default()
             };
-            let upstream = domain.connect(&frontend, options).await.unwrap();
+            let upstream = domain.connect(&gateway_endpoint, options).await.unwrap();
             let downstream = incoming
                 .accept(upstream.peer_private_data().to_vec())
                 .await
@@ -232,8 +237,9 @@ async fn relay(source: Connection, destination: Connection) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn login_detects_man_in_the_middle() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let proxy_endpoint = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let proxy_endpoint =
+        start_reencrypting_proxy(rdma_server.endpoint(Provider::Tcp), Always).await;
     let connect_error = Client::connect(client_config(proxy_endpoint, Auto))
         .await
         .err()
@@ -242,9 +248,9 @@ async fn login_detects_man_in_the_middle() {
         matches!(&connect_error, Error::Refused(rejection) if rejection.code == "AccessDenied"),
         "{connect_error}"
     );
-    // Without encryption the proxy goes undetected: it can read the messages, although they are
-    // signed.
-    let proxy_endpoint = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
+    // Without encryption, the login does not detect the proxy. The messages are still signed, but
+    // the proxy can read them.
+    let proxy_endpoint = start_reencrypting_proxy(rdma_server.endpoint(Provider::Tcp), Never).await;
     drop(
         Client::connect(client_config(proxy_endpoint.clone(), Auto))
             .await
@@ -258,5 +264,5 @@ async fn login_detects_man_in_the_middle() {
         matches!(&connect_error, Error::Connect(error) if matches!(**error, ConnectError::Setup(_))),
         "{connect_error}"
     );
-    listener.stop().await;
+    rdma_server.stop().await;
 }

@@ -1,10 +1,10 @@
-//! Tests logins, framing and memory safety of S3 over RDMA against the reference model, with raw
-//! clients that violate the protocol.
+//! Tests logins, framing and memory safety of S3 over RDMA. The backend is the in-memory reference
+//! model, and raw clients deliberately violate the protocol.
 
 use crate::support::model::{Model, WRITE_TIMES_OUT_SUFFIX};
 use crate::support::rdma_front::{
-    self, RawClient, RdmaTestServer, connect_unauthenticated, derive_secrets, eventually,
-    login_request, send_login, today,
+    self, RawClient, RdmaTestServer, connect_unauthenticated, current_utc_date, derive_secrets,
+    eventually, login_request, send_login,
 };
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 pub const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
-/// Environment variable that gives the victim process the gateway's endpoint.
+/// Environment variable that passes the gateway's endpoint to the child process that runs `victim`.
 const VICTIM_ENDPOINT_VAR: &str = "TENFOUR_NATIVE_VICTIM";
 
 pub async fn model_with_bucket() -> Model {
@@ -76,13 +76,21 @@ fn head_operation() -> Operation {
     Operation::Head(Read::default())
 }
 
-/// Builds the contents of a slot: frame header, message and body.
-fn slot_contents(raw_client: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
-    let message = ToGateway::Request { id, request };
-    let mut slot = raw_client.build_frame(&message);
-    slot.resize(slot_body_offset(slot.len() - HEADER_BYTES), 0);
-    slot.extend_from_slice(bytes);
-    slot
+/// Builds the contents of an inline request slot: frame header, message and body.
+fn slot_contents(
+    raw_client: &mut RawClient,
+    request_id: u32,
+    request: Request,
+    bytes: &[u8],
+) -> Vec<u8> {
+    let message = ToGateway::Request {
+        id: request_id,
+        request,
+    };
+    let mut slot_bytes = raw_client.build_frame(&message);
+    slot_bytes.resize(slot_body_offset(slot_bytes.len() - HEADER_BYTES), 0);
+    slot_bytes.extend_from_slice(bytes);
+    slot_bytes
 }
 
 pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error> {
@@ -95,7 +103,7 @@ pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn login_needs_secret_and_failures_are_indistinguishable() {
+async fn login_requires_secret_key_and_failures_are_indistinguishable() {
     let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         assert!(
@@ -138,8 +146,8 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
                 "{date}"
             );
         }
-        // A recorded login cannot be replayed on another connection or transport.
-        let date = today();
+        // A recorded login is valid only on the connection for which it was computed.
+        let date = current_utc_date();
         let (first_connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let recorded_login = login_request(
@@ -171,19 +179,19 @@ async fn login_needs_secret_and_failures_are_indistinguishable() {
     listener.stop().await;
 }
 
-/// Compares the median times to reject an unknown user and a wrong proof, which should differ only
-/// by noise.
+/// Rejecting an unknown user must take as long as rejecting a wrong secret key. The median times
+/// should differ only by noise.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_user_and_wrong_proof_take_equal_time() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+async fn rejecting_unknown_user_takes_as_long_as_rejecting_wrong_secret() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     let domain = rdma_front::open_domain(Provider::Tcp);
-    let mut times = [Vec::new(), Vec::new()];
-    for round in 0..60 {
-        let case = round % 2;
+    let mut durations_by_case = [Vec::new(), Vec::new()];
+    for iteration in 0..60 {
+        let case = iteration % 2;
         let user = [("ALICE", "wrong"), ("NOBODY", "wrong")][case];
         let (connection, client_greeting, server_greeting) =
-            connect_unauthenticated(&domain, &listener.tcp).await;
-        let date = today();
+            connect_unauthenticated(&domain, &rdma_server.tcp).await;
+        let date = current_utc_date();
         let login = login_request(
             &derive_secrets(
                 &connection,
@@ -194,41 +202,43 @@ async fn unknown_user_and_wrong_proof_take_equal_time() {
             user.0,
             &date,
         );
-        let started = Instant::now();
+        let started_at = Instant::now();
         assert!(matches!(
             send_login(&connection, &login).await,
             Some(LoginResponse::Rejected(_))
         ));
-        times[case].push(started.elapsed());
+        durations_by_case[case].push(started_at.elapsed());
     }
-    let [wrong_proof_time, unknown_user_time] = times.map(|mut times| {
-        times.sort_unstable();
-        times[times.len() / 2]
+    let [wrong_secret_time, unknown_user_time] = durations_by_case.map(|mut durations| {
+        durations.sort_unstable();
+        durations[durations.len() / 2]
     });
-    let ratio = wrong_proof_time.as_secs_f64() / unknown_user_time.as_secs_f64();
+    let ratio = wrong_secret_time.as_secs_f64() / unknown_user_time.as_secs_f64();
     assert!(
         (0.25..4.0).contains(&ratio),
-        "wrong proof: {wrong_proof_time:?}, unknown user: {unknown_user_time:?}"
+        "median time to reject a login differs: wrong secret key {wrong_secret_time:?}, unknown user {unknown_user_time:?}"
     );
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_or_malformed_client_is_disconnected() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
-        config.unauthenticated_max = 4;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.max_unauthenticated_connections = 4;
     })
     .await;
     for provider in PROVIDERS {
         let domain = rdma_front::open_domain(provider);
         // Garbage instead of a login.
-        let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+        let (connection, ..) =
+            connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         let _ = connection.send(vec![7; 5000].into()).await;
         timeout(Duration::from_secs(5), connection.closed())
             .await
             .unwrap();
         // A request before the login.
-        let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+        let (connection, ..) =
+            connect_unauthenticated(&domain, &rdma_server.endpoint(provider)).await;
         let message = ToGateway::Request {
             id: 1,
             request: request("k", head_operation()),
@@ -239,14 +249,15 @@ async fn silent_or_malformed_client_is_disconnected() {
             .await
             .unwrap();
     }
-    listener.wait_until_idle().await;
-    // The number of unauthenticated connections is limited; new ones evict the longest-silent one.
+    rdma_server.wait_until_idle().await;
+    // The number of unauthenticated connections is limited. A new connection evicts the one that
+    // has been idle the longest.
     let domain = rdma_front::open_domain(Provider::Tcp);
     let mut silent_connections = Vec::new();
     for _ in 0..8 {
-        silent_connections.push(connect_unauthenticated(&domain, &listener.tcp).await);
+        silent_connections.push(connect_unauthenticated(&domain, &rdma_server.tcp).await);
     }
-    let raw_client = RawClient::log_in(&listener.tcp, ALICE).await.unwrap();
+    let raw_client = RawClient::log_in(&rdma_server.tcp, ALICE).await.unwrap();
     for (connection, ..) in &silent_connections {
         timeout(Duration::from_secs(60), connection.closed())
             .await
@@ -254,19 +265,19 @@ async fn silent_or_malformed_client_is_disconnected() {
     }
     drop(raw_client);
     eventually("all connection permits are released", || {
-        listener.status.connection_count() == 0
+        rdma_server.status.connection_count() == 0
     })
     .await;
-    assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_ok());
-    listener.stop().await;
+    assert!(RawClient::log_in(&rdma_server.tcp, ALICE).await.is_ok());
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn out_of_sequence_frame_ends_session() {
+async fn tampered_or_out_of_sequence_frame_ends_session() {
     let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for provider in PROVIDERS {
         let endpoint = listener.endpoint(provider);
-        // Tampered: one flipped bit, at various positions.
+        // A frame with one flipped bit, at various positions.
         for byte_index in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
             let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
             let mut frame = raw_client.build_frame(&ToGateway::Request {
@@ -274,9 +285,9 @@ async fn out_of_sequence_frame_ends_session() {
                 request: request("k", head_operation()),
             });
             frame[byte_index] ^= 1;
-            raw_client.assert_disconnected_by(frame).await;
+            raw_client.assert_frame_causes_disconnect(frame).await;
         }
-        // Replayed.
+        // A frame that is sent twice.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
@@ -291,8 +302,8 @@ async fn out_of_sequence_frame_ends_session() {
             raw_client.receive().await,
             Some(ToClient::Reply { id: 1, .. })
         ));
-        raw_client.assert_disconnected_by(frame).await;
-        // Reordered.
+        raw_client.assert_frame_causes_disconnect(frame).await;
+        // A frame that skips a sequence number.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let _skipped_frame = raw_client.build_frame(&ToGateway::Request {
             id: 1,
@@ -302,8 +313,10 @@ async fn out_of_sequence_frame_ends_session() {
             id: 2,
             request: request("k", head_operation()),
         });
-        raw_client.assert_disconnected_by(second_frame).await;
-        // Reflected: a frame that the gateway sent.
+        raw_client
+            .assert_frame_causes_disconnect(second_frame)
+            .await;
+        // A frame from the gateway that is sent back to it.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut reflecting_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         reflecting_client
@@ -314,14 +327,16 @@ async fn out_of_sequence_frame_ends_session() {
         else {
             panic!()
         };
-        reflecting_client.assert_disconnected_by(reply).await;
+        reflecting_client
+            .assert_frame_causes_disconnect(reply)
+            .await;
         // A frame from another session of the same user.
         let mut other_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame = other_client.build_frame(&ToGateway::Request {
             id: 1,
             request: request("k", head_operation()),
         });
-        raw_client.assert_disconnected_by(frame).await;
+        raw_client.assert_frame_causes_disconnect(frame).await;
         // A message with trailing bytes, and an undecodable one.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let mut frame = raw_client.build_frame(&ToGateway::Request {
@@ -329,11 +344,11 @@ async fn out_of_sequence_frame_ends_session() {
             request: request("k", head_operation()),
         });
         frame.push(0);
-        raw_client.assert_disconnected_by(frame).await;
+        raw_client.assert_frame_causes_disconnect(frame).await;
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let frame_header = raw_client.sealer.header(&[1, 200, 200]).unwrap();
         raw_client
-            .assert_disconnected_by([&frame_header[..], &[1, 200, 200]].concat())
+            .assert_frame_causes_disconnect([&frame_header[..], &[1, 200, 200]].concat())
             .await;
     }
     listener.wait_until_idle().await;
@@ -390,13 +405,14 @@ async fn crc_digests_are_accepted_only_over_shm_or_a_trusted_network() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |config| {
+    let rdma_server = RdmaTestServer::start(model.clone(), |config| {
         config.idle_timeout = Duration::from_millis(300);
     })
     .await;
     for provider in PROVIDERS {
-        let endpoint = listener.endpoint(provider);
-        // Too many concurrent requests: pushes that are never written stay outstanding.
+        let endpoint = rdma_server.endpoint(provider);
+        // Exceed the limit on concurrent requests, with push-mode PUTs that stay pending because
+        // their data is never written.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for id in 0..=REQUESTS_MAX as u32 {
             let frame = raw_client.build_frame(&ToGateway::Request {
@@ -408,7 +424,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             }
         }
         raw_client.assert_disconnected().await;
-        // A duplicate id of a request in progress.
+        // Reuse the id of a request that is still in progress.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         for _ in 0..2 {
             let frame = raw_client.build_frame(&ToGateway::Request {
@@ -418,7 +434,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             let _ = raw_client.connection.send(frame.into()).await;
         }
         raw_client.assert_disconnected().await;
-        // A second write to a slot, whose access grant was revoked by the first write.
+        // Write to a slot twice. The first write revokes the slot's access grant.
         let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let slot = raw_client.welcome.slots[0];
         let bytes = slot_contents(
@@ -454,7 +470,8 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             "the old grant should be revoked"
         );
         raw_client.assert_disconnected().await;
-        // An immediate value that names a nonexistent slot, and then a truncated slot.
+        // Send an RDMA immediate value that refers to a nonexistent slot. Then, on a new
+        // connection, write a request with a truncated body into a slot.
         let raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
         let zeros = raw_client.frozen_buffer(&[0; 64]).await;
         let _ = raw_client
@@ -483,7 +500,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "IncompleteBody"),
             "{reply:?}"
         );
-        // A body that does not match the digest in the message.
+        // Send a body that does not match the digest in the request.
         let next_slot = match reply {
             Some(ToClient::Reply {
                 slot: Some(next_slot),
@@ -508,7 +525,7 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
             matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "XAmzContentSHA256Mismatch"),
             "{reply:?}"
         );
-        // A push whose client never writes the data.
+        // Start a push-mode PUT, but never write its data.
         raw_client
             .send_request(
                 3,
@@ -523,13 +540,13 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
                 ..
             })
         ));
-        let started = Instant::now();
+        let started_at = Instant::now();
         let reply = raw_client.receive().await;
         assert!(
             matches!(&reply, Some(ToClient::Reply { id: 3, result: Err(error), .. }) if error.code == "RequestTimeout"),
             "{reply:?}"
         );
-        assert!(started.elapsed() < Duration::from_secs(5));
+        assert!(started_at.elapsed() < Duration::from_secs(5));
         // The connection stays open, and invalid requests get error replies.
         raw_client
             .send_request(
@@ -555,32 +572,32 @@ async fn limits_are_enforced_and_rejected_puts_store_nothing() {
         1,
         "only the inline PUT should have stored an object"
     );
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 async fn assert_isolation(providers: &[Provider]) {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
-        let alice = listener.client(provider, ALICE).await;
-        store(&alice, "mine", &[1; 1000]).await.unwrap();
-        let bob = listener.client(provider, BOB).await;
-        let destination = bob.buffer(1000).await.unwrap();
-        let (_, result) = bob
+        let alice_client = rdma_server.client(provider, ALICE).await;
+        store(&alice_client, "mine", &[1; 1000]).await.unwrap();
+        let bob_client = rdma_server.client(provider, BOB).await;
+        let destination = bob_client.buffer(1000).await.unwrap();
+        let (_, result) = bob_client
             .get_object("photos", "mine", destination, &GetOptions::default())
             .await;
         assert_eq!(result.unwrap_err().code(), Some("AccessDenied"));
         assert_eq!(
-            store(&bob, "his", b"x").await.unwrap_err().code(),
+            store(&bob_client, "his", b"x").await.unwrap_err().code(),
             Some("AccessDenied")
         );
-        // A slot's key is invalid on any other connection, even of the same user.
-        let victim = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        // A slot's remote key is invalid on any other connection, even one of the same user.
+        let victim_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
-        let slot = victim.welcome.slots[0].remote;
+        let slot = victim_client.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
-            let raw_client = RawClient::log_in(&listener.endpoint(provider), user)
+            let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
                 .await
                 .unwrap();
             let source = raw_client.frozen_buffer(&[9; 64]).await;
@@ -588,7 +605,7 @@ async fn assert_isolation(providers: &[Provider]) {
                 raw_client.connection.write(source, slot, None).await,
                 Err(OperationError::RemoteAccess)
             );
-            let raw_client = RawClient::log_in(&listener.endpoint(provider), user)
+            let raw_client = RawClient::log_in(&rdma_server.endpoint(provider), user)
                 .await
                 .unwrap();
             let destination = raw_client.domain.pool().lease(64).await.unwrap();
@@ -601,9 +618,9 @@ async fn assert_isolation(providers: &[Provider]) {
                 "a slot must never be readable"
             );
         }
-        assert!(victim.connection.is_connected());
+        assert!(victim_client.connection.is_connected());
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -611,10 +628,11 @@ async fn users_cannot_access_each_others_objects_or_memory() {
     assert_isolation(&PROVIDERS).await;
 }
 
-/// Writes to granted memory with random keys. Logs in first, since nothing is granted before login.
-async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |config| {
-        config.connections_max = 400;
+/// Asserts that RDMA WRITEs to a slot's address with random remote keys are denied. Each attempt
+/// logs in first, because the gateway grants no memory before the login.
+async fn assert_random_keys_denied(providers: &[Provider], attempt_count: usize) {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |config| {
+        config.max_connections = 400;
     })
     .await;
     for &provider in providers {
@@ -625,9 +643,9 @@ async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
             buffer.freeze()
         };
         let mut granted_count = 0;
-        for _ in 0..attempts {
+        for _ in 0..attempt_count {
             let raw_client =
-                RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE)
+                RawClient::log_in_with(domain.clone(), &rdma_server.endpoint(provider), ALICE)
                     .await
                     .unwrap();
             let slot = raw_client.welcome.slots.first().map_or(
@@ -653,12 +671,12 @@ async fn assert_random_keys_denied(providers: &[Provider], attempts: usize) {
         }
         assert_eq!(
             granted_count, 0,
-            "{provider}: some of {attempts} random keys granted access"
+            "{provider}: at least one of {attempt_count} random remote keys gave access to the gateway's memory"
         );
-        println!("{provider}: {attempts} random keys, {granted_count} granted access");
+        println!("{provider}: {attempt_count} random keys, {granted_count} granted access");
     }
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -666,8 +684,8 @@ async fn random_keys_grant_no_access() {
     assert_random_keys_denied(&PROVIDERS, 500).await;
 }
 
-/// 100,000 attempts per provider take minutes: `cargo test -p tenfour-gateway --test gateway --
-/// --ignored hundred`.
+/// This test takes minutes. Run it with `cargo test -p tenfour-gateway --test gateway -- --ignored
+/// hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn hundred_thousand_random_keys_grant_no_access() {
@@ -678,36 +696,36 @@ type ConfigChange = fn(&mut tenfour_metadata_client::api::Config);
 
 /// Applies `change` to the configuration, and returns the time until Alice's sessions receive a
 /// closing notice.
-async fn time_to_termination(change: ConfigChange) -> Duration {
+async fn measure_time_to_disconnect(change: ConfigChange) -> Duration {
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
     let mut clients = Vec::new();
     for provider in PROVIDERS {
         clients.push(
-            RawClient::log_in(&listener.endpoint(provider), ALICE)
+            RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
                 .await
                 .unwrap(),
         );
     }
-    let bob = RawClient::log_in(&listener.tcp, BOB).await.unwrap();
+    let bob_client = RawClient::log_in(&rdma_server.tcp, BOB).await.unwrap();
     model.update_config(change);
-    let started = Instant::now();
+    let started_at = Instant::now();
     for raw_client in &mut clients {
         let notice = timeout(Duration::from_secs(60), raw_client.receive())
             .await
-            .expect("expected a notification");
+            .expect("the gateway sent no Closing message within 60 s");
         assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
     }
-    let elapsed = started.elapsed();
+    let elapsed = started_at.elapsed();
     for raw_client in &mut clients {
         raw_client.assert_disconnected().await;
     }
     assert!(
-        bob.connection.is_connected(),
+        bob_client.connection.is_connected(),
         "other users should stay connected"
     );
-    assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_err());
-    listener.stop().await;
+    assert!(RawClient::log_in(&rdma_server.tcp, ALICE).await.is_err());
+    rdma_server.stop().await;
     elapsed
 }
 
@@ -719,23 +737,23 @@ async fn revoked_user_is_disconnected_within_a_second() {
         |config| drop(config.users.remove("ALICE")),
     ];
     for change in changes {
-        // Other tests may be using the CPUs, so one fast round is enough.
-        let started = Instant::now();
-        while time_to_termination(change).await >= Duration::from_secs(1) {
+        // Other tests may be using the CPUs, so retry until one attempt is fast enough.
+        let started_at = Instant::now();
+        while measure_time_to_disconnect(change).await >= Duration::from_secs(1) {
             assert!(
-                started.elapsed() < Duration::from_secs(60),
-                "no round finished within a second"
+                started_at.elapsed() < Duration::from_secs(60),
+                "the revoked user was never disconnected within a second, in 60 s of attempts"
             );
         }
     }
 }
 
-/// Asserts that a client cannot read or store an earlier client's data in shared memory by writing
-/// less than it declared.
+/// Asserts that the gateway zeroes buffers before granting them. Otherwise, a client that writes
+/// fewer bytes than it declared could read or store an earlier client's data.
 async fn assert_granted_memory_zeroed(providers: &[Provider]) {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
     for &provider in providers {
-        let previous_client = listener.client(provider, ALICE).await;
+        let previous_client = rdma_server.client(provider, ALICE).await;
         let secret = [0xa5; 60_000];
         futures::future::join_all((0..16).map(|_| store(&previous_client, "secret", &secret)))
             .await;
@@ -750,9 +768,9 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             .await
             .unwrap();
         drop(previous_client);
-        listener.wait_until_idle().await;
-        // A push of which only the first bytes are written.
-        let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        rdma_server.wait_until_idle().await;
+        // Start a push-mode PUT, and write only its first five bytes.
+        let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
             .await
             .unwrap();
         let mut expected = vec![0; 1_300_000];
@@ -766,14 +784,14 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
                 ),
             )
             .await;
-        let hello = raw_client.frozen_buffer(b"hello").await;
+        let hello_buffer = raw_client.frozen_buffer(b"hello").await;
         let reply = loop {
             match raw_client.receive().await {
                 Some(ToClient::WriteHere { chunk, remote, .. }) => {
                     if chunk == 0 {
                         raw_client
                             .connection
-                            .write(hello.clone(), remote.subrange(0, 5).unwrap(), None)
+                            .write(hello_buffer.clone(), remote.subrange(0, 5).unwrap(), None)
                             .await
                             .unwrap();
                     }
@@ -792,8 +810,8 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             ),
             "{reply:?}"
         );
-        // A slot whose declared body was never written: the notifying WRITE targets the end of the
-        // slot.
+        // Send an inline PUT without writing its declared body. Direct the RDMA WRITE that notifies
+        // the gateway to the unused end of the slot instead.
         let slot = raw_client.welcome.slots[0].remote;
         let contents = slot_contents(
             &mut raw_client,
@@ -833,7 +851,7 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             "{reply:?}"
         );
         drop(raw_client);
-        let client = listener.client(provider, ALICE).await;
+        let client = rdma_server.client(provider, ALICE).await;
         for (key, expected) in [("pushed", &expected[..]), ("in-slot", &[0; 1000][..])] {
             let destination = client.buffer(expected.len()).await.unwrap();
             let (buffer, result) = client
@@ -845,9 +863,9 @@ async fn assert_granted_memory_zeroed(providers: &[Provider]) {
             );
         }
         drop(client);
-        listener.wait_until_idle().await;
+        rdma_server.wait_until_idle().await;
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -855,35 +873,38 @@ async fn granted_memory_is_zeroed() {
     assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
-/// Starts a proxy that forwards only the first `max_bytes` from the client until the returned
-/// sender is triggered.
-async fn gated_proxy(frontend: &Endpoint, max_bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
-    let Endpoint::Tcp(gateway_address) = *frontend else {
-        panic!("{frontend}")
+/// Starts a proxy that forwards the client's first `max_bytes`, and holds back the rest until the
+/// returned sender fires.
+async fn start_gated_proxy(
+    gateway_endpoint: &Endpoint,
+    max_bytes: u64,
+) -> (Endpoint, oneshot::Sender<()>) {
+    let Endpoint::Tcp(gateway_address) = *gateway_endpoint else {
+        panic!("{gateway_endpoint}")
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
-    let (open_gate, gate_opened) = oneshot::channel();
+    let (gate_tx, gate_rx) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-        let (mut from_listener, mut to_listener) = TcpStream::connect(gateway_address)
+        let (mut from_gateway, mut to_gateway) = TcpStream::connect(gateway_address)
             .await
             .unwrap()
             .into_split();
-        tokio::spawn(async move { tokio::io::copy(&mut from_listener, &mut to_client).await });
-        tokio::io::copy(&mut (&mut from_client).take(max_bytes), &mut to_listener)
+        tokio::spawn(async move { tokio::io::copy(&mut from_gateway, &mut to_client).await });
+        tokio::io::copy(&mut (&mut from_client).take(max_bytes), &mut to_gateway)
             .await
             .unwrap();
-        gate_opened.await.unwrap();
-        tokio::io::copy(&mut from_client, &mut to_listener).await
+        gate_rx.await.unwrap();
+        tokio::io::copy(&mut from_client, &mut to_gateway).await
     });
-    (endpoint, open_gate)
+    (endpoint, gate_tx)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pull_rejection_waits_for_pending_reads() {
-    let listener = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
-    let (endpoint, open_gate) = gated_proxy(&listener.tcp, 256 << 10).await;
+async fn failed_pull_put_replies_only_after_its_rdma_reads_finish() {
+    let rdma_server = RdmaTestServer::start(model_with_bucket().await, |_| {}).await;
+    let (endpoint, gate_tx) = start_gated_proxy(&rdma_server.tcp, 256 << 10).await;
     let mut raw_client = RawClient::log_in(&endpoint, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
     let source = raw_client.frozen_buffer(&bytes).await;
@@ -906,15 +927,15 @@ async fn pull_rejection_waits_for_pending_reads() {
         () = tokio::time::sleep(Duration::from_millis(200)) => {}
         early_reply = raw_client.receive() => panic!("{early_reply:?}"),
     }
-    open_gate.send(()).unwrap();
+    gate_tx.send(()).unwrap();
     let reply = raw_client.receive().await;
     assert!(
         matches!(&reply, Some(ToClient::Reply { result: Err(_), .. })),
         "{reply:?}"
     );
     drop((grant, raw_client));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 /// Entry point of the child process that is killed mid-PUT; not a test by itself.
@@ -950,7 +971,7 @@ async fn victim() {
     std::future::pending::<()>().await;
 }
 
-async fn kill_client_mid_put(listener: &RdmaTestServer, provider: Provider) {
+async fn kill_client_mid_put(rdma_server: &RdmaTestServer, provider: Provider) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args([
             "--exact",
@@ -958,12 +979,15 @@ async fn kill_client_mid_put(listener: &RdmaTestServer, provider: Provider) {
             "--nocapture",
             "--test-threads=1",
         ])
-        .env(VICTIM_ENDPOINT_VAR, listener.endpoint(provider).to_string())
+        .env(
+            VICTIM_ENDPOINT_VAR,
+            rdma_server.endpoint(provider).to_string(),
+        )
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
     let stdout = child.stdout.take().unwrap();
-    let wait_for_half_way = tokio::task::spawn_blocking(move || {
+    let progress_watcher = tokio::task::spawn_blocking(move || {
         use std::io::BufRead as _;
         std::io::BufReader::new(stdout)
             .lines()
@@ -973,13 +997,13 @@ async fn kill_client_mid_put(listener: &RdmaTestServer, provider: Provider) {
     assert!(
         timeout(
             rdma_front::scaled(Duration::from_secs(20)),
-            wait_for_half_way
+            progress_watcher
         )
         .await
         .unwrap()
         .unwrap()
     );
-    assert!(listener.status.used_bytes() > 0);
+    assert!(rdma_server.status.used_bytes() > 0);
     child.kill().unwrap();
     child.wait().unwrap();
 }
@@ -987,36 +1011,37 @@ async fn kill_client_mid_put(listener: &RdmaTestServer, provider: Provider) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_client_leaks_nothing() {
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
     for provider in PROVIDERS {
-        kill_client_mid_put(&listener, provider).await;
-        listener.wait_until_idle().await;
+        kill_client_mid_put(&rdma_server, provider).await;
+        rdma_server.wait_until_idle().await;
         assert_eq!(model.counts().0, 0);
     }
-    listener.stop().await;
+    rdma_server.stop().await;
 }
 
-/// Opens `connection_count` connections per provider and ends them in various ways, killing a
-/// client process after every hundred.
+/// Asserts that the gateway leaks no memory after `connection_count` connections per provider,
+/// which end in various ways. After every 100 connections, a client process is also killed during a
+/// PUT.
 async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) {
     let model = model_with_bucket().await;
-    let listener = RdmaTestServer::start(model.clone(), |_| {}).await;
+    let rdma_server = RdmaTestServer::start(model.clone(), |_| {}).await;
     assert_eq!(
         (
-            listener.status.used_bytes(),
-            listener.status.connection_count()
+            rdma_server.status.used_bytes(),
+            rdma_server.status.connection_count()
         ),
         (0, 0)
     );
     for &provider in providers {
-        for round in 0..connection_count {
-            let mut raw_client = RawClient::log_in(&listener.endpoint(provider), ALICE)
+        for iteration in 0..connection_count {
+            let mut raw_client = RawClient::log_in(&rdma_server.endpoint(provider), ALICE)
                 .await
                 .unwrap();
-            match round % 5 {
-                // Clean close.
+            match iteration % 5 {
+                // Close cleanly.
                 0 => raw_client.connection.close().await,
-                // In the middle of a PUT.
+                // Disconnect in the middle of a PUT.
                 1 => {
                     raw_client
                         .send_request(
@@ -1025,13 +1050,13 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                         )
                         .await;
                 }
-                // With a request in flight.
+                // Disconnect with a request in flight.
                 2 => {
                     raw_client
                         .send_request(1, request("k", head_operation()))
                         .await;
                 }
-                // After a complete PUT.
+                // Disconnect after a complete PUT.
                 3 => {
                     let slot = raw_client.welcome.slots[0];
                     let bytes = slot_contents(
@@ -1052,20 +1077,20 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
                         Some(ToClient::Reply { result: Ok(_), .. })
                     ));
                 }
-                // Dropped without sending anything.
+                // Disconnect without sending a request.
                 _ => {}
             }
-            if round % 100 == 99 {
-                kill_client_mid_put(&listener, provider).await;
+            if iteration % 100 == 99 {
+                kill_client_mid_put(&rdma_server, provider).await;
             }
         }
     }
-    listener.wait_until_idle().await;
+    rdma_server.wait_until_idle().await;
     println!(
-        "memory is at its baseline after {connection_count} connections on each of {providers:?}"
+        "the gateway's memory use is back at its baseline after {connection_count} connections on each of {providers:?}"
     );
     // The gateway still serves requests.
-    let client = listener.client(providers[0], ALICE).await;
+    let client = rdma_server.client(providers[0], ALICE).await;
     store(&client, "after", &[1; 100_000]).await.unwrap();
     let options = PutOptions {
         mode: PutMode::Push,
@@ -1077,8 +1102,8 @@ async fn assert_no_memory_leak(providers: &[Provider], connection_count: usize) 
         .await
         .unwrap();
     drop((client, body));
-    listener.wait_until_idle().await;
-    listener.stop().await;
+    rdma_server.wait_until_idle().await;
+    rdma_server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -1086,8 +1111,8 @@ async fn no_memory_leaks_after_a_thousand_connections() {
     assert_no_memory_leak(&PROVIDERS, 500).await;
 }
 
-/// Run in a virtual machine with an RDMA device: `tools/with-rxe -- target/release/deps/gateway-…
-/// --ignored verbs::`.
+/// Run these tests in a virtual machine with an RDMA device: `tools/with-rxe --
+/// target/release/deps/gateway-… --ignored verbs::`.
 #[cfg(feature = "verbs")]
 mod verbs {
     use super::*;

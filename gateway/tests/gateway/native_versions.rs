@@ -10,13 +10,13 @@ use tenfour_rdma::Provider;
 
 const BUCKET: &str = "bucket";
 
-async fn read(client: &Client, key: &str, version: &str) -> Result<Vec<u8>, Error> {
+async fn read(client: &Client, key: &str, version_id: &str) -> Result<Vec<u8>, Error> {
     let destination = client.buffer(100).await.unwrap();
     let (buffer, result) = client
-        .get_version(BUCKET, key, version, destination, &GetOptions::default())
+        .get_version(BUCKET, key, version_id, destination, &GetOptions::default())
         .await;
     let result = result?;
-    assert_eq!(result.object.version_id(), Some(version));
+    assert_eq!(result.object.version_id(), Some(version_id));
     Ok(buffer.unwrap()[..result.bytes].to_vec())
 }
 
@@ -59,12 +59,12 @@ async fn list_all_versions(
     }
 }
 
-async fn assert_versions_kept(client: &Client, prefix: &str) {
+async fn assert_versioning_works(client: &Client, prefix: &str) {
     let key = &format!("{prefix}/k");
     let mut version_ids = Vec::new();
     for text in ["one", "two"] {
         let options = PutOptions::default();
-        let (_, id) = client
+        let (_, version_id) = client
             .put_version(
                 BUCKET,
                 key,
@@ -73,16 +73,16 @@ async fn assert_versions_kept(client: &Client, prefix: &str) {
             )
             .await
             .unwrap();
-        version_ids.push(id.unwrap());
+        version_ids.push(version_id.unwrap());
     }
     for (id, text) in version_ids.iter().zip(["one", "two"]) {
         assert_eq!(read(client, key, id).await.unwrap(), text.as_bytes());
-        let head = client
+        let head_output = client
             .head_version(BUCKET, key, id, &GetOptions::default())
             .await
             .unwrap();
         assert_eq!(
-            (head.object.version_id(), head.object.size),
+            (head_output.object.version_id(), head_output.object.size),
             (Some(id.as_str()), 3)
         );
     }
@@ -146,7 +146,7 @@ async fn assert_versions_kept(client: &Client, prefix: &str) {
         error_code(read(client, key, &version_ids[1]).await),
         "NoSuchVersion"
     );
-    // The version-unaware calls still work.
+    // `put_object` and `delete_object`, which take no version id, also work on a versioned bucket.
     client
         .put_object(
             BUCKET,
@@ -168,7 +168,7 @@ async fn assert_versions_kept(client: &Client, prefix: &str) {
     );
 }
 
-async fn assert_attributes_kept(client: &Client, key: &str) {
+async fn assert_attributes_round_trip(client: &Client, key: &str) {
     let headers_sent = [
         ("x-amz-tagging", "a=1&b=2"),
         ("x-amz-storage-class", "STANDARD_IA"),
@@ -229,8 +229,8 @@ async fn versions_are_written_read_listed_and_removed() {
     let shm_client = fixture.client(Provider::Shm).await;
     for client in [&client, &shm_client, &http_client] {
         let transport = client.transport().await.unwrap();
-        assert_versions_kept(client, &transport).await;
-        assert_attributes_kept(client, &format!("tagged-{transport}")).await;
+        assert_versioning_works(client, &transport).await;
+        assert_attributes_round_trip(client, &format!("tagged-{transport}")).await;
         assert_eq!(read(client, "old", "null").await.unwrap(), b"old");
     }
     drop((client, shm_client, http_client));

@@ -12,7 +12,7 @@ const TEAM: (&str, &str) = ("team", "team-secret");
 
 /// Puts 1,000 lifecycle rules, each with a prefix of about `prefix_bytes` bytes.
 async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> TestResponse {
-    let rule = |number: u32| {
+    let rule_xml = |number: u32| {
         format!(
             "<Rule><ID>expire-exports-of-customer-{number:04}</ID><Status>Enabled</Status><Filter><Prefix>{number:0prefix_bytes$}/</Prefix>\
              </Filter><Expiration><Days>3000</Days></Expiration></Rule>"
@@ -20,7 +20,7 @@ async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> Te
     };
     let body = format!(
         "<LifecycleConfiguration>{}</LifecycleConfiguration>",
-        (0..1000).map(rule).collect::<String>()
+        (0..1000).map(rule_xml).collect::<String>()
     );
     TestRequest::new("PUT", &format!("/{bucket}?lifecycle="), TEAM)
         .body(body)
@@ -46,7 +46,8 @@ async fn large_lifecycle_configs_do_not_block_policy_changes() {
     let assert_success =
         |response: TestResponse| assert!(response.status.is_success(), "{}", response.text());
 
-    // Together these exceed the maximum message size.
+    // Together, these buckets' lifecycle configurations exceed the maximum size of a metadata
+    // message.
     for (number, prefix_bytes) in [55, 700, 700, 700, 700, 700].into_iter().enumerate() {
         assert_success(
             TestRequest::new("PUT", &format!("/team-{number}"), TEAM)

@@ -44,8 +44,8 @@ impl Context {
         unsafe { result::ctx::set_current(self.context) }.with_call_name("cuCtxSetCurrent")
     }
 
-    /// Makes the context current until the guard is dropped. For threads that this crate does not
-    /// own.
+    /// Makes the context current until the guard is dropped. Use this on threads that this crate
+    /// does not own.
     pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
         let previous_context = result::ctx::get_current().with_call_name("cuCtxGetCurrent")?;
         self.make_current()?;
@@ -58,8 +58,8 @@ impl Context {
             .with_call_name("cuDeviceGetAttribute")
     }
 
-    /// Whether a pointer's context is compatible with this context. Memory from a CUDA memory pool
-    /// has no context.
+    /// Whether memory that belongs to `context` can be used in this context.
+    /// `context` is null for memory from a CUDA memory pool, which is always accepted.
     pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
         context.is_null() || context == self.context
     }
@@ -67,7 +67,7 @@ impl Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
-        // SAFETY: retained once, in `open`.
+        // SAFETY: the context was retained exactly once, in `open`.
         let _ = unsafe { result::primary_ctx::release(self.device) };
     }
 }
@@ -122,7 +122,8 @@ impl Drop for LoadedModule {
         let Ok(_context_guard) = self.context.enter_scoped() else {
             return;
         };
-        // SAFETY: loaded in `new`, and every holder of its functions also holds this module.
+        // SAFETY: the module was loaded in `new`, and every holder of its functions also holds the
+        // module.
         let _ = unsafe { result::module::unload(self.module) };
     }
 }
@@ -145,7 +146,7 @@ fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, D
     };
     tracing::info!(
         refused = %err,
-        "the driver rejected the bundled PTX; compiling the kernels from source"
+        "the CUDA driver rejected the bundled PTX; compiling the GPU kernels from source"
     );
     let device_info = super::probe::device_info(device)?;
     let (major, minor) = device_info.compute_capability;

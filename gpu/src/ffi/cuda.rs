@@ -1,4 +1,5 @@
-//! [`Cuda`]: a CUDA device as a [`Device`]. Each lane has its own stream, so that copying in, computing and copying out overlap.
+//! A CUDA device as a [`Device`]. Each lane has its own CUDA stream, so that copying in, computing
+//! and copying out overlap.
 
 use std::sync::Arc;
 
@@ -7,11 +8,11 @@ use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
 use super::module::Stream;
 use super::{DriverResultExt, Module, PinnedMemory};
-use crate::device::{Device, DeviceError, Input, Job, LANES, Slot, group_by_work};
+use crate::device::{Device, DeviceError, InputLocation, Job, LANE_COUNT, Slot, group_by_work};
 use crate::host_memory::Registrations;
 
 #[derive(Debug)]
-pub(crate) struct Cuda {
+pub(crate) struct CudaDevice {
     module: Arc<Module>,
     lanes: Vec<Stream>,
     registrations: Registrations,
@@ -28,16 +29,16 @@ pub(crate) struct CudaSlot {
     output_count: usize,
 }
 
-impl Cuda {
+impl CudaDevice {
     /// Must be called on the thread that will use the device.
     pub(crate) fn new(module: &Arc<Module>) -> Result<Self, DeviceError> {
         module.make_current()?;
-        let lanes = (0..LANES)
+        let lane_streams = (0..LANE_COUNT)
             .map(|_| Stream::new(module.context()))
             .collect::<Result<_, _>>()?;
         Ok(Self {
             module: module.clone(),
-            lanes,
+            lanes: lane_streams,
             registrations: Registrations::default(),
         })
     }
@@ -49,9 +50,9 @@ impl Slot for CudaSlot {
     }
 
     fn outputs(&self) -> &[u8] {
-        let start = DATA_SHARDS * self.shard_bytes;
+        let output_offset = DATA_SHARDS * self.shard_bytes;
         self.host_memory
-            .get(start..start + self.output_count * self.shard_bytes)
+            .get(output_offset..output_offset + self.output_count * self.shard_bytes)
             .unwrap_or_default()
     }
 }
@@ -59,12 +60,12 @@ impl Slot for CudaSlot {
 impl Drop for CudaSlot {
     fn drop(&mut self) {
         let _ = self.module.make_current();
-        // SAFETY: allocated in `slot`; a slot is dropped only when no batch holds it.
+        // SAFETY: allocated in `allocate_slot`; a slot is dropped only when no batch holds it.
         let _ = unsafe { result::free_sync(self.device_address) };
     }
 }
 
-impl Device for Cuda {
+impl Device for CudaDevice {
     type Slot = CudaSlot;
 
     fn name(&self) -> String {
@@ -92,7 +93,7 @@ impl Device for Cuda {
     fn launch(&mut self, lane: usize, jobs: &mut [Job<CudaSlot>]) -> Result<(), DeviceError> {
         let stream = &self.lanes[lane];
         for job in jobs.iter_mut() {
-            copy_in(stream, job)?;
+            copy_sources_to_device(stream, job)?;
         }
         for (work, stripes) in group_by_work(jobs, |_, slot| slot.device_address) {
             // SAFETY: every stripe is in the device memory of a slot that this batch owns.
@@ -100,20 +101,21 @@ impl Device for Cuda {
         }
         for job in jobs.iter_mut() {
             let CudaSlot {
-                host_memory: host,
-                device_address: device,
+                host_memory,
+                device_address,
                 shard_bytes,
-                output_count: rows,
+                output_count,
                 ..
             } = &mut job.slot;
-            let start = DATA_SHARDS * *shard_bytes;
-            let destination = &mut host[start..start + *rows * *shard_bytes];
-            // SAFETY: the destination belongs to the slot, which the batch holds until the copy has
-            // completed, or leaks.
+            let output_offset = DATA_SHARDS * *shard_bytes;
+            let destination =
+                &mut host_memory[output_offset..output_offset + *output_count * *shard_bytes];
+            // SAFETY: the destination belongs to the slot. The batch holds the slot until the copy
+            // has completed, and leaks it if the device fails.
             unsafe {
-                stream.copy_out(
+                stream.copy_to_host(
                     destination.as_mut_ptr(),
-                    *device + start as u64,
+                    *device_address + output_offset as u64,
                     destination.len(),
                 )?;
             };
@@ -128,7 +130,7 @@ impl Device for Cuda {
 
 /// Copies a job's sources to the device: adjacent staged shards in one transfer, registered shards
 /// individually.
-fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
+fn copy_sources_to_device(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
     let Job {
         work,
         shard_bytes,
@@ -140,11 +142,11 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
     while index < DATA_SHARDS {
         let destination = slot.device_address + (index * *shard_bytes) as u64;
         let (source_ptr, shard_count) = match inputs[index] {
-            Input::Registered(source) => (source.address as *const u8, 1),
-            Input::Staged => {
+            InputLocation::Registered(source) => (source.address as *const u8, 1),
+            InputLocation::Staged => {
                 let staged_inputs = inputs[index..]
                     .iter()
-                    .take_while(|input| matches!(input, Input::Staged));
+                    .take_while(|input| matches!(input, InputLocation::Staged));
                 (
                     slot.host_memory[index * *shard_bytes..].as_ptr(),
                     staged_inputs.count(),
@@ -152,9 +154,9 @@ fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> 
             }
         };
         // SAFETY: the source is valid for this length, because it lies in the slot or is a whole
-        // registered shard. Both are pinned, so the driver can read them even if their owner has
-        // stopped waiting.
-        unsafe { stream.copy_in(destination, source_ptr, shard_count * *shard_bytes)? };
+        // registered shard. Both kinds of memory are pinned, so the driver can still read them
+        // after the caller has stopped waiting.
+        unsafe { stream.copy_to_device(destination, source_ptr, shard_count * *shard_bytes)? };
         index += shard_count;
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Memory known to the driver: pinned, registered and device memory.
 //!
-//! Invariant: each allocation is freed once, after all its users. Memory that a hung device may
+//! Invariant: each allocation is freed once, after its last use. Memory that a hung device may
 //! still use is leaked instead.
 
 use std::any::Any;
@@ -29,7 +29,7 @@ pub(crate) struct PinnedMemory {
     bytes: usize,
 }
 
-// SAFETY: plain memory, to which access is governed by ownership of the value.
+// SAFETY: this is plain memory, and only the owner of the value can access it.
 unsafe impl Send for PinnedMemory {}
 // SAFETY: a shared reference allows only reads.
 unsafe impl Sync for PinnedMemory {}
@@ -60,8 +60,8 @@ impl Deref for PinnedMemory {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: `bytes` initialised bytes live as long as `self`; a device writes to them only
-        // while it owns the value.
+        // SAFETY: the allocation holds `bytes` initialised bytes and lives as long as `self`. A
+        // device writes to it only while the device owns the value.
         unsafe { slice::from_raw_parts(self.start.as_ptr(), self.bytes) }
     }
 }
@@ -99,40 +99,50 @@ struct HostRegistration {
 impl Drop for HostRegistration {
     fn drop(&mut self) {
         let _ = self.module.make_current();
-        // SAFETY: registered at that address, and still mapped: the owner is dropped after this.
+        // SAFETY: the memory was registered at that address. It is still mapped, because the owner
+        // is dropped only afterwards.
         let _ = unsafe { sys::cuMemHostUnregister(self.start as *mut _) };
     }
 }
 
-/// Pins a range of this process's memory for as long as it is in `registrations`, so that the
-/// device can read it without a staging copy. `owner` must keep the range mapped; the driver
-/// rejects an unmapped range. A range that is unmapped too early stays pinned, so the device would
-/// read stale pages, and its output would fail verification.
+/// Pins a range of this process's memory, so that the device can read it without a staging copy.
+/// The range stays pinned for as long as it is in `registrations`.
+///
+/// `owner` must keep the range mapped; the driver rejects an unmapped range. If the range is
+/// unmapped too early, its old pages stay pinned. The device would then read stale data, and its
+/// output would fail verification.
 pub(crate) fn register(
     module: &Arc<Module>,
     registrations: &Registrations,
     owner: Box<dyn Any + Send + Sync>,
-    start: usize,
+    start_address: usize,
     bytes: usize,
 ) -> Result<(), DeviceError> {
     module.make_current()?;
     // SAFETY: the call either pins pages of this process or fails; it reads and writes nothing.
-    unsafe { sys::cuMemHostRegister_v2(start as *mut _, bytes, sys::CU_MEMHOSTREGISTER_PORTABLE) }
-        .result()
-        .with_call_name("cuMemHostRegister")?;
+    unsafe {
+        sys::cuMemHostRegister_v2(
+            start_address as *mut _,
+            bytes,
+            sys::CU_MEMHOSTREGISTER_PORTABLE,
+        )
+    }
+    .result()
+    .with_call_name("cuMemHostRegister")?;
     registrations.add(
-        start,
+        start_address,
         bytes,
         HostRegistration {
             module: module.clone(),
-            start,
+            start: start_address,
             _owner: owner,
         },
     );
     Ok(())
 }
 
-/// Device memory that holds consecutive stripes, each as 14 consecutive shards with the data first.
+/// Device memory that holds consecutive stripes. Each stripe is stored as 14 consecutive shards,
+/// data shards first.
 #[derive(Debug)]
 pub struct DeviceMemory {
     stream: Stream,
@@ -195,10 +205,13 @@ impl DeviceMemory {
     /// Copies `from` to the start of the memory.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
         self.check_capacity(from.len())?;
-        // SAFETY: both ranges are valid for `from.len()` until `finish` returns, which succeeds
-        // only after the copy has completed. After a failure, the driver can only read the caller's
-        // memory, which is harmless.
-        unsafe { self.stream.copy_in(self.start, from.as_ptr(), from.len())? };
+        // SAFETY: both ranges stay valid for `from.len()` bytes until the wait below returns, and
+        // the wait succeeds only after the copy has completed. After a failure, the driver may
+        // still read the caller's memory, which is harmless.
+        unsafe {
+            self.stream
+                .copy_to_device(self.start, from.as_ptr(), from.len())?;
+        };
         self.finish()
     }
 
@@ -206,10 +219,11 @@ impl DeviceMemory {
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
         self.check_capacity(bytes)?;
         let mut destination = PinnedMemory::new(self.module.context(), bytes)?;
-        // SAFETY: both ranges are valid for `bytes`; if `finish` fails, the destination is leaked.
+        // SAFETY: both ranges are valid for `bytes` bytes; if the wait fails, the destination is
+        // leaked.
         unsafe {
             self.stream
-                .copy_out(destination.as_mut_ptr(), self.start, bytes)?;
+                .copy_to_host(destination.as_mut_ptr(), self.start, bytes)?;
         };
         match self.finish() {
             Ok(()) => Ok(destination.to_vec()),
@@ -227,9 +241,9 @@ impl DeviceMemory {
         self.finish()
     }
 
-    /// Reconstructs the `requested` shards of the first `stripes` stripes from those that are
-    /// `present`. Returns `false` unless one to four missing shards are requested, and at least ten
-    /// are present.
+    /// Reconstructs the `requested` shards in each of the first `stripes` stripes, from the shards
+    /// that are marked in `present`. Returns `false` without doing anything if fewer than ten
+    /// shards are present, or if `requested` is not a list of one to four missing shards.
     pub fn rebuild(
         &mut self,
         stripes: usize,
@@ -237,10 +251,10 @@ impl DeviceMemory {
         present: [bool; TOTAL_SHARDS],
         requested: &[usize],
     ) -> Result<bool, DeviceError> {
-        let is_lost = |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
+        let is_missing = |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
         let has_enough_shards =
             present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
-        let Some(work) = (has_enough_shards && requested.iter().all(is_lost))
+        let Some(work) = (has_enough_shards && requested.iter().all(is_missing))
             .then(|| Work::rebuild(present, requested))
             .flatten()
         else {
@@ -251,14 +265,14 @@ impl DeviceMemory {
         Ok(true)
     }
 
-    /// Launches `work` on the first `stripes` stripes.
+    /// Launches `work` on the first `stripe_count` stripes.
     pub(crate) fn launch(
         &mut self,
-        stripes: usize,
+        stripe_count: usize,
         shard_bytes: usize,
         work: &Work,
     ) -> Result<(), DeviceError> {
-        let needed_bytes = stripes
+        let needed_bytes = stripe_count
             .checked_mul(shard_bytes)
             .and_then(|bytes| bytes.checked_mul(TOTAL_SHARDS));
         if shard_bytes == 0
@@ -266,24 +280,25 @@ impl DeviceMemory {
             || !shard_bytes.is_multiple_of(SHARD_ALIGN_BYTES)
         {
             return Err(DeviceError::Memory {
-                stripes,
+                stripes: stripe_count,
                 shard_bytes,
                 bytes: self.bytes,
             });
         }
         self.module.make_current()?;
         let stripe_bytes = (shard_bytes * TOTAL_SHARDS) as u64;
-        let stripes: Vec<Stripe> = (0..stripes as u64)
+        let stripes: Vec<Stripe> = (0..stripe_count as u64)
             .map(|stripe_index| {
-                Stripe::in_order(self.start + stripe_index * stripe_bytes, shard_bytes)
+                Stripe::in_index_order(self.start + stripe_index * stripe_bytes, shard_bytes)
             })
             .collect();
-        // SAFETY: the stripes are within this memory, which is borrowed until `finish`.
+        // SAFETY: the stripes are within this memory, and the caller keeps the memory borrowed
+        // until the work has completed.
         unsafe { self.stream.launch(&self.module, work, &stripes) }
     }
 
-    /// Launches a copy of the first `bytes` bytes to the range after them, to measure peak memory
-    /// bandwidth.
+    /// Launches a copy of the first `bytes` bytes to the next `bytes` bytes. Used to measure peak
+    /// memory bandwidth.
     pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
         self.check_capacity(bytes.saturating_mul(2))?;
         // SAFETY: both ranges are within this memory.
@@ -296,8 +311,8 @@ impl DeviceMemory {
     /// Waits for all launched work.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
         let result = self.stream.finish(BATCH_TIMEOUT.scaled());
-        // Leak the memory after a failure: freeing it would block while the device may still use
-        // it.
+        // Leak the memory after a failure: the device may still be using it, so freeing it would
+        // block.
         self.should_free &= result.is_ok();
         result
     }

@@ -1,10 +1,11 @@
-//! Safe wrappers for the CUDA driver, and a host build of the kernels for tests without one.
+//! Safe wrappers for the CUDA driver, and a host build of the kernels for tests that run without a
+//! driver.
 //!
 //! `unsafe` is allowed here because the driver is a C library, loaded at run time, that takes host
 //! and device addresses.
 //!
-//! Invariant: memory passed to the driver is freed only after the driver has finished with it, or
-//! never.
+//! Invariant: memory passed to the driver is freed only after the driver has finished with it. If
+//! that cannot be confirmed, the memory is leaked.
 #![allow(unsafe_code)]
 
 mod context;
@@ -17,7 +18,7 @@ pub(crate) mod probe;
 mod region;
 mod worker;
 
-pub(crate) use cuda::Cuda;
+pub(crate) use cuda::CudaDevice;
 pub use memory::DeviceMemory;
 pub(crate) use memory::{PinnedMemory, register};
 pub use module::Module;

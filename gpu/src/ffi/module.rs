@@ -10,7 +10,7 @@ use cudarc::driver::{result, sys};
 use super::DriverResultExt;
 use super::context::{Context, KernelSource, LoadedModule};
 use crate::device::DeviceError;
-use crate::work::{Kernel, Launch, Stripe, THREADS, Work, launches};
+use crate::work::{Kernel, Launch, Stripe, THREADS_PER_BLOCK, Work, split_into_launches};
 
 const ERASURE_KERNELS: KernelSource = KernelSource {
     text: include_str!("../kernel/code.cu"),
@@ -91,32 +91,32 @@ impl Stream {
     }
 
     /// # Safety
-    /// `from` must point to `bytes` bytes of host memory that stay readable until the copy
-    /// completes. `to` must point to `bytes` bytes of device memory that nothing else uses
+    /// `source` must point to `bytes` bytes of host memory that stay readable until the copy
+    /// completes. `destination` must point to `bytes` bytes of device memory that nothing else uses
     /// meanwhile.
-    pub(crate) unsafe fn copy_in(
+    pub(crate) unsafe fn copy_to_device(
         &self,
-        to: u64,
-        from: *const u8,
+        destination: u64,
+        source: *const u8,
         bytes: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), bytes, self.stream) }
+        unsafe { sys::cuMemcpyHtoDAsync_v2(destination, source.cast(), bytes, self.stream) }
             .result()
             .with_call_name("cuMemcpyHtoDAsync")
     }
 
     /// # Safety
-    /// As for [`Stream::copy_in`], in the other direction: the driver may write to `to` until the
-    /// copy completes.
-    pub(crate) unsafe fn copy_out(
+    /// As for [`Stream::copy_to_device`], in the other direction: the driver may write to
+    /// `destination` until the copy completes.
+    pub(crate) unsafe fn copy_to_host(
         &self,
-        to: *mut u8,
-        from: u64,
+        destination: *mut u8,
+        source: u64,
         bytes: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { sys::cuMemcpyDtoHAsync_v2(to.cast(), from, bytes, self.stream) }
+        unsafe { sys::cuMemcpyDtoHAsync_v2(destination.cast(), source, bytes, self.stream) }
             .result()
             .with_call_name("cuMemcpyDtoHAsync")
     }
@@ -125,12 +125,12 @@ impl Stream {
     /// Both ranges must be device memory, and must not overlap.
     pub(crate) unsafe fn copy_within(
         &self,
-        to: u64,
-        from: u64,
+        destination: u64,
+        source: u64,
         bytes: usize,
     ) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }
+        unsafe { result::memcpy_dtod_async(destination, source, bytes, self.stream) }
             .with_call_name("cuMemcpyDtoDAsync")
     }
 
@@ -148,10 +148,10 @@ impl Stream {
         let plan = work.plan_parameter();
         let function = module.functions[work.kernel as usize];
         for Launch {
-            blocks,
+            block_count,
             stripes,
             batch,
-        } in launches(stripes)
+        } in split_into_launches(stripes)
         {
             let batch = (&raw const *batch).cast_mut().cast::<c_void>();
             let mut arguments = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
@@ -161,7 +161,7 @@ impl Stream {
                 &mut arguments[..]
             };
             // SAFETY: the parameters match the kernel; the caller guarantees the rest.
-            unsafe { self.launch_function(function, (blocks, stripes), parameters)? };
+            unsafe { self.launch_function(function, (block_count, stripes), parameters)? };
         }
         Ok(())
     }
@@ -169,22 +169,22 @@ impl Stream {
     /// Launches a kernel on a grid of blocks.
     ///
     /// # Safety
-    /// `function` must belong to this stream's context and take these parameters, which are read
-    /// before the call returns. They must point to device memory that nothing else uses until the
-    /// kernel completes.
+    /// `function` must belong to this stream's context, and `parameters` must match its signature.
+    /// The driver reads the parameters before the call returns. Pointers among them must point to
+    /// device memory that nothing else uses until the kernel completes.
     pub(super) unsafe fn launch_function(
         &self,
         function: sys::CUfunction,
-        (columns, rows): (u32, u32),
+        (grid_width, grid_height): (u32, u32),
         parameters: &mut [*mut c_void],
     ) -> Result<(), DeviceError> {
-        let (grid, block) = ((columns, rows, 1), (THREADS, 1, 1));
+        let (grid_dim, block_dim) = ((grid_width, grid_height, 1), (THREADS_PER_BLOCK, 1, 1));
         // SAFETY: guaranteed by the caller.
-        unsafe { result::launch_kernel(function, grid, block, 0, self.stream, parameters) }
+        unsafe { result::launch_kernel(function, grid_dim, block_dim, 0, self.stream, parameters) }
             .with_call_name("cuLaunchKernel")
     }
 
-    /// Records the event after all work launched so far.
+    /// Records the stream's end event, which completes when all work launched so far has completed.
     pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
         // SAFETY: the event and the stream live as long as `self`.
         unsafe { result::event::record(self.end_event, self.stream) }
@@ -203,9 +203,9 @@ impl Stream {
     /// Waits for all launched work, for at most `timeout`.
     pub(crate) fn finish(&self, timeout: std::time::Duration) -> Result<(), DeviceError> {
         self.record_event()?;
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !self.is_done()? {
-            if started.elapsed() > timeout {
+            if started_at.elapsed() > timeout {
                 return Err(DeviceError::Hung(timeout));
             }
             std::hint::spin_loop();

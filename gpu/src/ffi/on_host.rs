@@ -12,9 +12,9 @@ use std::sync::OnceLock;
 use libloading::Library;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
-use crate::device::{Device, DeviceError, Input, Job, Slot, group_by_work};
+use crate::device::{Device, DeviceError, InputLocation, Job, Slot, group_by_work};
 use crate::host_memory::Registrations;
-use crate::work::{Kernel, Launch, Work, launches};
+use crate::work::{Kernel, Launch, Work, split_into_launches};
 
 type HostKernel = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
 
@@ -30,9 +30,9 @@ pub(crate) fn host_kernels() -> Option<HostKernels> {
 
 /// Compiles a source file of this crate into a shared library in a temporary directory. Returns
 /// `None` without a compiler.
-pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> {
+pub(crate) fn compile(source_file: &str, library_name: &str) -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir().unwrap();
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(source);
+    let source_path = Path::new(env!("CARGO_MANIFEST_DIR")).join(source_file);
     let cxx = std::env::var("CXX").ok();
     for compiler in cxx.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
         let mut command = Command::new(compiler);
@@ -48,15 +48,15 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
         ]);
         let Ok(output) = command
             .arg("-o")
-            .arg(dir.path().join(library))
-            .arg(&source)
+            .arg(dir.path().join(library_name))
+            .arg(&source_path)
             .output()
         else {
             continue;
         };
         assert!(
             output.status.success(),
-            "{compiler}: {}",
+            "{compiler} failed to compile the kernels: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         return Some(dir);
@@ -150,8 +150,8 @@ impl Device for HostDevice {
             assert!(
                 job.inputs
                     .iter()
-                    .all(|input| matches!(input, Input::Staged)),
-                "nothing is registered"
+                    .all(|input| matches!(input, InputLocation::Staged)),
+                "the host device supports only staged inputs"
             );
             job.slot.prepare(&job.work, job.shard_bytes);
             slot_addresses.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
@@ -159,17 +159,17 @@ impl Device for HostDevice {
         for (work, stripes) in group_by_work(jobs, |job_index, _| slot_addresses[job_index]) {
             let plan = work.plan_parameter();
             for Launch {
-                blocks,
+                block_count,
                 stripes,
                 batch,
-            } in launches(&stripes)
+            } in split_into_launches(&stripes)
             {
                 let kernel = self.kernels.0[work.kernel as usize];
                 // SAFETY: every stripe is in a slot that this batch owns, and the parameters match
                 // the kernel.
                 unsafe {
                     kernel(
-                        blocks,
+                        block_count,
                         stripes,
                         (&raw const *batch).cast(),
                         plan.as_ptr().cast(),

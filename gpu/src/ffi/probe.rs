@@ -1,8 +1,8 @@
 //! Detects the driver, its version and its devices, without creating a context.
 //!
-//! Invariant: apart from the two `is_present` functions, call this module's functions only after
-//! [`driver_is_present`] has returned `true`. Without the library the bindings panic, and the
-//! caller catches the panic.
+//! Invariant: except for the two `*_is_present` checks, this module's functions may be called only
+//! after [`driver_is_present`] has returned `true`. If the driver's library is missing, the CUDA
+//! bindings panic, and the caller has to catch the panic.
 
 use cudarc::driver::{result, sys};
 

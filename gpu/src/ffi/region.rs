@@ -1,11 +1,11 @@
 //! CUDA device memory that is allocated by the application, such as a training job's tensors.
 //!
 //! Addresses are validated with the driver: memory that is not on a device, was freed, or is
-//! shorter than claimed is rejected. This module never accesses such memory from the CPU.
+//! shorter than claimed is rejected. This module never accesses device memory from the CPU.
 //!
-//! Invariant: an owner is dropped only after the last region made from it, and a region never
-//! accesses anything outside its memory. Memory that a hung device may still write to is never
-//! released.
+//! Invariant: a memory owner ([`CudaMemory`]) is dropped only after the last region that was
+//! created from it. A region never accesses anything outside its memory. Memory that a hung device
+//! may still write to is never released.
 
 use std::fmt;
 use std::ops::Range;
@@ -21,7 +21,7 @@ use tenfour_types::Scaled;
 
 use super::DriverResultExt;
 use super::probe::driver_is_present;
-use super::worker::Worker;
+use super::worker::DeviceWorker;
 use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::digest::{SUBTREE_BYTES, digest, subtree_count};
 use crate::selector::STARTUP_TIMEOUT;
@@ -33,7 +33,7 @@ const VECTOR_BYTES: u64 = 16;
 
 /// Owns memory on a CUDA device, and keeps it allocated.
 ///
-/// Dropping the owner releases the memory. This can happen on any thread while a transfer
+/// Dropping the owner releases the memory. The drop can happen on any thread when a transfer
 /// completes, so it must not block.
 ///
 /// # Safety
@@ -72,7 +72,9 @@ pub enum PointerError {
     #[error("the memory at {0:#x} is host memory: pass it as a host buffer")]
     Host(u64),
     /// The range extends beyond its allocation.
-    #[error("{bytes} bytes were specified at {address:#x}, but only {room} are allocated")]
+    #[error(
+        "{bytes} bytes were specified at {address:#x}, but only {room} bytes of GPU memory are allocated at that address"
+    )]
     TooLong {
         /// Start address of the range.
         address: u64,
@@ -100,20 +102,20 @@ impl From<DeviceError> for NotShared {
     }
 }
 
-/// Caches per-device state for regions. A device is released once this cache and all the device's
-/// regions are dropped.
+/// Caches the per-device state that regions need. A device's context is released once this cache
+/// and all of the device's regions have been dropped.
 #[derive(Default)]
 pub struct CudaDevices {
-    workers: Mutex<Vec<(i32, Arc<Worker>)>>,
+    workers: Mutex<Vec<(i32, Arc<DeviceWorker>)>>,
 }
 
 impl CudaDevices {
-    /// Validates `memory` with the driver, waits for the stream that fills it, and returns it as a
-    /// region.
+    /// Validates `memory` with the driver, waits for pending work on its [`CudaMemory::filled_by`]
+    /// stream, and returns the memory as a region.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
         let (address, bytes) = (memory.address(), memory.bytes());
-        let info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
-            // Cache success, because searching for the library is slow.
+        let pointer_info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
+            // Cache a successful check, because searching for the driver's library is slow.
             static DRIVER_LOADED: OnceLock<()> = OnceLock::new();
             if DRIVER_LOADED.get().is_none() {
                 if !driver_is_present() {
@@ -126,17 +128,17 @@ impl CudaDevices {
             result::init().with_call_name("cuInit")?;
             Ok(locate_range(address, bytes))
         })??;
-        let worker = self.worker(info.ordinal)?;
+        let worker = self.worker(pointer_info.ordinal)?;
         let region = CudaRegion {
             worker,
-            info,
+            info: pointer_info,
             memory: Arc::new(memory),
         };
         catch_driver_panic(|| region.wait_for_pending_work())?;
         Ok(region)
     }
 
-    fn worker(&self, ordinal: i32) -> Result<Arc<Worker>, DeviceError> {
+    fn worker(&self, ordinal: i32) -> Result<Arc<DeviceWorker>, DeviceError> {
         let mut workers = self.workers.lock();
         if let Some((_, worker)) = workers
             .iter()
@@ -145,7 +147,7 @@ impl CudaDevices {
             return Ok(worker.clone());
         }
         let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
-            Worker::new(ordinal)
+            DeviceWorker::new(ordinal)
         })?);
         workers.push((ordinal, worker.clone()));
         Ok(worker)
@@ -163,7 +165,7 @@ pub struct DmaBuf {
 
 /// A range of device memory that is owned by the application.
 pub struct CudaRegion {
-    worker: Arc<Worker>,
+    worker: Arc<DeviceWorker>,
     info: PointerInfo,
     memory: Arc<dyn CudaMemory>,
 }
@@ -211,26 +213,28 @@ impl CudaRegion {
         Ok(result?)
     }
 
-    /// Exports the memory to other drivers, such as a network card's. Fails unless the memory can
-    /// also be hashed on the device.
+    /// Exports the memory as a DMA-BUF for other drivers, such as a network card's. Fails if the
+    /// device cannot run the BLAKE3 kernels on the memory.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
-        let not_shared = |reason: &str| Err(NotShared(reason.to_owned()));
+        let not_shared_error = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
-            return not_shared("managed memory can migrate between device and host");
+            return not_shared_error(
+                "managed memory cannot be shared, because it can migrate between device and host",
+            );
         }
         if !self
             .worker
             .context
             .matches(self.info.context as sys::CUcontext)
         {
-            return not_shared("the memory does not belong to the device's primary context");
+            return not_shared_error("the memory does not belong to the device's primary context");
         }
         if !self.address().is_multiple_of(VECTOR_BYTES) {
-            return not_shared("the memory is not aligned to 16 bytes");
+            return not_shared_error("the memory is not aligned to 16 bytes");
         }
         let dma_buf_attribute = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.attribute(dma_buf_attribute))? == 0 {
-            return not_shared(
+            return not_shared_error(
                 "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open \
                  kernel modules",
             );
@@ -267,14 +271,15 @@ impl CudaRegion {
     /// Computes the BLAKE3 hash of a range on the device. The range must start at a multiple of 16.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
         let source_address = self.range_address(range.clone())?;
-        let full_subtrees = subtree_count(range.len());
+        let device_subtree_count = subtree_count(range.len());
         // SAFETY: the range is within the region, whose owner keeps it allocated.
         let chaining_values = catch_driver_panic(|| unsafe {
-            self.worker.chaining_values(source_address, full_subtrees)
+            self.worker
+                .chaining_values(source_address, device_subtree_count)
         })?;
-        let mut last_subtree = vec![0; range.len() - full_subtrees * SUBTREE_BYTES];
+        let mut last_subtree = vec![0; range.len() - device_subtree_count * SUBTREE_BYTES];
         self.read(
-            range.start + full_subtrees * SUBTREE_BYTES,
+            range.start + device_subtree_count * SUBTREE_BYTES,
             &mut last_subtree,
         )?;
         Ok(digest(chaining_values, &last_subtree))
@@ -298,14 +303,14 @@ impl CudaRegion {
             return Ok(());
         };
         let _context_guard = self.worker.context.enter_scoped()?;
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             // SAFETY: the owner guarantees that the handle is valid.
             match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
                 sys::CUresult::CUDA_ERROR_NOT_READY
-                    if started.elapsed() > STARTUP_TIMEOUT.scaled() =>
+                    if started_at.elapsed() > STARTUP_TIMEOUT.scaled() =>
                 {
-                    return Err(DeviceError::Hung(started.elapsed()));
+                    return Err(DeviceError::Hung(started_at.elapsed()));
                 }
                 sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(POLL_INTERVAL),
                 status => return status.result().with_call_name("cuStreamQuery"),
@@ -336,15 +341,15 @@ struct PointerInfo {
     end: u64,
 }
 
-/// Looks up an address range, which must be entirely on one device.
+/// Looks up an address range with the driver. Fails unless the whole range is memory of one device.
 fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError> {
-    let end = address
+    let end_address = address
         .checked_add(bytes as u64)
         .ok_or(PointerError::Unknown(address))?;
     let first_mapping = query_pointer(address)?;
     let mut mapped_end = first_mapping.end;
     // Contiguous mappings count as one allocation.
-    while mapped_end < end {
+    while mapped_end < end_address {
         match query_pointer(mapped_end) {
             Ok(next_mapping)
                 if next_mapping.ordinal == first_mapping.ordinal
@@ -393,7 +398,7 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
             (&raw mut size).cast(),
         ),
     ];
-    let (mut names, mut outputs) = (
+    let (mut attribute_names, mut outputs) = (
         attributes.map(|(name, _)| name),
         attributes.map(|(_, output)| output),
     );
@@ -401,20 +406,20 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let status = unsafe {
         sys::cuPointerGetAttributes(
             attributes.len() as u32,
-            names.as_mut_ptr(),
+            attribute_names.as_mut_ptr(),
             outputs.as_mut_ptr(),
             address,
         )
     };
-    let end = start.saturating_add(size as u64);
+    let end_address = start.saturating_add(size as u64);
     let is_device =
         memory_type == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
     match status.result() {
-        Ok(()) if is_device && ordinal >= 0 && end > address => Ok(PointerInfo {
+        Ok(()) if is_device && ordinal >= 0 && end_address > address => Ok(PointerInfo {
             ordinal,
             is_managed: is_managed != 0,
             context: context as usize,
-            end,
+            end: end_address,
         }),
         Ok(()) if memory_type == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => {
             Err(PointerError::Host(address))
@@ -431,17 +436,21 @@ fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
 }
 
 /// Exports a range as a DMA-BUF, rounded out to whole pages as the driver requires.
-fn export_dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, DeviceError> {
+fn export_dma_buf(
+    worker: &DeviceWorker,
+    address: u64,
+    bytes: usize,
+) -> Result<DmaBuf, DeviceError> {
     let page_size = rustix::param::page_size() as u64;
     let start = address - address % page_size;
     let length = (address + bytes as u64).next_multiple_of(page_size) - start;
-    let mut file = -1_i32;
+    let mut fd = -1_i32;
     let handle_type = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
     let _context_guard = worker.context.enter_scoped()?;
-    // SAFETY: a context is current, and `file` can hold a descriptor.
+    // SAFETY: a context is current, and `fd` can hold a descriptor.
     unsafe {
         sys::cuMemGetHandleForAddressRange(
-            (&raw mut file).cast(),
+            (&raw mut fd).cast(),
             start,
             length as usize,
             handle_type,
@@ -449,9 +458,9 @@ fn export_dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf,
         )
         .result()
         .with_call_name("cuMemGetHandleForAddressRange")?;
-        // The descriptor is new, so we own it.
+        // The driver has just created the descriptor, so nothing else owns it.
         Ok(DmaBuf {
-            file: OwnedFd::from_raw_fd(file),
+            file: OwnedFd::from_raw_fd(fd),
             offset: address - start,
         })
     }

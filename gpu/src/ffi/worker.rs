@@ -18,24 +18,26 @@ use super::context::{Context, KernelSource, LoadedModule};
 use super::memory::PinnedMemory;
 use super::module::Stream;
 use crate::device::DeviceError;
-use crate::digest::{LEVELS, SUBTREE_BYTES};
-use crate::work::THREADS;
+use crate::digest::{SUBTREE_BYTES, SUBTREE_LEVELS};
+use crate::work::THREADS_PER_BLOCK;
 
 const DIGEST_KERNELS: KernelSource = KernelSource {
     text: include_str!("../kernel/digest.cu"),
     ptx: include_str!("../kernel/digest.ptx"),
 };
 
-/// Size of the staging buffer, and so of each copy.
+/// Size of the staging buffer, which is also the maximum size of one copy.
 const STAGING_BYTES: usize = 4 << 20;
 /// Number of subtrees hashed per batch.
 const SUBTREES_PER_BATCH: usize = 256;
-const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << LEVELS;
+const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << SUBTREE_LEVELS;
 /// Size of a chaining value.
 const CHAINING_VALUE_BYTES: usize = 32;
-/// Generous, because the application's own work on the device may run first.
+/// How long to wait for a lane's work. The timeout is long because the application's own work on
+/// the device may run first.
 const LANE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to spin for completion, and the sleep interval after that.
+/// How long to spin while waiting for completion. Also the sleep interval between polls once the
+/// spinning has ended.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
 
 /// One level of the hash tree. The layout must match the struct in `kernel/digest.cu` exactly.
@@ -48,16 +50,16 @@ struct TreeLevel {
 }
 
 /// The kernels of `kernel/digest.cu`.
-struct Kernels {
+struct DigestKernels {
     chunk_kernel: sys::CUfunction,
     parent_kernel: sys::CUfunction,
     _module: LoadedModule,
 }
 
 // SAFETY: driver handles may be used from any thread.
-unsafe impl Send for Kernels {}
+unsafe impl Send for DigestKernels {}
 // SAFETY: as above.
-unsafe impl Sync for Kernels {}
+unsafe impl Sync for DigestKernels {}
 
 /// Device memory for chaining values.
 struct ChainingValueBuffer {
@@ -68,8 +70,8 @@ struct ChainingValueBuffer {
 impl ChainingValueBuffer {
     /// `context` must be current on the calling thread.
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        // Space for the chunks' values, followed by their parents'. Higher levels alternate between
-        // the two.
+        // The buffer has two parts: one for the chunks' chaining values, and one for their parents'
+        // values. Higher tree levels alternate between the two parts.
         let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * CHAINING_VALUE_BYTES;
         // SAFETY: a context is current.
         let start = unsafe { result::malloc_sync(bytes) }.with_call_name("cuMemAlloc")?;
@@ -94,16 +96,16 @@ impl Drop for ChainingValueBuffer {
 struct Lane {
     stream: Stream,
     staging: PinnedMemory,
-    value_buffer: Option<ChainingValueBuffer>,
+    chaining_value_buffer: Option<ChainingValueBuffer>,
 }
 
 impl Lane {
     /// Waits for all launched work.
     fn finish(&self) -> Result<(), DeviceError> {
         self.stream.record_event()?;
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !self.stream.is_done()? {
-            match started.elapsed() {
+            match started_at.elapsed() {
                 elapsed if elapsed > LANE_TIMEOUT.scaled() => {
                     return Err(DeviceError::Hung(elapsed));
                 }
@@ -116,18 +118,18 @@ impl Lane {
 }
 
 /// The context, lanes and hash kernels of one device.
-pub(super) struct Worker {
+pub(super) struct DeviceWorker {
     pub(super) context: Arc<Context>,
-    lanes: Mutex<Vec<Lane>>,
-    kernels: OnceLock<Result<Kernels, DeviceError>>,
+    idle_lanes: Mutex<Vec<Lane>>,
+    kernels: OnceLock<Result<DigestKernels, DeviceError>>,
 }
 
-impl Worker {
+impl DeviceWorker {
     pub(super) fn new(ordinal: i32) -> Result<Self, DeviceError> {
         let context = Context::open(ordinal)?;
         Ok(Self {
             context,
-            lanes: Mutex::default(),
+            idle_lanes: Mutex::default(),
             kernels: OnceLock::new(),
         })
     }
@@ -135,16 +137,23 @@ impl Worker {
     /// Copies device memory to the host.
     ///
     /// # Safety
-    /// `from` must point to `into.len()` bytes of device memory.
-    pub(super) unsafe fn read(&self, from: u64, into: &mut [u8]) -> Result<(), DeviceError> {
+    /// `source_address` must point to `destination.len()` bytes of device memory.
+    pub(super) unsafe fn read(
+        &self,
+        source_address: u64,
+        destination: &mut [u8],
+    ) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (chunk_index, chunk) in into.chunks_mut(STAGING_BYTES).enumerate() {
-                let from = from + (chunk_index * STAGING_BYTES) as u64;
+            for (chunk_index, chunk) in destination.chunks_mut(STAGING_BYTES).enumerate() {
+                let chunk_address = source_address + (chunk_index * STAGING_BYTES) as u64;
                 // SAFETY: the staging buffer fits the largest chunk, and lives until the copy
                 // completes.
                 unsafe {
-                    lane.stream
-                        .copy_out(lane.staging.as_mut_ptr(), from, chunk.len())?;
+                    lane.stream.copy_to_host(
+                        lane.staging.as_mut_ptr(),
+                        chunk_address,
+                        chunk.len(),
+                    )?;
                 };
                 lane.finish()?;
                 chunk.copy_from_slice(&lane.staging[..chunk.len()]);
@@ -156,16 +165,23 @@ impl Worker {
     /// Copies host memory to the device.
     ///
     /// # Safety
-    /// `to` must point to `from.len()` bytes of device memory.
-    pub(super) unsafe fn write(&self, to: u64, from: &[u8]) -> Result<(), DeviceError> {
+    /// `destination_address` must point to `source.len()` bytes of device memory.
+    pub(super) unsafe fn write(
+        &self,
+        destination_address: u64,
+        source: &[u8],
+    ) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (chunk_index, chunk) in from.chunks(STAGING_BYTES).enumerate() {
-                let to = to + (chunk_index * STAGING_BYTES) as u64;
+            for (chunk_index, chunk) in source.chunks(STAGING_BYTES).enumerate() {
+                let chunk_address = destination_address + (chunk_index * STAGING_BYTES) as u64;
                 lane.staging[..chunk.len()].copy_from_slice(chunk);
                 // SAFETY: as above.
                 unsafe {
-                    lane.stream
-                        .copy_in(to, lane.staging.as_ptr(), chunk.len())?;
+                    lane.stream.copy_to_device(
+                        chunk_address,
+                        lane.staging.as_ptr(),
+                        chunk.len(),
+                    )?;
                 };
                 lane.finish()?;
             }
@@ -178,85 +194,94 @@ impl Worker {
         self.kernels().map(drop)
     }
 
-    /// Returns the chaining values of `subtrees` whole subtrees at `from`, which must be a multiple
-    /// of 16.
+    /// Returns the chaining values of `subtree_count` whole subtrees. `input_address` must be a
+    /// multiple of 16.
     ///
     /// # Safety
-    /// `from` must point to that many subtrees of device memory.
+    /// `input_address` must point to that many subtrees of device memory.
     pub(super) unsafe fn chaining_values(
         &self,
-        from: u64,
-        subtrees: usize,
+        input_address: u64,
+        subtree_count: usize,
     ) -> Result<Vec<[u8; 32]>, DeviceError> {
-        if subtrees == 0 {
+        if subtree_count == 0 {
             return Ok(Vec::new());
         }
         let kernels = self.kernels()?;
         self.with_lane(|lane| {
-            let scratch = match &mut lane.value_buffer {
-                Some(values) => values.start,
-                empty_slot => {
-                    empty_slot
+            let scratch_address = match &mut lane.chaining_value_buffer {
+                Some(buffer) => buffer.start,
+                missing_buffer => {
+                    missing_buffer
                         .insert(ChainingValueBuffer::new(&self.context)?)
                         .start
                 }
             };
-            let mut results = Vec::with_capacity(subtrees);
-            for first_subtree in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
-                let count = SUBTREES_PER_BATCH.min(subtrees - first_subtree);
-                // SAFETY: the caller guarantees the input; the lane owns the rest.
-                let values_address =
-                    unsafe { launch_levels(lane, kernels, from, scratch, (first_subtree, count))? };
-                let bytes = count * CHAINING_VALUE_BYTES;
+            let mut chaining_values = Vec::with_capacity(subtree_count);
+            for first_subtree in (0..subtree_count).step_by(SUBTREES_PER_BATCH) {
+                let batch_len = SUBTREES_PER_BATCH.min(subtree_count - first_subtree);
+                // SAFETY: the caller guarantees that the input is valid, and the lane owns the
+                // scratch buffer.
+                let values_address = unsafe {
+                    launch_levels(
+                        lane,
+                        kernels,
+                        input_address,
+                        scratch_address,
+                        (first_subtree, batch_len),
+                    )?
+                };
+                let bytes = batch_len * CHAINING_VALUE_BYTES;
                 // SAFETY: the lane owns both buffers, and they are large enough.
                 unsafe {
                     lane.stream
-                        .copy_out(lane.staging.as_mut_ptr(), values_address, bytes)?;
+                        .copy_to_host(lane.staging.as_mut_ptr(), values_address, bytes)?;
                 };
                 lane.finish()?;
-                results.extend(lane.staging[..bytes].as_chunks::<CHAINING_VALUE_BYTES>().0);
+                chaining_values.extend(lane.staging[..bytes].as_chunks::<CHAINING_VALUE_BYTES>().0);
             }
-            Ok(results)
+            Ok(chaining_values)
         })
     }
 
-    fn kernels(&self) -> Result<&Kernels, DeviceError> {
-        let load = || {
+    fn kernels(&self) -> Result<&DigestKernels, DeviceError> {
+        let load_kernels = || {
             let _context_guard = self.context.enter_scoped()?;
             let module = LoadedModule::new(&self.context, &DIGEST_KERNELS)?;
             let (chunk_kernel, parent_kernel) =
                 (module.function("chunks")?, module.function("parents")?);
-            Ok(Kernels {
+            Ok(DigestKernels {
                 chunk_kernel,
                 parent_kernel,
                 _module: module,
             })
         };
         self.kernels
-            .get_or_init(load)
+            .get_or_init(load_kernels)
             .as_ref()
             .map_err(Clone::clone)
     }
 
-    /// Runs `work` with a lane. A lane whose work does not complete is leaked.
+    /// Runs `work` with a lane. If the work does not complete, the lane is leaked, since the device
+    /// may still use its buffers.
     fn with_lane<T>(
         &self,
         work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>,
     ) -> Result<T, DeviceError> {
         let _context_guard = self.context.enter_scoped()?;
-        let idle_lane = self.lanes.lock().pop();
+        let idle_lane = self.idle_lanes.lock().pop();
         let mut lane = match idle_lane {
             Some(lane) => lane,
             None => Lane {
                 stream: Stream::new(&self.context)?,
                 staging: PinnedMemory::new(&self.context, STAGING_BYTES)?,
-                value_buffer: None,
+                chaining_value_buffer: None,
             },
         };
         let result = work(&mut lane);
         if result.is_ok() || (!matches!(result, Err(DeviceError::Hung(_))) && lane.finish().is_ok())
         {
-            self.lanes.lock().push(lane);
+            self.idle_lanes.lock().push(lane);
         } else {
             std::mem::forget(lane);
         }
@@ -264,36 +289,36 @@ impl Worker {
     }
 }
 
-/// Launches the hashing of `subtrees` subtrees, starting at index `first_subtree`, and returns the
-/// address of their chaining values.
+/// Launches the hashing of `subtree_count` subtrees, starting at index `first_subtree`, and returns
+/// the address of their chaining values.
 ///
 /// # Safety
-/// The input at `from` must contain those subtrees, and `scratch` must be a
-/// [`ChainingValueBuffer`].
+/// The input at `input_address` must contain those subtrees, and `scratch_address` must be the
+/// start of a [`ChainingValueBuffer`].
 unsafe fn launch_levels(
     lane: &Lane,
-    kernels: &Kernels,
-    from: u64,
-    scratch: u64,
-    (first_subtree, subtrees): (usize, usize),
+    kernels: &DigestKernels,
+    input_address: u64,
+    scratch_address: u64,
+    (first_subtree, subtree_count): (usize, usize),
 ) -> Result<u64, DeviceError> {
-    let mut count = (subtrees << LEVELS) as u64;
+    let mut node_count = (subtree_count << SUBTREE_LEVELS) as u64;
     let (mut current_buffer, mut next_buffer) = (
-        scratch,
-        scratch + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
+        scratch_address,
+        scratch_address + (CHUNKS_PER_BATCH * CHAINING_VALUE_BYTES) as u64,
     );
     let chunk_level = TreeLevel {
-        input_address: from + (first_subtree * SUBTREE_BYTES) as u64,
+        input_address: input_address + (first_subtree * SUBTREE_BYTES) as u64,
         output_address: current_buffer,
-        first_chunk: (first_subtree << LEVELS) as u64,
-        count,
+        first_chunk: (first_subtree << SUBTREE_LEVELS) as u64,
+        count: node_count,
     };
     // SAFETY: guaranteed by the caller.
     unsafe { launch_level(lane, kernels.chunk_kernel, chunk_level)? };
-    for _ in 0..LEVELS {
-        count /= 2;
+    for _ in 0..SUBTREE_LEVELS {
+        node_count /= 2;
         // SAFETY: each level reads one part of the scratch buffer and writes the other, and both
-        // fit.
+        // parts are large enough.
         unsafe {
             launch_level(
                 lane,
@@ -302,7 +327,7 @@ unsafe fn launch_levels(
                     input_address: current_buffer,
                     output_address: next_buffer,
                     first_chunk: 0,
-                    count,
+                    count: node_count,
                 },
             )?;
         };
@@ -312,17 +337,18 @@ unsafe fn launch_levels(
 }
 
 /// # Safety
-/// The level must point to device memory, and `function` must be one of [`Kernels`].
+/// The addresses in `level` must point to device memory, and `function` must be one of the two
+/// digest kernels.
 unsafe fn launch_level(
     lane: &Lane,
     function: sys::CUfunction,
     mut level: TreeLevel,
 ) -> Result<(), DeviceError> {
-    let blocks = level.count.div_ceil(u64::from(THREADS)) as u32;
+    let block_count = level.count.div_ceil(u64::from(THREADS_PER_BLOCK)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
     // SAFETY: guaranteed by the caller; both kernels take a `TreeLevel`.
     unsafe {
         lane.stream
-            .launch_function(function, (blocks, 1), &mut parameters)
+            .launch_function(function, (block_count, 1), &mut parameters)
     }
 }

@@ -1,9 +1,9 @@
-//! Checks `kernel/code.cu`, compiled as C++, and `kernel/code.ptx`, compiled by CUDA, byte for byte
-//! against the reference.
+//! Checks the kernels' output byte for byte against the reference codec. Covers both
+//! `kernel/code.cu`, compiled as C++, and `kernel/code.ptx`, the CUDA compiler's output.
 
 use super::ptx::PtxDevice;
 use super::{Shards, loss_patterns, random_stripe};
-use crate::device::{Device, Input, Job, Slot};
+use crate::device::{Device, InputLocation, Job, Slot};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::work::Work;
 
@@ -31,7 +31,7 @@ fn check_batch(
             Job {
                 work: work.clone(),
                 shard_bytes,
-                inputs: [Input::Staged; 10],
+                inputs: [InputLocation::Staged; 10],
                 slot,
             }
         })
@@ -46,7 +46,7 @@ fn check_batch(
         {
             assert!(
                 output == shards[*shard_index],
-                "{:?}: shard {shard_index}, {} bytes",
+                "kernel {:?} computed shard {shard_index} ({} bytes) incorrectly",
                 work.kernel,
                 job.shard_bytes
             );
@@ -63,29 +63,40 @@ fn check_batch(
 fn check_all_loss_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
     let (shards, mut slots) = (random_stripe(shard_bytes, 1), Vec::new());
     let (mut pattern_count, mut rebuild_count) = (0, 0);
-    for lost in loss_patterns() {
+    for lost_shards in loss_patterns() {
         pattern_count += 1;
-        let present = std::array::from_fn(|shard| !lost.contains(&shard));
-        if lost.is_empty() {
+        let is_present = std::array::from_fn(|shard| !lost_shards.contains(&shard));
+        if lost_shards.is_empty() {
             check_batch(&mut device, &mut slots, &[(Work::encode(), &shards)]);
         }
-        // Request each number of lost shards, from both ends of the list.
-        for requested in (1..=lost.len()).flat_map(|requested_count| {
+        // Request the first n and the last n lost shards, for every n.
+        for requested_shards in (1..=lost_shards.len()).flat_map(|requested_count| {
             [
-                lost[..requested_count].to_vec(),
-                lost.iter().rev().take(requested_count).copied().collect(),
+                lost_shards[..requested_count].to_vec(),
+                lost_shards
+                    .iter()
+                    .rev()
+                    .take(requested_count)
+                    .copied()
+                    .collect(),
             ]
         }) {
             check_batch(
                 &mut device,
                 &mut slots,
-                &[(Work::rebuild(present, &requested).unwrap(), &shards)],
+                &[(
+                    Work::rebuild(is_present, &requested_shards).unwrap(),
+                    &shards,
+                )],
             );
             rebuild_count += 1;
         }
     }
     assert_eq!(pattern_count, 1471);
-    assert!(rebuild_count > 8000, "{rebuild_count}");
+    assert!(
+        rebuild_count > 8000,
+        "only {rebuild_count} rebuilds were tested"
+    );
 }
 
 #[test]
@@ -109,7 +120,7 @@ fn host_kernels_handle_many_shard_lengths() {
     };
     let mut device = HostDevice::new(kernels);
     let mut slots = Vec::new();
-    let lengths = (1..=70).map(|lines| lines * 64).chain([
+    let lengths = (1..=70).map(|cache_lines| cache_lines * 64).chain([
         4032,
         4096,
         4160,
@@ -122,26 +133,26 @@ fn host_kernels_handle_many_shard_lengths() {
     ]);
     for shard_bytes in lengths {
         let shards = random_stripe(shard_bytes, shard_bytes as u64);
-        let present = std::array::from_fn(|shard| shard >= 4);
-        let rebuild = Work::rebuild(present, &[3, 1, 0, 2]).unwrap();
+        let is_present = std::array::from_fn(|shard| shard >= 4);
+        let rebuild_work = Work::rebuild(is_present, &[3, 1, 0, 2]).unwrap();
         check_batch(
             &mut device,
             &mut slots,
-            &[(Work::encode(), &shards), (rebuild, &shards)],
+            &[(Work::encode(), &shards), (rebuild_work, &shards)],
         );
     }
 }
 
-/// Tests a batch with stripes of many sizes, more than fit in one launch.
+/// Tests a batch that has stripes of many sizes, and more stripes than fit in one launch.
 fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27)
         .map(|number| random_stripe(number * 320, number as u64))
         .collect();
-    let present = std::array::from_fn(|shard| shard != 2 && shard != 12);
+    let is_present = std::array::from_fn(|shard| shard != 2 && shard != 12);
     let work_items = [
         Work::encode(),
-        Work::rebuild(present, &[2]).unwrap(),
-        Work::rebuild(present, &[2, 12]).unwrap(),
+        Work::rebuild(is_present, &[2]).unwrap(),
+        Work::rebuild(is_present, &[2, 12]).unwrap(),
     ];
     let batch: Vec<(Work, &Shards)> = work_items
         .into_iter()

@@ -15,7 +15,7 @@ use tenfour_erasure::{Codec, by_name};
 pub(crate) type Shards = [Vec<u8>; 14];
 
 /// Returns `reed-solomon-erasure`, or the portable kernel if that is unavailable.
-fn reference() -> Arc<dyn Codec> {
+fn reference_codec() -> Arc<dyn Codec> {
     by_name("reed-solomon-erasure")
         .or_else(|| by_name("scalar"))
         .unwrap()
@@ -30,7 +30,7 @@ pub(crate) fn random_stripe(shard_bytes: usize, seed: u64) -> Shards {
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &data[shard][..]);
     let mut parity = parity.iter_mut().map(|shard| &mut shard[..]);
     let mut parity: [&mut [u8]; 4] = std::array::from_fn(|_| parity.next().unwrap());
-    reference().encode(&data, &mut parity, None).unwrap();
+    reference_codec().encode(&data, &mut parity, None).unwrap();
     shards
 }
 

@@ -1,18 +1,19 @@
 //! A [`Device`] that interprets the bundled PTX, one thread at a time. This tests the compiler's
 //! output, including inline assembly and parameter layout.
 //!
-//! It implements the instructions used in `kernel/code.ptx` and `kernel/digest.ptx`, as defined by
-//! NVIDIA's "PTX ISA" 8.1, and panics on any other.
+//! The interpreter implements the instructions used in `kernel/code.ptx` and `kernel/digest.ptx`,
+//! as defined by NVIDIA's "PTX ISA" 8.1. It panics on any other instruction.
 
 use std::collections::HashMap;
 
 use crate::device::{Device, DeviceError, Job, group_by_work};
 use crate::ffi::on_host::HostSlot;
 use crate::host_memory::Registrations;
-use crate::work::{Kernel, Launch, THREADS, launches};
+use crate::work::{Kernel, Launch, THREADS_PER_BLOCK, split_into_launches};
 
 const PTX: &str = include_str!("../kernel/code.ptx");
-/// Spacing of slots in the simulated address space: slot `n` starts at `n + 1` times this.
+/// Spacing of slots in the simulated address space: slot `n` starts at `(n + 1) *
+/// SLOT_ADDRESS_STRIDE`.
 const SLOT_ADDRESS_STRIDE: u64 = 1 << 32;
 /// Address of a kernel's second parameter in the parameter space.
 const SECOND_PARAMETER_ADDRESS: u64 = 1 << 16;
@@ -27,13 +28,14 @@ enum Operand {
 
 #[derive(Debug)]
 struct Instruction {
-    /// Executed only where this predicate is set.
+    /// Predicate register. If present, the instruction runs only when that register is nonzero.
     guard: Option<usize>,
     opcode: &'static str,
     operands: Vec<Operand>,
 }
 
-/// A decoded kernel. Registers of all types share one numbering, with the special ones first.
+/// A parsed kernel. Registers of all types share one numbering, which starts with the special
+/// registers.
 #[derive(Debug)]
 pub(super) struct Program {
     instructions: Vec<Instruction>,
@@ -45,9 +47,9 @@ const STRIPE_REGISTER: usize = 1;
 const THREAD_REGISTER: usize = 2;
 
 /// The device's memory, in vectors of 16 bytes.
-pub(super) trait Memory {
+pub(super) trait VectorMemory {
     /// Returns the vector at `address`, a multiple of 16.
-    fn vector(&mut self, address: u64) -> &mut [u8; 16];
+    fn vector_at(&mut self, address: u64) -> &mut [u8; 16];
 }
 
 impl Program {
@@ -58,12 +60,12 @@ impl Program {
         let (body, _) = body.split_once("\n}").unwrap();
         let parameter_count = signature.matches(".param").count() as u64;
         let mut operands_by_name: HashMap<&str, Operand> = HashMap::new();
-        for (name, number) in [
+        for (name, register) in [
             ("%ctaid.x", BLOCK_REGISTER),
             ("%ctaid.y", STRIPE_REGISTER),
             ("%tid.x", THREAD_REGISTER),
         ] {
-            operands_by_name.insert(name, Operand::Register(number));
+            operands_by_name.insert(name, Operand::Register(register));
         }
         let lines = || {
             body.lines()
@@ -79,12 +81,13 @@ impl Program {
             }
         }
         let parse_parameter = |name: &str| {
-            let number: u64 = name
+            let parameter_index: u64 = name
                 .strip_prefix(kernel)?
                 .strip_prefix("_param_")?
                 .parse()
                 .ok()?;
-            (number < parameter_count).then_some(Operand::Value(number * SECOND_PARAMETER_ADDRESS))
+            (parameter_index < parameter_count)
+                .then_some(Operand::Value(parameter_index * SECOND_PARAMETER_ADDRESS))
         };
         let mut register_count = 3;
         let mut parse_operand = |text: &'static str| {
@@ -122,7 +125,7 @@ impl Program {
             };
             let guard = guard.map(|predicate| match predicate {
                 Operand::Register(register) => register,
-                other => panic!("invalid guard {other:?}"),
+                operand => panic!("invalid guard {operand:?}"),
             });
             let (opcode, rest) = line.split_once([' ', '\t']).unwrap_or((line, ""));
             let words = rest
@@ -143,7 +146,9 @@ impl Program {
                                 Operand::Value(value) => {
                                     Operand::Value(value.wrapping_add_signed(offset))
                                 }
-                                other => panic!("invalid address {address} with base {other:?}"),
+                                operand => {
+                                    panic!("invalid address {address} with base {operand:?}")
+                                }
                             }
                         }
                         None => parse_operand(word),
@@ -165,15 +170,15 @@ impl Program {
     /// Runs all threads of a grid sequentially.
     pub(super) fn run_grid(
         &self,
-        (blocks, stripes): (u32, u32),
+        (block_count, stripe_count): (u32, u32),
         parameters: &[&[u8]; 2],
-        memory: &mut (impl Memory + ?Sized),
+        memory: &mut (impl VectorMemory + ?Sized),
     ) {
         let mut registers = vec![0; self.register_count];
         for (stripe, block) in
-            (0..stripes).flat_map(|stripe| (0..blocks).map(move |block| (stripe, block)))
+            (0..stripe_count).flat_map(|stripe| (0..block_count).map(move |block| (stripe, block)))
         {
-            for thread in 0..THREADS {
+            for thread in 0..THREADS_PER_BLOCK {
                 (registers[BLOCK_REGISTER], registers[STRIPE_REGISTER]) =
                     (u64::from(block), u64::from(stripe));
                 registers[THREAD_REGISTER] = u64::from(thread);
@@ -187,7 +192,7 @@ impl Program {
         &self,
         registers: &mut [u64],
         parameters: &[&[u8]; 2],
-        memory: &mut (impl Memory + ?Sized),
+        memory: &mut (impl VectorMemory + ?Sized),
     ) {
         let mut pc = 0;
         while let Some(Instruction {
@@ -200,54 +205,61 @@ impl Program {
             if guard.is_some_and(|predicate| registers[predicate] == 0) {
                 continue;
             }
-            let value = |operand_index: usize| match operands[operand_index] {
+            let operand_value = |operand_index: usize| match operands[operand_index] {
                 Operand::Register(register) => registers[register],
                 Operand::Value(value) => value,
                 Operand::Memory(base, offset) => registers[base].wrapping_add_signed(offset),
             };
-            let word = |operand_index: usize| value(operand_index) as u32;
+            let operand_word = |operand_index: usize| operand_value(operand_index) as u32;
             let result = match *opcode {
                 "ret" => return,
                 "bra" => {
-                    pc = value(0) as usize;
+                    pc = operand_value(0) as usize;
                     continue;
                 }
                 "mov.b64" | "mov.u64" | "mov.u32" | "mov.pred" | "cvt.u64.u32"
-                | "cvta.to.global.u64" => value(1),
-                "cvt.u32.u64" => u64::from(word(1)),
-                "cvt.s64.s32" => i64::from(word(1) as i32) as u64,
-                "and.b32" => u64::from(word(1) & word(2)),
-                "or.b32" => u64::from(word(1) | word(2)),
-                "xor.b32" => u64::from(word(1) ^ word(2)),
-                "shl.b32" => u64::from(word(1) << word(2)),
-                "shr.u32" => u64::from(word(1) >> word(2)),
+                | "cvta.to.global.u64" => operand_value(1),
+                "cvt.u32.u64" => u64::from(operand_word(1)),
+                "cvt.s64.s32" => i64::from(operand_word(1) as i32) as u64,
+                "and.b32" => u64::from(operand_word(1) & operand_word(2)),
+                "or.b32" => u64::from(operand_word(1) | operand_word(2)),
+                "xor.b32" => u64::from(operand_word(1) ^ operand_word(2)),
+                "shl.b32" => u64::from(operand_word(1) << operand_word(2)),
+                "shr.u32" => u64::from(operand_word(1) >> operand_word(2)),
                 "shf.l.wrap.b32" => {
-                    let combined = u64::from(word(2)) << 32 | u64::from(word(1));
-                    combined << (word(3) & 31) >> 32
+                    let combined = u64::from(operand_word(2)) << 32 | u64::from(operand_word(1));
+                    combined << (operand_word(3) & 31) >> 32
                 }
-                "shl.b64" => value(1) << value(2),
-                "shr.u64" => value(1) >> value(2),
-                "add.s32" => u64::from(word(1).wrapping_add(word(2))),
-                "add.s64" => value(1).wrapping_add(value(2)),
-                "mul.lo.s64" => value(1).wrapping_mul(value(2)),
-                "mul.wide.u32" => u64::from(word(1)) * u64::from(word(2)),
-                "mul.wide.s32" => (i64::from(word(1) as i32) * i64::from(word(2) as i32)) as u64,
-                "prmt.b32" => u64::from(permute(word(1), word(2), word(3))),
-                "setp.ge.u64" => u64::from(value(1) >= value(2)),
-                "setp.eq.b32" | "setp.eq.s32" => u64::from(word(1) == word(2)),
-                "setp.ne.s32" => u64::from(word(1) != word(2)),
-                "selp.b32" | "selp.u32" => u64::from(if value(3) == 0 { word(2) } else { word(1) }),
-                "xor.pred" => value(1) ^ value(2),
-                "not.pred" => value(1) ^ 1,
-                "ld.param.u32" => {
-                    u64::from(u32::from_le_bytes(read_parameter(parameters, value(1))))
+                "shl.b64" => operand_value(1) << operand_value(2),
+                "shr.u64" => operand_value(1) >> operand_value(2),
+                "add.s32" => u64::from(operand_word(1).wrapping_add(operand_word(2))),
+                "add.s64" => operand_value(1).wrapping_add(operand_value(2)),
+                "mul.lo.s64" => operand_value(1).wrapping_mul(operand_value(2)),
+                "mul.wide.u32" => u64::from(operand_word(1)) * u64::from(operand_word(2)),
+                "mul.wide.s32" => {
+                    (i64::from(operand_word(1) as i32) * i64::from(operand_word(2) as i32)) as u64
                 }
-                "ld.param.u64" => u64::from_le_bytes(read_parameter(parameters, value(1))),
+                "prmt.b32" => u64::from(permute(operand_word(1), operand_word(2), operand_word(3))),
+                "setp.ge.u64" => u64::from(operand_value(1) >= operand_value(2)),
+                "setp.eq.b32" | "setp.eq.s32" => u64::from(operand_word(1) == operand_word(2)),
+                "setp.ne.s32" => u64::from(operand_word(1) != operand_word(2)),
+                "selp.b32" | "selp.u32" => u64::from(if operand_value(3) == 0 {
+                    operand_word(2)
+                } else {
+                    operand_word(1)
+                }),
+                "xor.pred" => operand_value(1) ^ operand_value(2),
+                "not.pred" => operand_value(1) ^ 1,
+                "ld.param.u32" => u64::from(u32::from_le_bytes(read_parameter(
+                    parameters,
+                    operand_value(1),
+                ))),
+                "ld.param.u64" => u64::from_le_bytes(read_parameter(parameters, operand_value(1))),
                 "ld.global.cs.v4.u32" | "ld.global.v4.u32" => {
-                    let vector = *memory.vector(value(4));
+                    let vector = *memory.vector_at(operand_value(4));
                     for (destination, bytes) in operands.iter().zip(vector.chunks_exact(4)) {
                         let Operand::Register(destination) = *destination else {
-                            panic!("loads into {destination:?}")
+                            panic!("load destination {destination:?} is not a register")
                         };
                         registers[destination] =
                             u64::from(u32::from_le_bytes(bytes.try_into().unwrap()));
@@ -256,15 +268,18 @@ impl Program {
                 }
                 "st.global.cs.v4.u32" | "st.global.v4.u32" => {
                     let words: Vec<u8> = (1..=4)
-                        .flat_map(|operand_index| word(operand_index).to_le_bytes())
+                        .flat_map(|operand_index| operand_word(operand_index).to_le_bytes())
                         .collect();
-                    memory.vector(value(0)).copy_from_slice(&words);
+                    memory.vector_at(operand_value(0)).copy_from_slice(&words);
                     continue;
                 }
-                other => panic!("unknown instruction {other}"),
+                unknown_opcode => panic!("unknown instruction {unknown_opcode}"),
             };
             let Operand::Register(destination) = operands[0] else {
-                panic!("{opcode} into {:?}", operands[0])
+                panic!(
+                    "destination of {opcode} is not a register: {:?}",
+                    operands[0]
+                )
             };
             registers[destination] = result;
         }
@@ -272,8 +287,8 @@ impl Program {
     }
 }
 
-/// Implements `prmt`: each selector nibble picks one of eight bytes, or replicates its sign if the
-/// nibble's top bit is set.
+/// Implements `prmt`: each selector nibble picks one of eight bytes. If the nibble's top bit is
+/// set, the result is that byte's sign bit, replicated.
 fn permute(low: u32, high: u32, selector: u32) -> u32 {
     let bytes = (u64::from(high) << 32 | u64::from(low)).to_le_bytes();
     u32::from_le_bytes(std::array::from_fn(|position| {
@@ -297,8 +312,8 @@ fn read_parameter<const BYTES: usize>(parameters: &[&[u8]; 2], address: u64) -> 
         .unwrap()
 }
 
-impl Memory for [Job<HostSlot>] {
-    fn vector(&mut self, address: u64) -> &mut [u8; 16] {
+impl VectorMemory for [Job<HostSlot>] {
+    fn vector_at(&mut self, address: u64) -> &mut [u8; 16] {
         let (slot, offset) = (
             address / SLOT_ADDRESS_STRIDE - 1,
             (address % SLOT_ADDRESS_STRIDE) as usize,
@@ -310,7 +325,7 @@ impl Memory for [Job<HostSlot>] {
     }
 }
 
-/// The interpreter.
+/// A device that runs the bundled PTX in the interpreter.
 #[derive(Debug)]
 pub(super) struct PtxDevice([Program; Kernel::ALL.len()]);
 
@@ -348,12 +363,12 @@ impl Device for PtxDevice {
                 .flat_map(|word| word.to_le_bytes())
                 .collect();
             for Launch {
-                blocks,
+                block_count,
                 stripes,
                 batch,
-            } in launches(&stripes)
+            } in split_into_launches(&stripes)
             {
-                program.run_grid((blocks, stripes), &[&batch.bytes(), &plan], jobs);
+                program.run_grid((block_count, stripes), &[&batch.bytes(), &plan], jobs);
             }
         }
         Ok(())

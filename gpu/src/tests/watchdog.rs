@@ -14,7 +14,7 @@ use super::{Shards, data_shards, random_stripe};
 use crate::codec::DeviceCodec;
 use crate::counters::Counters;
 use crate::device::{Device, DeviceError, Job};
-use crate::engine::{Engine, SLOTS};
+use crate::engine::{Engine, SLOT_COUNT};
 use crate::ffi::on_host::{HostDevice, HostSlot, host_kernels};
 use crate::host_memory::Registrations;
 use crate::measure;
@@ -35,7 +35,7 @@ enum Fault {
     WrongBit,
     /// Writes no output.
     NoOutput,
-    /// Not a failure: computes for a second, and responds slowly to polls.
+    /// Not a failure: each batch takes a second, and each poll is slow.
     Slow,
 }
 
@@ -132,7 +132,7 @@ fn faulty_codec(
     let kernels = host_kernels()?;
     let switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
     let device_switch = switch.clone();
-    let open = move || {
+    let open_device = move || {
         Ok(FaultyDevice {
             device: HostDevice::new(kernels),
             switch: device_switch,
@@ -140,7 +140,7 @@ fn faulty_codec(
         })
     };
     let counters = Arc::<Counters>::default();
-    let engine = Engine::start(open, timeout, Duration::from_secs(60)).unwrap();
+    let engine = Engine::start(open_device, timeout, Duration::from_secs(60)).unwrap();
     Some((
         DeviceCodec::new(engine, best(), counters.clone()),
         counters,
@@ -166,29 +166,34 @@ fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     Ok(())
 }
 
-fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
-    let present =
-        std::array::from_fn(|shard| (!lost.contains(&shard)).then_some(&shards[shard][..]));
-    let mut buffers: Vec<Vec<u8>> = lost.iter().map(|_| vec![0; shards[0].len()]).collect();
-    let mut rebuild: Vec<(usize, &mut [u8])> = lost
+fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost_shards: &[usize]) {
+    let present_shards =
+        std::array::from_fn(|shard| (!lost_shards.contains(&shard)).then_some(&shards[shard][..]));
+    let mut buffers: Vec<Vec<u8>> = lost_shards
+        .iter()
+        .map(|_| vec![0; shards[0].len()])
+        .collect();
+    let mut rebuild_buffers: Vec<(usize, &mut [u8])> = lost_shards
         .iter()
         .copied()
         .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
         .collect();
-    codec.reconstruct(&present, &mut rebuild).unwrap();
+    codec
+        .reconstruct(&present_shards, &mut rebuild_buffers)
+        .unwrap();
     assert!(
         buffers
             .iter()
-            .zip(lost)
+            .zip(lost_shards)
             .all(|(buffer, shard)| *buffer == shards[*shard])
     );
 }
 
 fn wait_until(condition: impl Fn() -> bool) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
         assert!(
-            started.elapsed() < Duration::from_secs(20),
+            started_at.elapsed() < Duration::from_secs(20),
             "timed out waiting for the condition"
         );
         thread::sleep(Duration::from_millis(1));
@@ -208,7 +213,7 @@ fn healthy_device_is_used() {
         check_encode(&codec, &random_stripe(64 * number as usize, number)).unwrap();
     }
     let shards = random_stripe(40_000 / 64 * 64, 5);
-    for lost in [
+    for lost_shards in [
         &[3][..],
         &[13],
         &[3, 11],
@@ -216,7 +221,7 @@ fn healthy_device_is_used() {
         &[10, 11, 12, 13],
         &[1, 2, 3, 10],
     ] {
-        check_rebuild(&codec, &shards, lost);
+        check_rebuild(&codec, &shards, lost_shards);
     }
     assert_eq!(codec.engine().failure(), None);
     assert_eq!(
@@ -236,10 +241,10 @@ fn device_faults_are_invisible_to_callers() {
         }
     }));
     let faults = [
-        (Fault::LaunchFails, "cuLaunchKernel: an error"),
-        (Fault::PollFails, "cuEventQuery: the device is lost"),
-        (Fault::NeverDone, "timed out after"),
-        (Fault::LaunchHangs, "timed out after"),
+        (Fault::LaunchFails, "cuLaunchKernel failed: an error"),
+        (Fault::PollFails, "cuEventQuery failed: the device is lost"),
+        (Fault::NeverDone, "the GPU timed out after"),
+        (Fault::LaunchHangs, "the GPU timed out after"),
         (
             Fault::Panics,
             "the CUDA driver is missing or too old: no cuFoo",
@@ -248,7 +253,7 @@ fn device_faults_are_invisible_to_callers() {
         (Fault::NoOutput, "kernel encode returned incorrect data"),
     ];
     let shards = random_stripe(20_480, 7);
-    for (fault, reason) in faults {
+    for (fault, expected_message) in faults {
         for initial_successes in [0, 3] {
             let Some((codec, counters, switch)) =
                 faulty_codec(Fault::None, Duration::from_millis(300))
@@ -265,7 +270,10 @@ fn device_faults_are_invisible_to_callers() {
                 }
             });
             let failure = codec.engine().failure().unwrap().to_string();
-            assert!(failure.starts_with(reason), "{fault:?}: {failure}");
+            assert!(
+                failure.starts_with(expected_message),
+                "{fault:?}: {failure}"
+            );
             assert!(
                 (1..=4).contains(&load(&counters.cpu_fallbacks)),
                 "{fault:?}"
@@ -284,26 +292,26 @@ fn device_faults_are_invisible_to_callers() {
     drop(std::panic::take_hook());
 }
 
-/// Stripes are launched alone while a lane is idle, batched when none is, and run on the CPU when
-/// no slot is free.
+/// A stripe is launched alone while a lane is idle. Stripes are batched when all lanes are busy,
+/// and run on the CPU when no slot is free.
 #[test]
-fn batches_form_under_load_only() {
+fn stripes_are_batched_only_when_all_lanes_are_busy() {
     let Some((codec, counters, switch)) = faulty_codec(Fault::NeverDone, Duration::from_secs(60))
     else {
         return;
     };
     let shards = random_stripe(4096, 9);
-    let (engine, lanes) = (codec.engine(), crate::device::LANES as u64);
+    let (engine, lane_count) = (codec.engine(), crate::device::LANE_COUNT as u64);
     thread::scope(|scope| {
-        for batch_count in 1..=lanes {
+        for batch_count in 1..=lane_count {
             scope.spawn(|| check_encode(&codec, &shards).unwrap());
             wait_until(|| engine.batch_count() == batch_count);
         }
-        for _ in lanes..SLOTS as u64 {
+        for _ in lane_count..SLOT_COUNT as u64 {
             scope.spawn(|| check_encode(&codec, &shards).unwrap());
         }
         wait_until(|| !engine.has_free_slot());
-        // This runs on the CPU, since the device holds all slots.
+        // This stripe is encoded on the CPU, since the device holds all slots.
         check_encode(&codec, &shards).unwrap();
         assert_eq!(load(&counters.declined_stripes), 1);
         // Give the threads that hold slots time to submit their jobs.
@@ -312,7 +320,7 @@ fn batches_form_under_load_only() {
     });
     assert_eq!(
         (engine.batch_count(), load(&counters.stripes)),
-        (lanes + 1, SLOTS as u64)
+        (lane_count + 1, SLOT_COUNT as u64)
     );
     assert_eq!(engine.failure(), None);
 }
@@ -339,31 +347,41 @@ fn invalid_arguments_fail_as_on_the_cpu() {
             found_bytes: 64
         })
     );
-    let present = std::array::from_fn(|shard| (shard != 4).then_some(&shards[shard][..]));
+    let present_shards = std::array::from_fn(|shard| (shard != 4).then_some(&shards[shard][..]));
     let mut buffers = [[0; 128]; 2];
     let [first_buffer, second_buffer] = &mut buffers;
-    let mut rebuild = |first_index: usize, second_index: usize| {
+    let mut reconstruct_two = |first_index: usize, second_index: usize| {
         codec.reconstruct(
-            &present,
+            &present_shards,
             &mut [
                 (first_index, &mut first_buffer[..]),
                 (second_index, &mut second_buffer[..]),
             ],
         )
     };
-    assert_eq!(rebuild(4, 4), Err(CodecError::AskedTwice { index: 4 }));
-    assert_eq!(rebuild(4, 5), Err(CodecError::NotMissing { index: 5 }));
-    assert_eq!(rebuild(4, 14), Err(CodecError::NoSuchShard { index: 14 }));
+    assert_eq!(
+        reconstruct_two(4, 4),
+        Err(CodecError::AskedTwice { index: 4 })
+    );
+    assert_eq!(
+        reconstruct_two(4, 5),
+        Err(CodecError::NotMissing { index: 5 })
+    );
+    assert_eq!(
+        reconstruct_two(4, 14),
+        Err(CodecError::NoSuchShard { index: 14 })
+    );
     assert_eq!(
         codec.reconstruct(&[None; 14], &mut []),
         Err(CodecError::TooFewShards { present: 0 })
     );
-    assert_eq!(codec.reconstruct(&present, &mut []), Ok(()));
+    assert_eq!(codec.reconstruct(&present_shards, &mut []), Ok(()));
     let oversized_shards = random_stripe((1 << 20) + 64, 4);
     let mut buffer = vec![0; (1 << 20) + 64];
-    let present = std::array::from_fn(|shard| (shard != 4).then_some(&oversized_shards[shard][..]));
+    let present_shards =
+        std::array::from_fn(|shard| (shard != 4).then_some(&oversized_shards[shard][..]));
     codec
-        .reconstruct(&present, &mut [(4, &mut buffer)])
+        .reconstruct(&present_shards, &mut [(4, &mut buffer)])
         .unwrap();
     assert!(buffer == oversized_shards[4]);
     assert_eq!(
@@ -383,7 +401,7 @@ fn selection_follows_measured_costs() {
     assert_eq!(
         (load(&counters.stripes), load(&counters.cpu_stripes)),
         (0, 1),
-        "nothing was measured yet"
+        "the CPU must be used until costs have been measured"
     );
     assert!(!selector.takes_whole_stripes());
     let cost = Cost {
@@ -420,12 +438,12 @@ fn selection_follows_measured_costs() {
 }
 
 #[test]
-fn machine_is_busy_when_all_cpus_encode() {
-    for (processors, expected_device_stripes) in [(1, 1), (2, 0)] {
+fn selector_compares_cpu_time_when_all_cores_are_encoding() {
+    for (processor_count, expected_device_stripes) in [(1, 1), (2, 0)] {
         let Some((codec, counters, _switch)) = faulty_codec(Fault::None, TIMEOUT) else {
             return;
         };
-        let selector = CodecSelector::new(codec, When::Measured, processors, counters.clone());
+        let selector = CodecSelector::new(codec, When::Measured, processor_count, counters.clone());
         selector.set_costs(Costs(vec![Cost {
             operation: Operation::Encode,
             shard_bytes: 8192,
@@ -438,13 +456,13 @@ fn machine_is_busy_when_all_cpus_encode() {
         assert_eq!(
             load(&counters.stripes),
             expected_device_stripes,
-            "{processors} processors"
+            "{processor_count} processors"
         );
     }
 }
 
 #[test]
-#[ignore = "stops its process; run as a subprocess by the test below"]
+#[ignore = "suspends its own process; run as a subprocess by suspended_process_keeps_its_device"]
 fn stripe_in_flight_survives_sigstop() {
     // Long enough for the threads to be scheduled after the process resumes.
     let timeout = Duration::from_secs(6);
@@ -473,7 +491,8 @@ fn stripe_in_flight_survives_sigstop() {
     );
 }
 
-/// A process can be suspended by SIGSTOP, or together with its virtual machine.
+/// Suspending the process (by SIGSTOP, or by pausing its virtual machine) must not be mistaken for
+/// a hung device.
 #[test]
 fn suspended_process_keeps_its_device() {
     let mut command = Command::new(std::env::current_exe().unwrap());
@@ -495,7 +514,8 @@ fn cpu_and_device_are_both_measured() {
         return;
     };
     let Costs(costs) =
-        measure::measure_costs(&codec, &mut vec![0x5a; measure::STRIPE_BYTES]).unwrap();
+        measure::measure_costs(&codec, &mut vec![0x5a; measure::MEASURED_STRIPE_BYTES_MAX])
+            .unwrap();
     assert_eq!(costs.len(), 10);
     assert!(
         costs.iter().all(|cost| !cost.in_place
@@ -503,9 +523,9 @@ fn cpu_and_device_are_both_measured() {
             && cost.device > Duration::ZERO)
     );
     assert!(load(&counters.stripes) >= 50 && codec.engine().failure().is_none());
-    let mut buffers = vec![vec![1; measure::STRIPE_BYTES]; 2];
+    let mut buffers = vec![vec![1; measure::MEASURED_STRIPE_BYTES_MAX]; 2];
     let mut buffers: Vec<&mut [u8]> = buffers.iter_mut().map(|memory| &mut memory[..]).collect();
-    let rate = measure::measure_encode_throughput(
+    let gb_per_s = measure::measure_encode_throughput(
         &codec,
         &mut buffers,
         4096,
@@ -513,7 +533,7 @@ fn cpu_and_device_are_both_measured() {
         Duration::from_millis(5),
     )
     .unwrap();
-    assert!(rate > 0.0);
+    assert!(gb_per_s > 0.0);
 }
 
 #[test]

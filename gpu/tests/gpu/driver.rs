@@ -8,31 +8,31 @@ use std::process::{Command, Output};
 
 mod without_a_gpu {
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn encodes_many_lengths_from_many_threads() {
         crate::on_device::encodes_many_lengths_from_many_threads();
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn rebuilds_every_loss_pattern() {
         crate::on_device::rebuilds_every_loss_pattern();
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn registered_memory_is_read_without_staging() {
         crate::on_device::registered_memory_is_read_without_staging();
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn device_memory_is_encoded_and_rebuilt_in_place() {
         crate::on_device::device_memory_is_encoded_and_rebuilt_in_place();
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn cpu_and_device_are_both_measured() {
         crate::on_device::cpu_and_device_are_both_measured();
     }
@@ -50,21 +50,21 @@ mod with_another_driver {
     use tenfour_types::TimeScale;
 
     /// Runs `call`, and fails the test if it hangs.
-    fn must_return<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+    fn run_with_timeout<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
         let (sender, receiver) = channel();
         thread::spawn(move || sender.send(call()));
         receiver
             .recv_timeout(Duration::from_secs(120))
-            .expect("the call is blocked on the driver")
+            .expect("the call did not return within 120 s; it is probably blocked in the driver")
     }
 
-    /// Scales timeouts down, since these drivers hang forever.
+    /// Scales timeouts down, since the mock driver hangs forever in these tests.
     fn shorten_timeouts() {
         TimeScale::try_from(0.1).unwrap().set_for_process();
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn old_driver_is_reported() {
         let message = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
         assert!(
@@ -74,23 +74,23 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hung_driver_counts_as_absent() {
         shorten_timeouts();
         for mode in [When::Measured, When::Always] {
-            let OpenError { reason, .. } = must_return(move || Gpu::open(best(), mode, 1))
-                .expect_err("a hung driver must not open");
-            let is_reported = reason.starts_with("timed out after 6000 ms")
+            let OpenError { reason, .. } = run_with_timeout(move || Gpu::open(best(), mode, 1))
+                .expect_err("opening the GPU must fail when the driver hangs");
+            let is_reported = reason.starts_with("the GPU timed out after 6000 ms")
                 && reason.contains("nvidia-persistenced");
             assert!(is_reported, "{reason}");
         }
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hang_during_measurement_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
-        let measure_result = must_return({
+        let measure_result = run_with_timeout({
             let gpu = gpu.clone();
             move || gpu.measure()
         });
@@ -102,11 +102,11 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn hang_during_registration_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
         shorten_timeouts();
-        let (register_result, measure_result) = must_return({
+        let (register_result, measure_result) = run_with_timeout({
             let gpu = gpu.clone();
             move || (gpu.register((), 4096, 40 << 30), gpu.measure())
         });
@@ -122,20 +122,20 @@ mod with_another_driver {
     }
 
     #[test]
-    #[ignore = "needs the driver that the test below provides"]
+    #[ignore = "needs the mock driver; run by runs_against_mock_driver"]
     fn release_frees_all_resources() {
         let gpu = Gpu::open(best(), When::Always, 1).unwrap();
         let pages = vec![0_u8; 4096];
-        let start = pages.as_ptr().addr();
-        gpu.register(pages, start, 4096).unwrap();
+        let start_address = pages.as_ptr().addr();
+        gpu.register(pages, start_address, 4096).unwrap();
         let codec = gpu.codec();
         gpu.release();
         let release_marker = PathBuf::from(std::env::var_os("TENFOUR_TEST_RELEASED").unwrap());
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !release_marker.exists() {
             assert!(
-                started.elapsed() < Duration::from_secs(120),
-                "the context was not released"
+                started_at.elapsed() < Duration::from_secs(120),
+                "the CUDA context was not released within 120 s"
             );
             thread::sleep(Duration::from_millis(5));
         }
@@ -176,7 +176,7 @@ fn compile_mock_driver() -> Option<tempfile::TempDir> {
         };
         assert!(
             output.status.success(),
-            "{compiler}: {}",
+            "{compiler} failed to compile the mock driver: {}",
             String::from_utf8_lossy(&output.stderr)
         );
         return Some(dir);
@@ -185,15 +185,15 @@ fn compile_mock_driver() -> Option<tempfile::TempDir> {
         std::env::var_os("CI").is_none(),
         "no C++ compiler found: install g++ or clang++, or set CXX"
     );
-    eprintln!("skipped: no C++ compiler (g++, clang++ or $CXX) to compile the driver");
+    eprintln!("skipped: no C++ compiler (g++, clang++ or $CXX) to compile the mock driver");
     None
 }
 
-fn run_with_driver(driver: &Path, test_filter: &str, (name, value): (&str, &str)) -> Output {
+fn run_with_driver(driver_dir: &Path, test_filter: &str, (name, value): (&str, &str)) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(["--ignored", test_filter])
-        .env("LD_LIBRARY_PATH", driver)
+        .env("LD_LIBRARY_PATH", driver_dir)
         .env(name, value);
     command.output().unwrap()
 }
@@ -204,7 +204,7 @@ fn runs_against_mock_driver() {
         return;
     };
     let release_marker = dir.path().join("released");
-    for (test_filter, variable, expected_passes) in [
+    for (test_filter, env_var, expected_passes) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         (
             "old_driver_is_reported",
@@ -232,7 +232,7 @@ fn runs_against_mock_driver() {
             1,
         ),
     ] {
-        let output = run_with_driver(dir.path(), test_filter, variable);
+        let output = run_with_driver(dir.path(), test_filter, env_var);
         let stdout = String::from_utf8_lossy(&output.stdout);
         let all_passed = output.status.success()
             && stdout.contains(&format!("{expected_passes} passed; 0 failed"));

@@ -65,11 +65,11 @@ pub fn encodes_many_lengths_from_many_threads() {
         .chain([4160, 16384, 16448, 65536 + 64, 1 << 18, 1 << 20])
         .collect();
     std::thread::scope(|scope| {
-        for thread in 0..4 {
+        for thread_index in 0..4 {
             let (gpu, lengths) = (&gpu, &lengths);
             scope.spawn(move || {
                 lengths.iter().for_each(|shard_bytes| {
-                    check_encode(gpu, &random_stripe(*shard_bytes, thread));
+                    check_encode(gpu, &random_stripe(*shard_bytes, thread_index));
                 });
             });
         }
@@ -83,25 +83,31 @@ pub fn encodes_many_lengths_from_many_threads() {
 pub fn rebuilds_every_loss_pattern() {
     let gpu = open_gpu();
     let shards = random_stripe(4096 + 64, 1);
-    for lost_mask in (1..1_u32 << 14).filter(|lost| lost.count_ones() <= 4) {
-        let lost: Vec<usize> = (0..14)
+    for lost_mask in (1..1_u32 << 14).filter(|mask| mask.count_ones() <= 4) {
+        let lost_shards: Vec<usize> = (0..14)
             .filter(|shard| lost_mask >> shard & 1 == 1)
             .collect();
-        let present =
-            std::array::from_fn(|shard| (!lost.contains(&shard)).then_some(&shards[shard][..]));
-        let mut buffers: Vec<Vec<u8>> = lost.iter().map(|_| vec![0; shards[0].len()]).collect();
-        let mut outputs: Vec<(usize, &mut [u8])> = lost
+        let present_shards = std::array::from_fn(|shard| {
+            (!lost_shards.contains(&shard)).then_some(&shards[shard][..])
+        });
+        let mut buffers: Vec<Vec<u8>> = lost_shards
+            .iter()
+            .map(|_| vec![0; shards[0].len()])
+            .collect();
+        let mut outputs: Vec<(usize, &mut [u8])> = lost_shards
             .iter()
             .copied()
             .zip(buffers.iter_mut().map(|buffer| &mut buffer[..]))
             .collect();
-        gpu.codec().reconstruct(&present, &mut outputs).unwrap();
+        gpu.codec()
+            .reconstruct(&present_shards, &mut outputs)
+            .unwrap();
         assert!(
             buffers
                 .iter()
-                .zip(&lost)
+                .zip(&lost_shards)
                 .all(|(buffer, shard)| *buffer == shards[*shard]),
-            "{lost:?}"
+            "{lost_shards:?}"
         );
     }
     assert_eq!(gpu.lost(), None);
@@ -112,9 +118,10 @@ pub fn rebuilds_every_loss_pattern() {
 pub fn registered_memory_is_read_without_staging() {
     let gpu = open_gpu();
     let pages = Arc::new(vec![7_u8; 16 << 20]);
-    let start = pages.as_ptr().addr().next_multiple_of(4096);
-    gpu.register(pages.clone(), start, 15 << 20).unwrap();
-    let offset = start - pages.as_ptr().addr();
+    let start_address = pages.as_ptr().addr().next_multiple_of(4096);
+    gpu.register(pages.clone(), start_address, 15 << 20)
+        .unwrap();
+    let offset = start_address - pages.as_ptr().addr();
     let data: [&[u8]; 10] = std::array::from_fn(|shard| &pages[offset + shard * 65536..][..65536]);
     let mut parity = [const { [0; 65536] }; 4];
     gpu.codec()
@@ -142,10 +149,11 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
     let stripes: Vec<Shards> = (0..30).map(|seed| random_stripe(1 << 16, seed)).collect();
     let all_shards: Vec<u8> = stripes.iter().flatten().flatten().copied().collect();
     let mut memory = gpu.device_memory(all_shards.len()).unwrap();
-    let with_shards_zeroed = |lost: &[usize]| {
+    let with_shards_zeroed = |lost_shards: &[usize]| {
         let mut bytes = all_shards.clone();
         for stripe in bytes.chunks_exact_mut(14 << 16) {
-            lost.iter()
+            lost_shards
+                .iter()
                 .for_each(|shard| stripe[shard << 16..][..1 << 16].fill(0));
         }
         bytes
@@ -155,23 +163,23 @@ pub fn device_memory_is_encoded_and_rebuilt_in_place() {
         .unwrap();
     memory.encode(stripes.len(), 1 << 16).unwrap();
     assert!(memory.read(all_shards.len()).unwrap() == all_shards);
-    for lost in [
+    for lost_shards in [
         &[4][..],
         &[0, 12],
         &[1, 2, 3],
         &[6, 7, 8, 9],
         &[0, 5, 10, 13],
     ] {
-        memory.write(&with_shards_zeroed(lost)).unwrap();
-        let present = std::array::from_fn(|shard| !lost.contains(&shard));
+        memory.write(&with_shards_zeroed(lost_shards)).unwrap();
+        let is_present = std::array::from_fn(|shard| !lost_shards.contains(&shard));
         assert!(
             memory
-                .rebuild(stripes.len(), 1 << 16, present, lost)
+                .rebuild(stripes.len(), 1 << 16, is_present, lost_shards)
                 .unwrap()
         );
         assert!(
             memory.read(all_shards.len()).unwrap() == all_shards,
-            "{lost:?}"
+            "{lost_shards:?}"
         );
     }
     assert!(memory.encode(stripes.len() + 1, 1 << 16).is_err());

@@ -27,7 +27,8 @@ pub struct AwsKms {
     profile: Option<String>,
 }
 
-/// Parsed from lines such as `access_key = "AKIA…"`, or Amazon's `aws_access_key_id = AKIA…`.
+/// AWS credentials, parsed from lines such as `access_key = "AKIA…"` or AWS's own
+/// `aws_access_key_id = AKIA…`.
 #[derive(Clone, Copy, Default)]
 struct Credentials<'a> {
     access_key: &'a str,
@@ -68,8 +69,8 @@ impl AwsKms {
         })
     }
 
-    /// Sends a wrapped key to the service to be unwrapped. The request omits `key_id`, because the
-    /// ciphertext identifies its own key and an alias may have been reassigned since.
+    /// Asks the service to unwrap a key. The request omits `key_id`: the ciphertext identifies its
+    /// own key, and `key_id` may be an alias that now points to a different key.
     pub async fn decrypt(
         &self,
         client: &Client,
@@ -170,8 +171,9 @@ impl AwsKms {
 struct IncompleteProfile(String);
 
 impl<'a> Credentials<'a> {
-    /// Reads one profile: the named one, else `default`, else the only one. Lines before the first
-    /// section belong to `default`.
+    /// Reads the credentials of one profile. If `profile` is `None`, uses the file's only profile,
+    /// or `default` if there are several. Lines before the first section header belong to
+    /// `default`.
     fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
         let (mut profiles, mut section) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
         for line in text.lines().map(str::trim) {
@@ -236,21 +238,21 @@ fn parse_response<'a>(
         };
         return serde_json::from_slice(&response.body).map_err(malformed_response_error);
     }
-    let error: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    // Implementations use either capitalisation, or both.
-    let message = error["message"]
+    let error_body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    // Implementations name this field `message`, `Message`, or both.
+    let message = error_body["message"]
         .as_str()
-        .or(error["Message"].as_str())
+        .or(error_body["Message"].as_str())
         .unwrap_or_default();
-    let kind = error["__type"].as_str().unwrap_or_default();
+    let error_type = error_body["__type"].as_str().unwrap_or_default();
     // Some implementations prefix the error type with a service name.
-    Err(match kind.rsplit('#').next().unwrap_or_default() {
+    Err(match error_type.rsplit('#').next().unwrap_or_default() {
         "AccessDeniedException" | "AccessDenied" => KeyError::Denied(message.to_owned()),
         "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key_id.to_owned()),
         "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key_id.to_owned()),
         "InvalidCiphertextException" | "IncorrectKeyException" => KeyError::Damaged,
-        kind => KeyError::Unavailable(format!(
-            "the key service responded with {} {kind}: {message}",
+        error_type => KeyError::Unavailable(format!(
+            "the key service responded with {} {error_type}: {message}",
             response.status
         )),
     })

@@ -18,9 +18,9 @@ use zeroize::Zeroizing;
 
 /// Maximum number of attempts per request.
 const ATTEMPTS_MAX: u32 = 3;
-/// Backoff after the first attempt. Doubles after each further one.
+/// Backoff after the first failed attempt. It doubles after each further failure.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
-/// After all attempts have failed, new requests fail immediately for this long.
+/// After a request has failed all its attempts, new requests fail immediately for this long.
 const FAILURE_COOLDOWN: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent requests; others wait.
 const CONCURRENT_REQUESTS_MAX: usize = 64;
@@ -52,7 +52,7 @@ enum AttemptError {
     Status(StatusCode),
 }
 
-/// A request that can be retried.
+/// A request to a key service. It may be sent more than once.
 pub struct ServiceRequest {
     /// Path relative to the service's URL, starting with a slash.
     pub path: String,
@@ -73,21 +73,23 @@ pub struct Client {
     http_client: HttpClient,
     attempt_timeout: Duration,
     permits: Semaphore,
-    /// The time and reason of the last request whose attempts all failed.
+    /// When and why the most recent request failed all its attempts. Cleared by a successful
+    /// request.
     last_failure: Mutex<Option<(Instant, String)>>,
 }
 
 impl Client {
-    /// Creates a client that trusts the certificates in `ca_file`, or else the system's.
+    /// Creates a client that trusts the certificates in `ca_file`, or the system's certificates if
+    /// it is `None`.
     pub fn new(
         url: &str,
         ca_file: Option<&Path>,
         attempt_timeout: Duration,
     ) -> Result<Self, ClientError> {
         let url = url.trim_end_matches('/').to_owned();
-        let is_url =
+        let is_http_url =
             |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
-        if !url.parse().is_ok_and(|uri| is_url(&uri)) {
+        if !url.parse().is_ok_and(|uri| is_http_url(&uri)) {
             return Err(ClientError::Url(url));
         }
         let http_client = HttpClient::new(Options {
@@ -131,7 +133,7 @@ impl Client {
                 Ok(Err(error)) => reason = error.to_string(),
                 Err(_) => {
                     reason = format!(
-                        "no response within {} s",
+                        "the key service sent no response within {} s",
                         self.attempt_timeout.scaled().as_secs_f32()
                     );
                 }

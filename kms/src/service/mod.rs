@@ -1,9 +1,10 @@
 //! External key services named in the gateway's configuration: HashiCorp Vault, OpenBao, or an
 //! endpoint with the AWS KMS API.
 //!
-//! A service generates a key and returns it in plain and wrapped form. That key wraps the data key
-//! of one object. With `BucketKeyEnabled`, it instead wraps the data keys of all objects stored
-//! with the same context within a few minutes, which takes only one request to the service.
+//! A service generates a key and returns it in plaintext and wrapped form. Normally, that key wraps
+//! the data key of a single object. With `BucketKeyEnabled`, the generated key is cached for a few
+//! minutes, and wraps the data keys of all objects with the same encryption context. Those objects
+//! then need only one request to the service.
 
 mod aws;
 mod client;
@@ -23,7 +24,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tenfour_encryption::data_key::KEY_BYTES;
-use tenfour_encryption::wrap::WRAPPED_BYTES;
+use tenfour_encryption::wrap::WRAPPED_KEY_BYTES;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
@@ -31,7 +32,8 @@ use ttl_cache::{TtlCache, digest};
 use vault::Vault;
 use zeroize::Zeroizing;
 
-/// Matches every key that neither the keyring nor another service has.
+/// An entry of `ServiceConfig::keys` that matches every key that is neither in the keyring nor
+/// listed by another service.
 pub const WILDCARD_KEY: &str = "*";
 
 /// The configuration of one key service.
@@ -40,7 +42,8 @@ pub struct ServiceConfig {
     /// An `http://` or `https://` URL.
     pub url: String,
     pub engine: EngineConfig,
-    /// The service's keys, as requests name them. `*` matches all keys not found elsewhere.
+    /// The names by which requests refer to this service's keys. `*` matches all keys that are not
+    /// found elsewhere.
     pub keys: Vec<String>,
     /// The key used for SSE-S3, and for SSE-KMS without a key id.
     pub default_key: Option<String>,
@@ -69,7 +72,8 @@ pub enum EngineConfig {
         region: String,
         /// File that contains the access key and secret key.
         credentials_file: PathBuf,
-        /// The profile in that file; `default`, or the only one, if not set.
+        /// The profile to use from that file. If unset, the file's only profile or else `default`
+        /// is used.
         profile: Option<String>,
     },
 }
@@ -80,10 +84,12 @@ pub enum ServiceConfigError {
     /// The URL or TLS configuration is invalid.
     #[error("kms: {0}")]
     Client(#[from] ClientError),
-    /// The mount or namespace is not valid in a path or header.
+    /// The mount is not a valid URL path, or the namespace is not a valid HTTP header value.
     #[error("kms: invalid `mount` or `namespace` for {0:?}")]
     InvalidMount(String),
-    #[error("kms: list the `keys` of {0:?}, or \"*\" for all keys not listed elsewhere")]
+    #[error(
+        "kms: the key service {0:?} has no keys; list the `keys`, or use \"*\" for all keys not listed elsewhere"
+    )]
     NoKeys(String),
     #[error("kms: the key {0:?} is listed by two services")]
     DuplicateKey(String),
@@ -93,7 +99,7 @@ pub enum ServiceConfigError {
     MultipleDefaultKeys,
 }
 
-/// A key in plain and wrapped form.
+/// A key that a key service generated, in plaintext and wrapped form.
 #[derive(Clone)]
 struct GeneratedKey {
     key: DataKey,
@@ -110,7 +116,7 @@ struct Service {
     default_key: Option<String>,
     engine: Engine,
     client: Client,
-    /// Unwrapped keys, by wrapped form and context.
+    /// Cache of unwrapped keys, by wrapped key and associated data.
     unwrapped_keys: TtlCache<DataKey>,
     /// Keys shared by objects with `BucketKeyEnabled`, by key id and context.
     bucket_keys: TtlCache<GeneratedKey>,
@@ -137,8 +143,8 @@ impl Services {
             }
             let is_already_listed =
                 |key: &&String| services.iter().any(|service| service.keys.contains(key));
-            if let Some(duplicate) = config.keys.iter().find(is_already_listed) {
-                return Err(ServiceConfigError::DuplicateKey(duplicate.clone()));
+            if let Some(duplicate_key) = config.keys.iter().find(is_already_listed) {
+                return Err(ServiceConfigError::DuplicateKey(duplicate_key.clone()));
             }
             if let Some(default_key) = &config.default_key {
                 if !config.keys.contains(default_key)
@@ -155,8 +161,8 @@ impl Services {
         Ok(Self(services))
     }
 
-    /// Finds the service that lists a key, either by `key_name` or by `key_id`, the id extracted
-    /// from an ARN.
+    /// Finds the service that lists a key under either `key_name` (as given in the request) or
+    /// `key_id` (the id extracted from an ARN or alias).
     pub fn find<'a>(&'a self, key_name: &'a str, key_id: &'a str) -> Option<ServiceKey<'a>> {
         let lookup = |service: &'a Service| {
             let key = service
@@ -178,7 +184,7 @@ impl Services {
             .0
             .iter()
             .find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
-        // Pass the full name to AWS KMS, which accepts ARNs, including those of other accounts.
+        // AWS KMS accepts ARNs, including those of other accounts, so pass it the full name.
         let id = if matches!(service.engine, Engine::Aws(_)) {
             key_name
         } else {
@@ -197,8 +203,9 @@ impl Services {
         })
     }
 
-    /// Generates and unwraps a test key with each listed key of each service. Returns the duration
-    /// or error for each, labelled by URL and key.
+    /// Tests every configured key: has the service generate a data key under it, then unwraps that
+    /// data key. For each configured key, returns a label (service URL and key id) with the elapsed
+    /// time or the error.
     pub async fn self_test(&self) -> Vec<(String, Result<Duration, KeyError>)> {
         let mut results = Vec::new();
         for service in &self.0 {
@@ -209,12 +216,12 @@ impl Services {
                 .chain(&service.default_key);
             let ids: BTreeSet<&String> = ids.collect();
             for id in ids {
-                let (service_key, started) = (ServiceKey { id, service }, Instant::now());
+                let (service_key, start_time) = (ServiceKey { id, service }, Instant::now());
                 let result = match service_key.generate(b"check", None).await {
                     Ok(generated_key) => service_key
                         .decrypt(&generated_key.wrapped_key, b"check", None)
                         .await
-                        .map(|_| started.elapsed()),
+                        .map(|_| start_time.elapsed()),
                     Err(error) => Err(error),
                 };
                 results.push((format!("{}, key {id}", service.client.url()), result));
@@ -263,11 +270,11 @@ impl Service {
 }
 
 impl ServiceKey<'_> {
-    /// Wraps a data key with a key generated by the service. With `uses_bucket_key`, reuses a
-    /// cached key of the same context.
+    /// Wraps a data key with a key that the service generates. If `uses_bucket_key` is set, reuses
+    /// a cached generated key that has the same associated data.
     pub async fn wrap(
         &self,
-        key: &DataKey,
+        data_key: &DataKey,
         associated_data: &[u8],
         client_context: Option<&str>,
         uses_bucket_key: bool,
@@ -293,7 +300,7 @@ impl ServiceKey<'_> {
             }
         };
         Ok([
-            WrappingKey::from_data_key(generated_key.key).wrap(key, associated_data),
+            WrappingKey::from_data_key(generated_key.key).wrap(data_key, associated_data),
             generated_key.wrapped_key,
         ]
         .concat())
@@ -306,21 +313,21 @@ impl ServiceKey<'_> {
         associated_data: &[u8],
         client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let (wrapped_data_key, wrapped_service_key) = payload
-            .split_at_checked(WRAPPED_BYTES)
+        let (wrapped_data_key, wrapped_generated_key) = payload
+            .split_at_checked(WRAPPED_KEY_BYTES)
             .ok_or(KeyError::Damaged)?;
-        let cache_key = digest(&[wrapped_service_key, associated_data]);
-        let key = match self.service.unwrapped_keys.get(&cache_key) {
+        let cache_key = digest(&[wrapped_generated_key, associated_data]);
+        let generated_key = match self.service.unwrapped_keys.get(&cache_key) {
             Some(key) => key,
             None => {
                 let key = self
-                    .decrypt(wrapped_service_key, associated_data, client_context)
+                    .decrypt(wrapped_generated_key, associated_data, client_context)
                     .await?;
                 self.service.unwrapped_keys.put(cache_key, key.clone());
                 key
             }
         };
-        WrappingKey::from_data_key(key)
+        WrappingKey::from_data_key(generated_key)
             .unwrap(wrapped_data_key, associated_data)
             .map_err(|_| KeyError::Damaged)
     }

@@ -1,5 +1,5 @@
-//! A credentials file for a key service. It is re-read periodically, because tools such as Vault
-//! Agent renew it.
+//! A credentials file for a key service. The file is re-read periodically, because tools such as
+//! Vault Agent renew the credentials.
 
 use super::super::KeyError;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ pub struct SecretFile {
 }
 
 impl SecretFile {
-    /// Does not read the file yet.
+    /// Creates the handle. The file is read on first use.
     pub fn new(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
@@ -40,7 +40,7 @@ impl SecretFile {
         }
     }
 
-    /// Re-reads the file, and returns its contents if they differ from the given text.
+    /// Re-reads the file, and returns its contents if they differ from `current_text`.
     pub async fn reload_if_changed(&self, current_text: &SecretText) -> Option<SecretText> {
         self.read().await.ok().filter(|text| text != current_text)
     }
@@ -60,7 +60,7 @@ impl SecretFile {
             }
             Ok(Err(error)) => {
                 return Err(KeyError::Unavailable(format!(
-                    "failed to read {display_path}: {error}"
+                    "failed to read the key service's credentials file {display_path}: {error}"
                 )));
             }
             Err(error) => return Err(KeyError::Unavailable(error.to_string())),

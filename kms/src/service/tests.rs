@@ -1,6 +1,6 @@
-//! Tests of key service clients: success, rejection, token renewal and outages. They use a mock
-//! that follows the documented APIs of Vault's transit engine and of AWS KMS;
-//! [`works_with_real_vault`] uses a real server if `vault` is installed.
+//! Tests of the key service clients: success, rejection, token renewal and outages. The tests use a
+//! mock that follows the documented APIs of Vault's transit engine and of AWS KMS. The exception is
+//! [`works_with_real_vault`], which uses a real server if `vault` is installed.
 
 use super::*;
 use crate::{EncryptionRequest, KeyManager};
@@ -68,17 +68,20 @@ impl MockKeyService {
         let service = service_fn(move |request: Request<Incoming>| {
             let mock = self.clone();
             async move {
-                let (head, body) = request.into_parts();
+                let (request_parts, body) = request.into_parts();
                 let body = body.collect().await.unwrap().to_bytes();
                 let header = |name| {
-                    head.headers
+                    request_parts
+                        .headers
                         .get(name)
                         .map_or("", |value| value.to_str().unwrap_or_default())
                 };
                 let body = serde_json::from_slice(&body).unwrap();
                 let (status, reply) = match header("x-amz-target").strip_prefix("TrentService.") {
                     Some(operation) => mock.handle_aws(operation, header("authorization"), &body),
-                    None => mock.handle_vault(head.uri.path(), header("x-vault-token"), &body),
+                    None => {
+                        mock.handle_vault(request_parts.uri.path(), header("x-vault-token"), &body)
+                    }
                 };
                 let mut response = Response::new(Full::<Bytes>::from(reply.to_string()));
                 *response.status_mut() = status;
@@ -90,7 +93,7 @@ impl MockKeyService {
             .await;
     }
 
-    /// Generates a key, and returns it in Base64 and in wrapped form.
+    /// Generates a data key. Returns its Base64-encoded plaintext and its wrapped form.
     fn generate(&self, context: &str) -> (String, Vec<u8>) {
         let key = DataKey::random();
         (
@@ -160,10 +163,10 @@ impl MockKeyService {
             "{authorization}"
         );
         assert!(authorization.contains(&expected_scope), "{authorization}");
-        let error_response = |kind: &str| {
+        let error_response = |error_type: &str| {
             (
                 StatusCode::BAD_REQUEST,
-                json!({ "__type": kind, "message": "no", "Message": "no" }),
+                json!({ "__type": error_type, "message": "no", "Message": "no" }),
             )
         };
         let context = body["EncryptionContext"].to_string();
@@ -206,7 +209,7 @@ fn vault_config(url: &str, token_file: &Path) -> ServiceConfig {
     }
 }
 
-/// Creates a key manager with empty caches, like another gateway.
+/// Creates a key manager with empty caches, to simulate another gateway.
 fn new_key_manager(config: &ServiceConfig) -> KeyManager {
     let services = Services::new(std::slice::from_ref(config)).unwrap();
     KeyManager {
@@ -215,11 +218,11 @@ fn new_key_manager(config: &ServiceConfig) -> KeyManager {
     }
 }
 
-fn kms_request(key: &str, context: Option<&str>, bucket_key: bool) -> EncryptionRequest {
+fn kms_request(key_id: &str, context: Option<&str>, use_bucket_key: bool) -> EncryptionRequest {
     EncryptionRequest::Kms {
-        key_id: Some(key.to_owned()),
+        key_id: Some(key_id.to_owned()),
         context: context.map(str::to_owned),
-        bucket_key,
+        is_bucket_key_enabled: use_bucket_key,
     }
 }
 
@@ -250,7 +253,7 @@ fn write_secret_file(dir: &Path, text: &str) -> PathBuf {
 }
 
 #[tokio::test]
-async fn vault_wraps_keys_and_results_are_cached() {
+async fn vault_wraps_data_keys_and_gateway_caches_them() {
     let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
     let config = vault_config(
         &service.listen().await,
@@ -272,10 +275,12 @@ async fn vault_wraps_keys_and_results_are_cached() {
         1,
         "a generated key should be cached"
     );
-    let other_gateway = new_key_manager(&config);
+    let other_key_manager = new_key_manager(&config);
     for _ in 0..3 {
         assert_eq!(
-            unwrap_data_key(&other_gateway, &encryption).await.unwrap(),
+            unwrap_data_key(&other_key_manager, &encryption)
+                .await
+                .unwrap(),
             key
         );
     }
@@ -291,7 +296,7 @@ async fn vault_wraps_keys_and_results_are_cached() {
         ..encryption.clone()
     };
     assert_eq!(
-        unwrap_data_key(&other_gateway, &encryption_without_context).await,
+        unwrap_data_key(&other_key_manager, &encryption_without_context).await,
         Err(KeyError::Damaged)
     );
     assert_eq!(
@@ -361,20 +366,20 @@ async fn renewed_token_is_reloaded_and_outage_fails_fast() {
     generate_key(&key_manager, &request).await.unwrap();
 
     *service.token.lock() = None;
-    let initial_requests = service.requests.lock().len();
+    let initial_request_count = service.requests.lock().len();
     let error = generate_key(&key_manager, &request).await.unwrap_err();
     assert!(
         matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")),
         "{error}"
     );
-    assert_eq!(service.requests.lock().len(), initial_requests + 3);
+    assert_eq!(service.requests.lock().len(), initial_request_count + 3);
     assert_eq!(
         generate_key(&key_manager, &request).await.unwrap_err(),
         error
     );
     assert_eq!(
         service.requests.lock().len(),
-        initial_requests + 3,
+        initial_request_count + 3,
         "no request should be sent during the cooldown"
     );
     assert_eq!(
@@ -437,8 +442,8 @@ async fn aws_kms_requests_are_signed_and_errors_classified() {
         key
     );
     assert_eq!(*service.requests.lock(), ["GenerateDataKey", "Decrypt"]);
-    let generation_error = async |key: &str| {
-        generate_key(&key_manager, &kms_request(key, None, false))
+    let generation_error = async |key_id: &str| {
+        generate_key(&key_manager, &kms_request(key_id, None, false))
             .await
             .unwrap_err()
     };
@@ -474,7 +479,7 @@ async fn default_key_is_used_when_none_is_named() {
         EncryptionRequest::Kms {
             key_id: None,
             context: None,
-            bucket_key: true,
+            is_bucket_key_enabled: true,
         },
     ] {
         let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
@@ -498,13 +503,13 @@ async fn service_certificate_is_verified() {
     let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();
+    let private_key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| {
             builder
                 .with_no_client_auth()
-                .with_single_cert(vec![cert.der().clone()], key)
+                .with_single_cert(vec![cert.der().clone()], private_key)
         });
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -582,7 +587,7 @@ async fn works_with_real_vault() {
     let url = format!("http://127.0.0.1:{port}");
     let token_file = write_secret_file(dir.path(), "root");
     let client = client::Client::new(&url, None, Duration::from_secs(10)).unwrap();
-    let vault_post = async |path: &str, body: Value| {
+    let post_to_vault = async |path: &str, body: Value| {
         let mut headers = hyper::HeaderMap::new();
         headers.insert("x-vault-token", "root".parse().unwrap());
         let body = body.to_string().into();
@@ -600,14 +605,14 @@ async fn works_with_real_vault() {
             String::from_utf8_lossy(&response.body)
         );
     };
-    vault_post("sys/mounts/transit", json!({ "type": "transit" })).await;
-    vault_post("transit/keys/orders", json!({ "derived": true })).await;
+    post_to_vault("sys/mounts/transit", json!({ "type": "transit" })).await;
+    post_to_vault("transit/keys/orders", json!({ "derived": true })).await;
 
     let config = vault_config(&url, &token_file);
     let key_manager = new_key_manager(&config);
     let request = kms_request("orders", Some("{\"a\":\"b\"}"), false);
     let (key, encryption) = generate_key(&key_manager, &request).await.unwrap();
-    vault_post("transit/keys/orders/rotate", json!({})).await;
+    post_to_vault("transit/keys/orders/rotate", json!({})).await;
     assert_eq!(
         unwrap_data_key(&new_key_manager(&config), &encryption)
             .await
@@ -626,7 +631,7 @@ async fn works_with_real_vault() {
         generate_key(&key_manager, &kms_request("none", None, false)).await,
         Err(KeyError::NoSuchKey("none".into()))
     );
-    vault_post(
+    post_to_vault(
         "transit/keys/orders/config",
         json!({ "min_decryption_version": 2 }),
     )

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Maximum number of entries: a few MiB in total.
+/// Maximum number of entries. A full cache uses a few MiB.
 const ENTRIES_MAX: usize = 10_000;
 
 /// A cache key: the digest of the lookup's inputs.
@@ -33,7 +33,8 @@ impl<V: Clone> TtlCache<V> {
         (Instant::now() < *expires_at).then(|| value.clone())
     }
 
-    /// Inserts an entry. If the cache is full, evicts expired entries, or else an arbitrary one.
+    /// Inserts an entry. If the cache is full, first evicts the expired entries or, if there are
+    /// none, an arbitrary entry.
     pub fn put(&self, key: Digest, value: V) {
         if self.ttl.is_zero() {
             return;
@@ -60,7 +61,8 @@ impl<V: Clone> TtlCache<V> {
     }
 }
 
-/// Hashes a sequence of length-prefixed parts.
+/// Hashes a sequence of byte strings. Each string is prefixed with its length, so that `["a",
+/// "bc"]` and `["ab", "c"]` have different digests.
 pub fn digest(parts: &[&[u8]]) -> Digest {
     let mut hasher = blake3::Hasher::new();
     for part in parts {
@@ -76,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_expire_and_are_bounded() {
+    fn entries_expire_and_cache_size_is_bounded() {
         let cache = TtlCache::new(Duration::from_hours(1));
         for number in 0..ENTRIES_MAX + 5 {
             cache.put(digest(&[&number.to_le_bytes()]), number);

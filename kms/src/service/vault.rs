@@ -39,7 +39,8 @@ struct TransitData<'a> {
 }
 
 impl Vault {
-    /// Returns `None` if `mount` is not valid in a path, or `namespace` in a header.
+    /// Returns `None` if `mount` is not a valid URL path, or `namespace` is not a valid HTTP header
+    /// value.
     pub fn new(mount: &str, namespace: Option<&str>, token_file: &Path) -> Option<Self> {
         let mount = mount.trim_matches('/');
         format!("/v1/{mount}/")
@@ -90,7 +91,7 @@ impl Vault {
         )?)
     }
 
-    /// Sends a request. On a 403, retries once if the token file has been renewed.
+    /// Sends a request. On a 403, retries once if the token file now holds a different token.
     async fn call(
         &self,
         client: &Client,
@@ -99,8 +100,11 @@ impl Vault {
         body: &str,
     ) -> Result<ServiceResponse, KeyError> {
         // Validate the key name, because it becomes part of the path.
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-        if key_name.is_empty() || !key_name.bytes().all(is_allowed) || key_name.starts_with('.') {
+        let is_allowed_in_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        if key_name.is_empty()
+            || !key_name.bytes().all(is_allowed_in_name)
+            || key_name.starts_with('.')
+        {
             return Err(KeyError::NoSuchKey(key_name.to_owned()));
         }
         let path = format!("/v1/{}/{operation}/{key_name}", self.mount);
@@ -124,7 +128,8 @@ impl Vault {
     fn headers(&self, token: &SecretText) -> Result<HeaderMap, KeyError> {
         let invalid_token_error = |_| {
             KeyError::Unavailable(
-                "the token contains characters that are not allowed in an HTTP header".to_owned(),
+                "the Vault token contains characters that are not allowed in an HTTP header"
+                    .to_owned(),
             )
         };
         let mut token = HeaderValue::from_str(token.trim()).map_err(invalid_token_error)?;
@@ -155,10 +160,10 @@ impl Vault {
                 .map(|vault_response| vault_response.data)
                 .ok_or_else(malformed_response_error);
         }
-        let errors = vault_response
+        let error_text = vault_response
             .map(|vault_response| vault_response.errors.join("; "))
             .unwrap_or_default();
-        let errors_contain = |phrase: &str| errors.contains(phrase);
+        let errors_contain = |phrase: &str| error_text.contains(phrase);
         Err(match response.status {
             StatusCode::BAD_REQUEST if errors_contain("key not found") => {
                 KeyError::NoSuchKey(key_name.to_owned())
@@ -172,17 +177,18 @@ impl Vault {
             {
                 KeyError::Damaged
             }
-            // An expired token is the gateway's problem and clears on renewal, so it is reported as
-            // unavailable rather than denied.
+            // An invalid or expired token is a temporary failure, which renewing the token fixes.
+            // That 403 therefore falls through to `Unavailable` instead of `Denied`.
             StatusCode::FORBIDDEN if !errors_contain("invalid token") => {
-                KeyError::Denied(format!("{}: {}", response.status, errors.trim()))
+                KeyError::Denied(format!("{}: {}", response.status, error_text.trim()))
             }
-            StatusCode::NOT_FOUND => {
-                KeyError::Unavailable(format!("no secrets engine is mounted at {:?}", self.mount))
-            }
+            StatusCode::NOT_FOUND => KeyError::Unavailable(format!(
+                "Vault has no secrets engine mounted at {:?}",
+                self.mount
+            )),
             status => KeyError::Unavailable(format!(
                 "the key service responded with {status}: {}",
-                errors.trim()
+                error_text.trim()
             )),
         })
     }

@@ -1,15 +1,15 @@
 //! Crash-safe creation of directories.
 //!
-//! A directory's entry is durable only after its parent has been synced. Otherwise a power failure
-//! can lose the directory with all its files, even synced ones, and the empty location would look
-//! like a new cluster.
+//! A directory's entry is durable only after its parent has been synced. Without that sync, a power
+//! failure can lose the directory with all its files, even synced ones. The process would then find
+//! no data, and assume that the cluster is new.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Adds a directory's path to an error.
+/// Returns a function that prefixes an I/O error with the directory's path.
 pub fn add_path_context(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use<> {
     let path = dir.display().to_string();
     move |error| io::Error::new(error.kind(), format!("{path}: {error}"))
@@ -21,9 +21,12 @@ pub fn add_path_context(dir: &Path) -> impl FnOnce(io::Error) -> io::Error + use
 /// have crashed before syncing them.
 pub fn create(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
-    let mut child = dir.canonicalize().map_err(add_path_context(dir))?;
-    let device = child.metadata().map_err(add_path_context(&child))?.dev();
-    while let Some(parent) = child.parent().map(Path::to_owned) {
+    let mut child_dir = dir.canonicalize().map_err(add_path_context(dir))?;
+    let device = child_dir
+        .metadata()
+        .map_err(add_path_context(&child_dir))?
+        .dev();
+    while let Some(parent) = child_dir.parent().map(Path::to_owned) {
         if parent.metadata().map_err(add_path_context(&parent))?.dev() != device {
             break;
         }
@@ -34,25 +37,25 @@ pub fn create(dir: &Path) -> io::Result<()> {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             Err(error) => return Err(add_path_context(&parent)(error)),
         }
-        child = parent;
+        child_dir = parent;
     }
     Ok(())
 }
 
-/// Creates a directory with mode 0700, or restricts an existing one. Fails if it belongs to another
-/// user and its parent is world-writable.
+/// Creates a directory with mode 0700, or sets that mode on an existing one. Fails if the directory
+/// belongs to another user and its parent is world-writable.
 pub fn create_private(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(dir).map_err(add_path_context(dir))?;
-    // Check a symlink itself rather than its target, which the link's owner can change.
-    let owner = dir.symlink_metadata().map_err(add_path_context(dir))?.uid();
-    if owner != rustix::process::geteuid().as_raw()
+    // If `dir` is a symlink, check the link's owner, who could point it elsewhere at any time.
+    let owner_uid = dir.symlink_metadata().map_err(add_path_context(dir))?.uid();
+    if owner_uid != rustix::process::geteuid().as_raw()
         && is_in_world_writable_dir(dir).map_err(add_path_context(dir))?
     {
-        let text = format!(
-            "{} is owned by another user (uid {owner}): remove it, or choose another directory",
+        let message = format!(
+            "{} is owned by another user (uid {owner_uid}): remove it, or choose another directory",
             dir.display()
         );
-        return Err(io::Error::new(ErrorKind::PermissionDenied, text));
+        return Err(io::Error::new(ErrorKind::PermissionDenied, message));
     }
     let permissions = Permissions::from_mode(0o700);
     File::open(dir)
@@ -72,10 +75,10 @@ fn is_in_world_writable_dir(dir: &Path) -> io::Result<bool> {
 /// Syncs the directory entries of a fjall database's keyspaces. Call it before writing to them.
 /// Blocking.
 ///
-/// fjall 3 does not do this. After a power failure it treats a keyspace with a missing directory as
-/// deleted, and silently omits its rows from recovery.
-pub fn sync_keyspaces(database: &Path) -> io::Result<()> {
-    File::open(database.join("keyspaces"))?.sync_all()
+/// fjall 3 does not sync these entries itself. After a power failure, fjall treats a keyspace whose
+/// directory is missing as deleted, and silently omits its rows from recovery.
+pub fn sync_keyspaces(database_dir: &Path) -> io::Result<()> {
+    File::open(database_dir.join("keyspaces"))?.sync_all()
 }
 
 #[cfg(test)]
@@ -100,7 +103,7 @@ mod tests {
         symlink(&own_dir, &link).unwrap();
         for path in [&foreign_dir, &link] {
             lchown(path, Some(65534), None).unwrap();
-            // Accepted, because only the parent's owner could have created it.
+            // Accepted, because only the parent directory's owner could have created this entry.
             create_private(path).unwrap();
         }
         fs::set_permissions(parent.path(), Permissions::from_mode(0o1777)).unwrap();

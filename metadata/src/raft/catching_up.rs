@@ -1,8 +1,8 @@
 //! Retains the leader's log for replicas that are catching up after a snapshot.
 //!
-//! openraft retains only the entries in flight. A large snapshot takes minutes. If the log were
-//! purged past it meanwhile, the replica would need another snapshot as soon as it finished, for as
-//! long as the cluster stayed busy.
+//! openraft retains only the entries in flight, but sending a large snapshot takes minutes. If the
+//! entries that follow the snapshot were purged meanwhile, the replica would need another snapshot
+//! right away. On a busy cluster this would repeat forever.
 
 use crate::raft_types::LogId;
 use parking_lot::Mutex;
@@ -22,8 +22,8 @@ pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 /// space. A replica that needs more gets another snapshot.
 const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
-/// Progress of the replicas that are catching up, by id. Shared by a group's log purging and its
-/// network clients.
+/// Progress of the replicas that are catching up, by replica id. Shared by the task that purges a
+/// group's log and by the group's network clients.
 #[derive(Default)]
 pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, CatchUpProgress>>);
 
@@ -32,7 +32,7 @@ struct CatchUpProgress {
     /// The index of the last entry in the snapshot.
     snapshot_index: u64,
     /// The replica's matched index, and when it last changed.
-    matched: (u64, Instant),
+    matched_index_and_time: (u64, Instant),
     /// When the snapshot transfer was interrupted, if it was.
     interrupted_at: Option<Instant>,
 }
@@ -43,65 +43,75 @@ impl CatchUpTracker {
             replica,
             CatchUpProgress {
                 snapshot_index,
-                matched: (0, Instant::now()),
+                matched_index_and_time: (0, Instant::now()),
                 interrupted_at: None,
             },
         );
     }
 
-    /// Records that the replica's snapshot transfer, if any, was interrupted. It may resume.
+    /// Records that the replica's snapshot transfer, if any, was interrupted. The transfer may
+    /// resume later.
     pub(super) fn mark_interrupted(&self, replica: u64, now: Instant) {
         if let Some(progress) = self.0.lock().get_mut(&replica) {
             progress.interrupted_at.get_or_insert(now);
         }
     }
 
-    /// Returns the lowest matched index among the replicas that are catching up, or `None` if there
-    /// are none. `matching` is the leader's replication progress (empty on followers), and
+    /// Returns the log index after which entries must be retained for the replicas that are
+    /// catching up, or `None` if there are none. This is the lowest matched index, where a snapshot
+    /// in transfer counts as already matched.
+    ///
+    /// `replication_progress` holds each replica's matched log id (empty on followers), and
     /// `last_index` is the last index of the local log. Replicas that need entries below
-    /// `retained_from` are no longer tracked, and need another snapshot.
+    /// `oldest_retained_index` are no longer tracked, and need another snapshot.
     pub(super) fn min_matched(
         &self,
-        matching: &BTreeMap<u64, Option<LogId>>,
+        replication_progress: &BTreeMap<u64, Option<LogId>>,
         last_index: u64,
-        retained_from: u64,
+        oldest_retained_index: u64,
         now: Instant,
     ) -> Option<u64> {
         let mut replicas = self.0.lock();
         replicas.retain(|replica, progress| {
-            let Some(matched_log_id) = matching.get(replica) else {
+            let Some(matched_log_id) = replication_progress.get(replica) else {
                 return false;
             };
-            let index = matched_log_id.map_or(0, |id| id.index);
-            if index != progress.matched.0 {
-                progress.matched = (index, now);
+            let matched_index = matched_log_id.map_or(0, |id| id.index);
+            if matched_index != progress.matched_index_and_time.0 {
+                progress.matched_index_and_time = (matched_index, now);
             }
             let is_abandoned = progress
                 .interrupted_at
                 .is_some_and(|interrupted_at| now - interrupted_at > RESUME_TIMEOUT.scaled());
-            let is_in_transfer = index < progress.snapshot_index && !is_abandoned;
-            let is_behind = index >= progress.snapshot_index
-                && index + CAUGHT_UP_LAG_MAX < last_index
-                && now - progress.matched.1 < STALL_TIMEOUT.scaled();
+            let is_in_transfer = matched_index < progress.snapshot_index && !is_abandoned;
+            let is_behind = matched_index >= progress.snapshot_index
+                && matched_index + CAUGHT_UP_LAG_MAX < last_index
+                && now - progress.matched_index_and_time.1 < STALL_TIMEOUT.scaled();
             let is_catching_up = is_in_transfer || is_behind;
-            let is_retained = index.max(progress.snapshot_index) >= retained_from;
-            if is_catching_up && !is_retained {
+            let are_needed_entries_retained = matched_index.max(progress.snapshot_index) >= oldest_retained_index;
+            if is_catching_up && !are_needed_entries_retained {
                 tracing::warn!(
                     replica,
-                    "a lagging replica needs more log than is retained (4 GiB, or the free disk \
+                    "a lagging replica needs more Raft log than is retained (4 GiB, or the free disk \
                      space if less); sending it another snapshot"
                 );
             }
-            is_catching_up && is_retained
+            is_catching_up && are_needed_entries_retained
         });
         replicas
             .values()
-            .map(|progress| progress.matched.0.max(progress.snapshot_index))
+            .map(|progress| {
+                progress
+                    .matched_index_and_time
+                    .0
+                    .max(progress.snapshot_index)
+            })
             .min()
     }
 }
 
-/// Tracks the oldest log index that can be retained, at the granularity of checkpoints.
+/// Tracks the oldest log index that fits within the retention limit, at the granularity of
+/// checkpoints.
 #[derive(Default)]
 pub(super) struct LogRetention {
     /// Log index and total bytes appended, at each checkpoint.
@@ -115,16 +125,16 @@ impl LogRetention {
         self.checkpoints.push_back((last_index, appended_bytes));
     }
 
-    /// Returns the oldest index to retain. The retained log is limited to `free_disk_bytes`, so
-    /// that it never takes more space than remains for everything else.
+    /// Returns the oldest index to retain. The retained log may occupy at most `free_disk_bytes`,
+    /// the space that is still free on the disk.
     pub(super) fn oldest_retained_index(
         &mut self,
         appended_bytes: u64,
         free_disk_bytes: u64,
     ) -> u64 {
-        let bytes_max = free_disk_bytes.min(RETAINED_BYTES_MAX);
-        while let Some((last_index, appended_at_checkpoint)) = self.checkpoints.front()
-            && appended_bytes - appended_at_checkpoint > bytes_max
+        let max_retained_bytes = free_disk_bytes.min(RETAINED_BYTES_MAX);
+        while let Some((last_index, bytes_at_checkpoint)) = self.checkpoints.front()
+            && appended_bytes - bytes_at_checkpoint > max_retained_bytes
         {
             self.oldest_index = *last_index;
             self.checkpoints.pop_front();
@@ -139,10 +149,10 @@ mod tests {
     use openraft::CommittedLeaderId;
 
     fn matching(indexes: &[(u64, u64)]) -> BTreeMap<u64, Option<LogId>> {
-        let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
+        let log_id_at = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
         indexes
             .iter()
-            .map(|(replica, index)| (*replica, id(*index)))
+            .map(|(replica, index)| (*replica, log_id_at(*index)))
             .collect()
     }
 
@@ -186,14 +196,14 @@ mod tests {
         tracker.start_tracking(3, 5_000);
         tracker.start_tracking(4, 6_000);
         tracker.start_tracking(5, 7_000);
-        let min_matched = |indexes: [u64; 3], retained_from, now| {
+        let min_matched = |indexes: [u64; 3], oldest_retained_index, now| {
             let progress = matching(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
-            tracker.min_matched(&progress, 90_000, retained_from, now)
+            tracker.min_matched(&progress, 90_000, oldest_retained_index, now)
         };
         assert_eq!(
             min_matched([10, 10, 10], 0, start + hour),
             Some(5_000),
-            "a snapshot may take long"
+            "a snapshot transfer has no time limit"
         );
         assert_eq!(
             min_matched([5_000, 10, 10], 0, start + 2 * hour),

@@ -1,11 +1,16 @@
-//! Triggers elections to avoid openraft's extra election delays.
+//! Starts elections sooner than openraft would.
 //!
-//! openraft 0.9 delays a replica's next election by two seconds if another replica had a longer
-//! log, and keeps that penalty while the replica follows the next leader. Also, when two replicas
-//! survive, the one with the shorter log cannot win, but its vote for itself blocks the other if
-//! its id is greater. A second failure would thus leave the group without a leader for four to six
-//! seconds instead of two. This module makes a replica campaign as soon as its election timeout
-//! expires, and retry soon after being blocked by a candidate that cannot win.
+//! openraft 0.9 has two sources of delay:
+//!
+//! First, if another replica had a longer log, a replica's next election is postponed by two
+//! seconds. This penalty remains even while the replica follows the next leader.
+//!
+//! Second, when only two replicas survive, the one with the shorter log cannot win. But if it has
+//! the greater id, its vote for itself blocks the other candidate.
+//!
+//! A second leader failure would thus leave the group without a leader for four to six seconds
+//! instead of two. This module makes a replica campaign as soon as its election timeout expires,
+//! and retry soon after being blocked by a candidate that cannot win.
 
 use crate::raft::network::GroupLiveness;
 use crate::raft::timing::RaftTiming;
@@ -17,24 +22,26 @@ use tenfour_types::Scaled;
 use tokio::sync::Notify;
 
 /// Returns the current leader. Ignores a former leader that has left the group but still reports
-/// itself.
+/// itself as the leader.
 pub(super) fn current_leader(metrics: &RaftServerMetrics<u64, Replica>) -> Option<u64> {
     metrics
         .current_leader
         .filter(|leader| *leader != metrics.id || metrics.state == ServerState::Leader)
 }
 
-/// Whether a replica that left the group at log index `leave_index` has rejoined. Such a replica
-/// has discarded all state except its vote. It must not vote or campaign until its log contains the
-/// entry that re-added it, and thus every entry that it had acknowledged.
+/// Whether a replica that left the group at log index `leave_index` has rejoined.
+///
+/// On leaving, the replica discarded all state except its vote. It must not vote or campaign until
+/// its log contains the entry that re-added it. Only then does the log again hold every entry that
+/// the replica had acknowledged.
 pub(super) fn has_rejoined(raft: &Raft, leave_index: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow();
-    let is_after_leaving = metrics
+    let membership_changed_after_leaving = metrics
         .membership_config
         .log_id()
-        .is_some_and(|entry| entry.index > leave_index);
-    is_after_leaving
+        .is_some_and(|log_id| log_id.index > leave_index);
+    membership_changed_after_leaving
         && metrics
             .membership_config
             .membership()
@@ -85,19 +92,19 @@ pub(super) async fn run_elections(
         if leader_silence.is_some_and(|silence| !liveness.is_election_due(silence)) {
             continue;
         }
-        // Combined heartbeats do not update openraft's own timer; only the leader's other messages
-        // do.
+        // Combined heartbeats (one message for all groups) do not update openraft's own election
+        // timer. Only the leader's other messages do.
         liveness.resume_openraft_timers();
-        let Ok(last_heard) = raft.with_raft_state(RaftState::vote_last_modified).await else {
+        let Ok(last_heard_at) = raft.with_raft_state(RaftState::vote_last_modified).await else {
             return;
         };
-        let silence = last_heard
-            .map(|last_heard| last_heard.elapsed())
+        let openraft_silence = last_heard_at
+            .map(|last_heard_at| last_heard_at.elapsed())
             .unwrap_or_default();
         let is_due = match leader_silence {
-            Some(_) => liveness.is_election_due(silence),
-            None if has_leader => silence > 2 * election_timeout,
-            None => was_blocked || silence > election_timeout,
+            Some(_) => liveness.is_election_due(openraft_silence),
+            None if has_leader => openraft_silence > 2 * election_timeout,
+            None => was_blocked || openraft_silence > election_timeout,
         };
         if is_due && raft.trigger().elect().await.is_err() {
             return;

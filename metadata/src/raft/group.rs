@@ -1,13 +1,14 @@
 //! One Raft group in this process: its openraft core task, its command and read queues, and its
 //! checkpoints.
 //!
-//! A lone command is proposed immediately. Commands and reads that arrive while another is in
-//! flight share the next entry or confirmation round. The queues are bounded, and overflow is
-//! rejected at once. Replies are written directly to the requesting connection.
+//! A command is proposed immediately if no entry is in flight. Commands that arrive meanwhile share
+//! the next log entry. Likewise, waiting reads share the next leadership check. The queues are
+//! bounded, and a request that does not fit is rejected at once. Replies are written directly to
+//! the requesting connection.
 
 use crate::raft::catching_up::{CAUGHT_UP_LAG_MAX, LogRetention};
 use crate::raft::election::{self, current_leader, has_rejoined};
-use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, survey_peer_logs};
+use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, poll_peer_logs};
 use crate::raft::proposer::Proposer;
 use crate::raft::reader::Reader;
 use crate::raft::reply::respond_and_flush;
@@ -33,12 +34,12 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 /// Capacity of each of the command and read queues. Further requests are rejected as busy.
-const QUEUE_MAX: usize = 4096;
+const QUEUE_CAPACITY: usize = 4096;
 /// Number of log entries that triggers a checkpoint and purge.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 /// Number of log bytes that triggers a checkpoint and purge.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
-const ENTRIES_PER_MESSAGE: u64 = 512;
+const ENTRIES_PER_MESSAGE_MAX: u64 = 512;
 
 /// Why a group cannot start, or cannot handle a peer's request.
 #[derive(Debug, thiserror::Error)]
@@ -85,10 +86,11 @@ pub(crate) struct Group {
     reads: mpsc::Sender<(ReadQuery, ReadReplyTo)>,
     commit_latency: Arc<Histogram>,
     tasks: Vec<JoinHandle<()>>,
-    /// A leader without a quorum acknowledgement for this long may have been replaced.
+    /// A leader that no majority has acknowledged for this long may have been replaced.
     quorum_timeout: Duration,
     last_checkpoint: Mutex<LastCheckpoint>,
-    /// Set when the group is about to be removed. It then accepts nothing from peers.
+    /// Set when the group is about to be removed from this process. The group then rejects all
+    /// messages from peers.
     is_paused: AtomicBool,
 }
 
@@ -110,7 +112,7 @@ impl Group {
         let factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
         let network = factory.group_network();
         let leave_index = log.left_at_index();
-        let raft_config = raft_config(group, timing, leave_index.is_none())?;
+        let raft_config = build_raft_config(group, timing, leave_index.is_none())?;
         let start_future = Box::pin(Raft::new(
             replica,
             Arc::new(raft_config),
@@ -130,8 +132,8 @@ impl Group {
             state_machine.subscribe_applied(),
             timing,
         );
-        let (commands, command_receiver) = mpsc::channel(QUEUE_MAX);
-        let (reads, read_receiver) = mpsc::channel(QUEUE_MAX);
+        let (command_sender, command_receiver) = mpsc::channel(QUEUE_CAPACITY);
+        let (read_sender, read_receiver) = mpsc::channel(QUEUE_CAPACITY);
         let commit_latency = Arc::<Histogram>::default();
         let proposer = Proposer {
             group,
@@ -148,7 +150,7 @@ impl Group {
         let tasks = vec![
             tokio::spawn(proposer.run(command_receiver)),
             tokio::spawn(reader.run(read_receiver)),
-            tokio::spawn(survey_peer_logs(
+            tokio::spawn(poll_peer_logs(
                 raft.clone(),
                 Arc::clone(&network),
                 replica,
@@ -172,8 +174,8 @@ impl Group {
             archive,
             network,
             liveness,
-            commands,
-            reads,
+            commands: command_sender,
+            reads: read_sender,
             commit_latency,
             tasks,
             quorum_timeout,
@@ -182,37 +184,39 @@ impl Group {
         })
     }
 
-    /// Queues an encoded envelope without waiting. The outcome is sent to `reply`.
-    pub(crate) fn commit(&self, envelope: Bytes, reply: ReplyTo) {
+    /// Queues an encoded command envelope without waiting. The outcome is sent to `reply_to`.
+    pub(crate) fn commit(&self, envelope: Bytes, reply_to: ReplyTo) {
         let rejection = if envelope.len() > ENVELOPE_BYTES_MAX {
             Some((
-                reply,
+                reply_to,
                 RequestError::Rejected(format!(
-                    "a command of {} bytes exceeds the maximum log entry size",
+                    "a metadata command of {} bytes exceeds the maximum size of a Raft log entry",
                     envelope.len()
                 )),
             ))
         } else {
             self.commands
-                .try_send((envelope, reply))
+                .try_send((envelope, reply_to))
                 .err()
                 .map(|error| (error.into_inner().1, RequestError::Busy))
         };
-        if let Some((reply, failure)) = rejection {
-            respond_and_flush(self.id.0, reply, Err(failure));
+        if let Some((reply_to, error)) = rejection {
+            respond_and_flush(self.id.0, reply_to, Err(error));
         }
     }
 
     /// Like [`Group::commit`], but returns the outcome.
     pub(crate) async fn commit_local(&self, envelope: Bytes) -> CommandOutcome {
-        let (sender, outcome) = oneshot::channel();
+        let (sender, outcome_receiver) = oneshot::channel();
         self.commit(envelope, ReplyTo::Local(sender));
-        outcome.await.unwrap_or(Err(RequestError::OutcomeUnknown))
+        outcome_receiver
+            .await
+            .unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 
-    /// Queues a linearizable read without waiting. The response is sent to `reply`.
-    pub(crate) fn read(&self, query: ReadQuery, reply: ReadReplyTo) {
-        if let Err(error) = self.reads.try_send((query, reply)) {
+    /// Queues a linearizable read without waiting. The response is sent to `reply_to`.
+    pub(crate) fn read(&self, query: ReadQuery, reply_to: ReadReplyTo) {
+        if let Err(error) = self.reads.try_send((query, reply_to)) {
             let ReadReplyTo { outbox, id, .. } = error.into_inner().1;
             outbox.enqueue(|out| RequestError::Busy.write(out, id, self.id.0));
             outbox.schedule_flush();
@@ -235,8 +239,8 @@ impl Group {
             .cloned()
     }
 
-    /// Whether this replica is the leader and a majority has acknowledged it recently. openraft
-    /// lets a partitioned leader remain leader.
+    /// Whether this replica is the leader and a majority has acknowledged it recently. The leader
+    /// role alone is not enough, because openraft does not depose a partitioned leader.
     pub(crate) fn has_quorum(&self) -> bool {
         self.liveness
             .has_quorum(self.quorum_timeout)
@@ -254,8 +258,9 @@ impl Group {
         if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
-        // A request with the default vote is a peer's survey of log positions, not a real vote
-        // request. Its response must report this replica's actual last log id.
+        // Peers query each other's log positions by sending a vote request with the default vote.
+        // Such a request bypasses the vote guard, because the response must report this replica's
+        // actual last log id.
         if request.vote != Vote::default()
             && let Some(rejection) = self
                 .network
@@ -275,9 +280,9 @@ impl Group {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<u64>, GroupError> {
-        if let Some(applied) = self.conflicting_applied_entry(&request) {
+        if let Some(applied_log_id) = self.conflicting_applied_entry(&request) {
             let error = GroupError::Diverged {
-                applied: applied.index,
+                applied: applied_log_id.index,
             };
             self.network.supervisor.fail(error.to_string());
             return Err(error);
@@ -289,28 +294,32 @@ impl Group {
             .map_err(|error| GroupError::Raft(error.into()))
     }
 
-    /// Returns the last applied entry if a current leader has an entry of a later term at or before
-    /// its index. Raft rules that out unless voters lost acknowledged entries. openraft would
-    /// follow such a leader, and the replicas' tables would diverge.
+    /// Returns the last applied entry if the current leader's log conflicts with what this replica
+    /// has applied.
+    ///
+    /// A conflict is an entry of a later term at or before the applied index. Raft rules that out,
+    /// unless voters lost acknowledged entries. Without this check, openraft would follow such a
+    /// leader, and the replicas' tables would diverge.
     fn conflicting_applied_entry(
         &self,
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Option<LogId> {
-        let applied = self.raft.data_metrics().borrow().last_applied?;
+        let applied_log_id = self.raft.data_metrics().borrow().last_applied?;
         let mut log_ids = request
             .prev_log_id
             .into_iter()
             .chain(request.entries.iter().map(|entry| entry.log_id));
-        let has_conflict = log_ids.any(|id| id.index <= applied.index && id > applied);
-        (has_conflict && request.vote >= self.stored_vote()).then_some(applied)
+        let has_conflict =
+            log_ids.any(|id| id.index <= applied_log_id.index && id > applied_log_id);
+        (has_conflict && request.vote >= self.stored_vote()).then_some(applied_log_id)
     }
 
     fn stored_vote(&self) -> Vote {
         self.log.vote().lock().unwrap_or_default()
     }
 
-    /// Whether this replica may vote. After rejoining a group, it must first recover what it had
-    /// acknowledged before it left.
+    /// Whether this replica may vote. After rejoining a group, it must first recover the log
+    /// entries that it had acknowledged before it left.
     pub(crate) fn may_vote(&self) -> bool {
         self.log
             .left_at_index()
@@ -326,9 +335,9 @@ impl Group {
         self.is_paused.store(is_paused, Ordering::Release);
     }
 
-    /// Whether this replica follows the leader with this vote.
-    pub(crate) fn follows(&self, leader: Vote) -> bool {
-        self.liveness.follows(leader)
+    /// Whether this replica follows the leader identified by `leader_vote`.
+    pub(crate) fn follows(&self, leader_vote: Vote) -> bool {
+        self.liveness.follows(leader_vote)
     }
 
     #[cfg(test)]
@@ -346,7 +355,7 @@ impl Group {
         self.log.flush_latency()
     }
 
-    /// Returns the free space on the replica's disk, or the maximum value if it is unknown.
+    /// Returns the free space on the replica's disk, or `u64::MAX` if it is unknown.
     pub(crate) fn free_disk_bytes(&self) -> u64 {
         self.log.free_disk_bytes()
     }
@@ -359,9 +368,11 @@ impl Group {
         }
         let failure = self.liveness.failure();
         // Tasks exit only when the group stops, or on a panic.
-        let has_task_exited =
-            || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
-        let task_exit_error = || has_task_exited().then(|| "a task exited unexpectedly".to_owned());
+        let has_task_exited = || {
+            self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadRaftCoreIgnored)
+        };
+        let task_exit_error =
+            || has_task_exited().then(|| "a background task exited unexpectedly".to_owned());
         failure
             .or_else(task_exit_error)
             .map(|error| format!("Raft group {}: {error}", self.id.0))
@@ -372,11 +383,11 @@ impl Group {
         self.raft.external_request(|_| panic!("{RAFT_PANIC_FILE}"));
     }
 
-    /// Checkpoints the table if enough has been appended, and purges the log below the checkpoint.
-    /// Entries after `needed_index` are kept.
+    /// Checkpoints the tables if the log has grown enough since the last checkpoint, then purges
+    /// the log below the checkpoint. Entries after `needed_index` are kept.
     pub(crate) async fn checkpoint_if_due(&self, needed_index: Option<u64>) {
-        let mut checkpoint = self.last_checkpoint.lock().await;
-        let (applied, checkpoint_index) = {
+        let mut last_checkpoint = self.last_checkpoint.lock().await;
+        let (applied_index, checkpoint_index) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             (
@@ -385,63 +396,70 @@ impl Group {
             )
         };
         let appended_bytes = self.log.appended_bytes();
-        let is_due = applied.saturating_sub(checkpoint_index.max(checkpoint.applied_index))
+        let is_due = applied_index
+            .saturating_sub(checkpoint_index.max(last_checkpoint.applied_index))
             >= CHECKPOINT_ENTRIES
-            || (appended_bytes - checkpoint.appended_bytes >= CHECKPOINT_BYTES
-                && applied > checkpoint_index);
+            || (appended_bytes - last_checkpoint.appended_bytes >= CHECKPOINT_BYTES
+                && applied_index > checkpoint_index);
         if is_due && self.raft.trigger().snapshot().await.is_ok() {
-            (checkpoint.applied_index, checkpoint.appended_bytes) = (applied, appended_bytes);
-            checkpoint.retention.record(applied, appended_bytes);
+            (
+                last_checkpoint.applied_index,
+                last_checkpoint.appended_bytes,
+            ) = (applied_index, appended_bytes);
+            last_checkpoint
+                .retention
+                .record(applied_index, appended_bytes);
         }
-        self.purge(appended_bytes, &mut checkpoint, needed_index)
+        self.purge_log(appended_bytes, &mut last_checkpoint, needed_index)
             .await;
     }
 
     /// Purges the log below the last checkpoint, except for the newest entries and those that
     /// catching-up replicas need.
-    async fn purge(
+    async fn purge_log(
         &self,
         appended_bytes: u64,
-        checkpoint: &mut LastCheckpoint,
+        last_checkpoint: &mut LastCheckpoint,
         needed_index: Option<u64>,
     ) {
-        let (purged_index, purge_index, min_matched) = {
+        let (purged_index, purge_index, min_matched_index) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let index_or_zero = |id: Option<LogId>| id.map_or(0, |id| id.index);
             let no_progress = BTreeMap::new();
             let replication_progress = metrics.replication.as_ref().unwrap_or(&no_progress);
             let last_index = metrics.last_log_index.unwrap_or(0);
-            let retained_from = checkpoint
+            let oldest_retained_index = last_checkpoint
                 .retention
                 .oldest_retained_index(appended_bytes, self.log.free_disk_bytes());
-            let min_matched = self.network.catch_up_tracker.min_matched(
+            let min_matched_index = self.network.catch_up_tracker.min_matched(
                 replication_progress,
                 last_index,
-                retained_from,
+                oldest_retained_index,
                 Instant::now(),
             );
-            self.archive.pin_from(min_matched);
-            // Do not retain the log for replicas that the archive can serve, because sled's file
-            // never shrinks. The archive must also contain the replica's last entry, which is sent
-            // as `prev_log_id`.
-            let min_matched = min_matched.filter(|min_matched| !self.archive.covers(*min_matched));
+            self.archive.pin_from(min_matched_index);
+            // Do not retain the log for replicas that the archive can serve, because sled's log
+            // file never shrinks once it has grown. To serve a replica, the archive must also
+            // contain the replica's last entry, whose id is sent as `prev_log_id`.
+            let unarchived_matched_index =
+                min_matched_index.filter(|min_matched| !self.archive.covers(*min_matched));
             (
                 index_or_zero(metrics.purged),
                 index_or_zero(metrics.snapshot).saturating_sub(self.log_retained_entries),
-                min_matched,
+                unarchived_matched_index,
             )
         };
         let purge_index = purge_index
-            .min(min_matched.unwrap_or(u64::MAX))
+            .min(min_matched_index.unwrap_or(u64::MAX))
             .min(needed_index.unwrap_or(u64::MAX));
         if purge_index > purged_index {
             let _ = self.raft.trigger().purge_log(purge_index).await;
         }
     }
 
-    /// Makes the table durable, so that the log below it is purged soon.
-    pub(crate) async fn checkpoint(&self) {
+    /// Requests a checkpoint, which makes the tables durable and lets the log below it be purged.
+    pub(crate) async fn request_checkpoint(&self) {
         let _ = self.raft.trigger().snapshot().await;
     }
 
@@ -456,7 +474,7 @@ impl Group {
 }
 
 impl Drop for Group {
-    /// The tasks hold handles to the core, which would otherwise keep running.
+    /// Aborts the tasks, whose handles would otherwise keep openraft's core running.
     fn drop(&mut self) {
         self.abort_tasks();
     }
@@ -470,7 +488,7 @@ struct LastCheckpoint {
     retention: LogRetention,
 }
 
-fn raft_config(
+fn build_raft_config(
     group: MetaGroupId,
     timing: RaftTiming,
     may_campaign: bool,
@@ -483,10 +501,10 @@ fn raft_config(
         election_timeout_max: to_millis(timing.election_max.scaled()),
         install_snapshot_timeout: 10_000,
         enable_elect: may_campaign,
-        max_payload_entries: ENTRIES_PER_MESSAGE,
+        max_payload_entries: ENTRIES_PER_MESSAGE_MAX,
         replication_lag_threshold: CAUGHT_UP_LAG_MAX,
         snapshot_policy: SnapshotPolicy::Never,
-        // Only `Group::purge` purges the log.
+        // Only `Group::purge_log` purges the log.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
     }

@@ -1,10 +1,10 @@
-//! A group's state machine for openraft. The pure `apply` function writes entries into a table,
-//! together with their log id.
+//! A group's state machine for openraft. It applies log entries to the tables with the pure `apply`
+//! function, and stores the last entry's log id in the same write.
 //!
-//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log,
-//! and later entries are replayed from the log. Building a snapshot is therefore a checkpoint, with
-//! no copy; data is streamed from a frozen view only when a replica needs it. All of this runs on
-//! blocking threads.
+//! Table writes are not flushed. A checkpoint makes them durable before openraft may purge the log;
+//! after a crash, the entries after the checkpoint are replayed from the log. When openraft asks to
+//! build a snapshot, only a checkpoint is taken. The snapshot's data is streamed from a frozen
+//! (point-in-time) view only when a replica needs it. All table access runs on blocking threads.
 
 use crate::raft::tables::{APPLIED_KEY, MEMBERSHIP_KEY, Tables, read_raft_row};
 use crate::raft_types::{
@@ -31,13 +31,13 @@ pub(crate) struct StateMachine {
     incoming_snapshot_path: PathBuf,
     /// The index of the last applied entry.
     applied: Arc<watch::Sender<u64>>,
-    /// Archive for applied entries.
+    /// Keeps applied entries for lagging replicas after the log is purged.
     archive: Option<GroupArchive>,
 }
 
 impl StateMachine {
-    /// Wraps newly opened tables. Blocks until their contents are durable, because openraft purges
-    /// the log based on them.
+    /// Wraps newly opened tables. Blocks until their contents are durable, because openraft may
+    /// purge the log up to their applied index.
     pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
         if matches!(tables, Tables::Index(_))
             && tables
@@ -74,7 +74,8 @@ impl StateMachine {
         }
     }
 
-    /// Reads a consistent view, together with the index of the last entry applied to it. Blocks.
+    /// Calls `read` with a consistent view of the tables and the index of the last entry applied to
+    /// that view. Blocks.
     pub(crate) fn read<R>(
         &self,
         read: impl FnOnce(&dyn Table, u64) -> Result<R, TableError>,
@@ -122,7 +123,7 @@ impl StateMachine {
             .tables
             .read(|table| read_raft_row::<StoredMembership>(table, MEMBERSHIP_KEY));
         membership.is_ok_and(|stored_membership| {
-            stored_membership.is_some_and(|stored| stored.voter_ids().count() > 1)
+            stored_membership.is_some_and(|membership| membership.voter_ids().count() > 1)
         })
     }
 
@@ -149,7 +150,7 @@ impl StateMachine {
         let last_log_id: Option<LogId> = read_raft_row(&*table, APPLIED_KEY)?;
         let last_membership: StoredMembership =
             read_raft_row(&*table, MEMBERSHIP_KEY)?.unwrap_or_default();
-        let last_id_text = last_log_id.map_or_else(String::new, |last| last.to_string());
+        let last_id_text = last_log_id.map_or_else(String::new, |log_id| log_id.to_string());
         let meta = SnapshotMeta {
             last_log_id,
             last_membership,
@@ -157,7 +158,7 @@ impl StateMachine {
         };
         Ok(Snapshot {
             meta,
-            snapshot: Box::new(SnapshotStream::outgoing(table)),
+            snapshot: Box::new(SnapshotStream::from_frozen_table(table)),
         })
     }
 
@@ -165,7 +166,8 @@ impl StateMachine {
         Ok(Some(self.frozen_snapshot()?).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }
 
-    /// openraft purges the log up to the returned snapshot, so it must be durable.
+    /// Takes a checkpoint, and returns a snapshot of state that the checkpoint has made durable.
+    /// The checkpoint is needed because openraft purges the log up to the snapshot.
     fn checkpoint_and_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let frozen_snapshot = self.frozen_snapshot()?;
         self.tables.checkpoint()?;
@@ -188,12 +190,15 @@ impl StateMachine {
         verb: ErrorVerb,
         work: impl FnOnce(Self) -> Result<T, TableError> + Send + 'static,
     ) -> Result<T, StorageError> {
-        let this = self.clone();
+        let state_machine = self.clone();
         let storage_error = |message: String| {
-            let error = AnyError::error(format!("tables of group {}: {message}", self.group.0));
+            let error = AnyError::error(format!(
+                "failed to access the tables of metadata group {}: {message}",
+                self.group.0
+            ));
             StorageIOError::new(ErrorSubject::StateMachine, verb, error).into()
         };
-        match tokio::task::spawn_blocking(move || work(this)).await {
+        match tokio::task::spawn_blocking(move || work(state_machine)).await {
             Ok(result) => result.map_err(|error| storage_error(error.to_string())),
             Err(error) => Err(storage_error(error.to_string())),
         }
@@ -204,8 +209,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        self.run_blocking(ErrorVerb::Read, |this| {
-            this.tables.read(|table| {
+        self.run_blocking(ErrorVerb::Read, |state_machine| {
+            state_machine.tables.read(|table| {
                 Ok((
                     read_raft_row(table, APPLIED_KEY)?,
                     read_raft_row(table, MEMBERSHIP_KEY)?.unwrap_or_default(),
@@ -221,8 +226,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        self.run_blocking(ErrorVerb::Write, move |this| this.apply_all(entries))
-            .await
+        self.run_blocking(ErrorVerb::Write, move |state_machine| {
+            state_machine.apply_all(entries)
+        })
+        .await
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
@@ -230,8 +237,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotStream>, StorageError> {
-        self.run_blocking(ErrorVerb::Write, |this| {
-            Ok(Box::new(this.create_snapshot_file()?))
+        self.run_blocking(ErrorVerb::Write, |state_machine| {
+            Ok(Box::new(state_machine.create_snapshot_file()?))
         })
         .await
     }
@@ -241,19 +248,25 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         _: &SnapshotMeta,
         snapshot: Box<SnapshotStream>,
     ) -> Result<(), StorageError> {
-        self.run_blocking(ErrorVerb::Write, move |this| this.install(*snapshot))
-            .await
+        self.run_blocking(ErrorVerb::Write, move |state_machine| {
+            state_machine.install(*snapshot)
+        })
+        .await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        self.run_blocking(ErrorVerb::Read, |this| this.current_snapshot())
-            .await
+        self.run_blocking(ErrorVerb::Read, |state_machine| {
+            state_machine.current_snapshot()
+        })
+        .await
     }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
-        self.run_blocking(ErrorVerb::Write, |this| this.checkpoint_and_snapshot())
-            .await
+        self.run_blocking(ErrorVerb::Write, |state_machine| {
+            state_machine.checkpoint_and_snapshot()
+        })
+        .await
     }
 }

@@ -1,8 +1,9 @@
 //! The Raft groups: one openraft 0.9 instance per group in each replica process.
 //!
-//! A group batches the commands that arrive while its last entry is in flight into one entry.
-//! Waiting reads share one round of leadership confirmation (`ReadIndex`), and are served from the
-//! local table. Only elections depend on clocks, and commands are opaque to this module.
+//! A group has one entry in flight at a time, and batches the commands that arrive meanwhile into
+//! the next entry. Waiting reads share one round of leadership confirmation (`ReadIndex`), and are
+//! served from the local table. Only elections depend on clocks. Commands are opaque to this
+//! module.
 
 mod catching_up;
 mod election;
@@ -25,6 +26,6 @@ pub(crate) use reader::{ClusterQueryHandler, ReadQuery};
 pub(crate) use reply::{
     CommandOutcome, CommandReply, ReadReplyTo, ReplyTo, RequestError, enqueue_response,
 };
-pub use tables::count_index_groups;
+pub use tables::count_object_metadata_groups;
 pub(crate) use tables::{Tables, last_applied_id, members, replace_membership, tables_dir};
 pub use timing::RaftTiming;

@@ -1,9 +1,9 @@
 //! openraft's network over the metadata service's TCP transport. All groups share the connections
 //! to each peer process.
 //!
-//! A peer is accepted as a member only with the store incarnation recorded in the membership. Its
-//! address comes from this process's configuration if listed there, and otherwise from the
-//! membership, so that a replica can move.
+//! A peer is accepted as a member only if its store incarnation matches the one in the membership.
+//! The peer's address is taken from this process's configuration if it is listed there, so that a
+//! replica can move. Otherwise the address comes from the membership.
 
 mod append;
 mod catch_up;
@@ -12,7 +12,7 @@ mod transfers;
 mod vote_guard;
 
 pub(crate) use heartbeats::{GroupHeartbeat, GroupLiveness, send_heartbeats};
-pub(super) use vote_guard::survey_peer_logs;
+pub(super) use vote_guard::poll_peer_logs;
 
 use crate::raft::CatchUpTracker;
 use crate::raft_types::{LogId, Replica, SnapshotMeta, Supervisor, TypeConfig, Vote};
@@ -44,20 +44,20 @@ use transfers::Transfers;
 use vote_guard::VoteGuard;
 
 /// Delay before retrying an unreachable peer.
-const BACKOFF: Duration = Duration::from_millis(150);
+const RETRY_DELAY: Duration = Duration::from_millis(150);
 
 /// Maps a replica's id and address to its store incarnation and connections.
-type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<Peer>)>;
+type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<PeerConnections>)>;
 
 /// The connections to one replica, shared by all groups.
-struct Peer {
+struct PeerConnections {
     link: Arc<Link>,
-    /// For large batches of entries.
+    /// A separate connection for large batches of entries, so that they do not delay heartbeats.
     bulk_link: Link,
     size_limit: SizeLimit,
 }
 
-impl Peer {
+impl PeerConnections {
     fn new(address: HostPort, identity: &Identity, expected_peer: ExpectedPeer) -> Arc<Self> {
         let new_link = || Link::new(address.clone(), identity.clone(), expected_peer);
         Arc::new(Self {
@@ -74,12 +74,12 @@ pub(crate) struct PeerLinks {
     configured_addresses: BTreeMap<u64, HostPort>,
     peers: Mutex<PeerMap>,
     transfers: Arc<Transfers>,
-    liveness: LivenessRegistry,
+    liveness_registry: LivenessRegistry,
 }
 
 impl PeerLinks {
     pub(crate) fn new(identity: Identity, configured_addresses: BTreeMap<u64, HostPort>) -> Self {
-        let (peers, transfers, liveness) = (
+        let (peers, transfers, liveness_registry) = (
             Mutex::default(),
             Arc::default(),
             LivenessRegistry::default(),
@@ -89,7 +89,7 @@ impl PeerLinks {
             configured_addresses,
             peers,
             transfers,
-            liveness,
+            liveness_registry,
         }
     }
 
@@ -98,9 +98,9 @@ impl PeerLinks {
         Ok(Arc::clone(&self.peer(id, replica)?.link))
     }
 
-    fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<Peer>, InvalidAddress> {
-        // Groups may temporarily record different addresses. A configured address lets one
-        // connection serve them all.
+    fn peer(&self, id: u64, replica: &Replica) -> Result<Arc<PeerConnections>, InvalidAddress> {
+        // Groups may temporarily record different addresses for a replica. Prefer the configured
+        // address, so that one connection serves all groups.
         let address: HostPort = match self.configured_addresses.get(&id) {
             Some(address) => address.clone(),
             None => replica
@@ -115,8 +115,8 @@ impl PeerLinks {
         {
             return Ok(Arc::clone(peer));
         }
-        let expected = ExpectedPeer::Replica { id, incarnation };
-        let peer = Peer::new(address.clone(), &self.identity, expected);
+        let expected_peer = ExpectedPeer::Replica { id, incarnation };
+        let peer = PeerConnections::new(address.clone(), &self.identity, expected_peer);
         peers.insert((id, address), (incarnation, Arc::clone(&peer)));
         Ok(peer)
     }
@@ -192,11 +192,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 /// The network client for one peer of one group.
 pub(crate) struct Client {
     peer: u64,
-    connections: Result<Arc<Peer>, InvalidAddress>,
+    connections: Result<Arc<PeerConnections>, InvalidAddress>,
     shared: Arc<GroupNetwork>,
     in_flight: Option<InFlightAppend>,
     /// The last entry that the peer acknowledged.
-    last_acknowledged: Option<LogId>,
+    last_acknowledged_log_id: Option<LogId>,
 }
 
 /// The first message of a snapshot transfer.
@@ -208,7 +208,7 @@ pub(crate) struct SnapshotBegin {
 
 /// A member's address is not `HOST:PORT`.
 #[derive(Debug, Clone, Error)]
-#[error("invalid address {0:?}: expected HOST:PORT")]
+#[error("invalid replica address {0:?}: expected HOST:PORT")]
 pub(crate) struct InvalidAddress(String);
 
 #[derive(Debug, Error)]
@@ -217,30 +217,30 @@ enum CallError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Address(InvalidAddress),
-    #[error("the peer rejected the request: {0}")]
+    #[error("the peer replica rejected the request: {0}")]
     Rejected(String),
-    #[error("failed to decode the peer's response")]
+    #[error("failed to decode the peer replica's response")]
     Malformed,
-    #[error("this replica has since voted for another leader")]
+    #[error("this replica is no longer the leader: it has voted for another leader")]
     Deposed,
 }
 
 impl Client {
     fn new(
-        peer: u64,
-        connections: Result<Arc<Peer>, InvalidAddress>,
-        shared: Arc<GroupNetwork>,
+        peer_id: u64,
+        connections: Result<Arc<PeerConnections>, InvalidAddress>,
+        network: Arc<GroupNetwork>,
     ) -> Self {
         Self {
-            peer,
+            peer: peer_id,
             connections,
-            shared,
+            shared: network,
             in_flight: None,
-            last_acknowledged: None,
+            last_acknowledged_log_id: None,
         }
     }
 
-    fn connections(&self) -> Result<&Arc<Peer>, CallError> {
+    fn connections(&self) -> Result<&Arc<PeerConnections>, CallError> {
         self.connections
             .as_ref()
             .map_err(|error| CallError::Address(error.clone()))
@@ -250,8 +250,8 @@ impl Client {
         Ok(&self.connections()?.link)
     }
 
-    /// Logs a peer that no longer has entries which it acknowledged. openraft resets its progress
-    /// on the same response, and replicates to it again.
+    /// Logs a warning if the peer has lost entries that it acknowledged. openraft itself reacts to
+    /// the same response by resetting the peer's progress and resending the entries.
     fn detect_rollback(
         &mut self,
         prev_log_id: Option<LogId>,
@@ -260,16 +260,19 @@ impl Client {
     ) {
         match response {
             AppendEntriesResponse::Success => {
-                self.last_acknowledged = self.last_acknowledged.max(last_log_id);
+                self.last_acknowledged_log_id = self.last_acknowledged_log_id.max(last_log_id);
             }
-            AppendEntriesResponse::PartialSuccess(matched) => {
-                self.last_acknowledged = self.last_acknowledged.max(*matched);
+            AppendEntriesResponse::PartialSuccess(matched_log_id) => {
+                self.last_acknowledged_log_id = self.last_acknowledged_log_id.max(*matched_log_id);
             }
-            AppendEntriesResponse::Conflict if prev_log_id <= self.last_acknowledged => {
+            AppendEntriesResponse::Conflict if prev_log_id <= self.last_acknowledged_log_id => {
                 tracing::warn!(
                     group = self.shared.group,
                     replica = self.peer,
-                    acknowledged = self.last_acknowledged.take().map(|entry| entry.index),
+                    acknowledged = self
+                        .last_acknowledged_log_id
+                        .take()
+                        .map(|entry| entry.index),
                     "a metadata replica has lost log entries that it acknowledged; replicating them \
                  again. Was its directory restored from a snapshot?"
                 );
@@ -281,12 +284,12 @@ impl Client {
     /// Fails if this replica has been deposed. openraft would otherwise keep sending entries from a
     /// log that the new leader may have overwritten.
     fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
-        let is_replaced = self
+        let is_deposed = self
             .shared
             .vote
             .lock()
             .is_some_and(|stored_vote| stored_vote > vote);
-        if is_replaced {
+        if is_deposed {
             Err(CallError::Deposed)
         } else {
             Ok(())
@@ -300,14 +303,14 @@ impl Client {
         encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         let link = self.link()?;
-        // openraft drops the call after `timeout`, and logs that several times a second. Use our
-        // rate-limited message instead.
+        // openraft cancels this call after `timeout`, and would log that several times a second.
+        // `TimeoutLogger` logs a rate-limited message instead.
         let _timeout_logger = TimeoutLogger::new(link.address(), timeout);
-        self.call_on(&*link.connection().await?, timeout, kind, encode)
+        self.call_on_connection(&*link.connection().await?, timeout, kind, encode)
             .await
     }
 
-    async fn call_on<A: serde::de::DeserializeOwned>(
+    async fn call_on_connection<A: serde::de::DeserializeOwned>(
         &self,
         connection: &Connection,
         timeout: Duration,
@@ -329,7 +332,8 @@ fn decode_response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, C
     }
 }
 
-/// Logs a timeout if it is dropped after its deadline.
+/// Logs a timeout on drop if its deadline has passed, which indicates that openraft cancelled the
+/// call.
 struct TimeoutLogger {
     address: HostPort,
     deadline: Instant,
@@ -371,7 +375,8 @@ fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()
     }
 }
 
-/// Whether a candidate was rejected only because of the vote of a replica with a shorter log.
+/// Whether a candidate was rejected only because the voter had already voted for a replica with a
+/// shorter log.
 fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResponse<u64>) -> bool {
     !response.vote_granted
         && !response.vote.committed
@@ -381,7 +386,7 @@ fn is_blocked_by_stale_candidate(request: &VoteRequest<u64>, response: &VoteResp
 
 type RpcError = RPCError<u64, Replica, RaftError<u64>>;
 
-fn rpc_error(error: CallError) -> RpcError {
+fn to_rpc_error(error: CallError) -> RpcError {
     if let CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..))) = &error
     {
         error.log(Instant::now());
@@ -398,7 +403,7 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        self.ensure_leader(rpc.vote).map_err(rpc_error)?;
+        self.ensure_leader(rpc.vote).map_err(to_rpc_error)?;
         let (prev_log_id, timeout) = (rpc.prev_log_id, option.hard_ttl());
         let last_log_id = rpc.entries.last().map(|entry| entry.log_id).or(prev_log_id);
         let response = if rpc.entries.is_empty() {
@@ -406,7 +411,7 @@ impl RaftNetwork<TypeConfig> for Client {
         } else {
             self.replicate(rpc, timeout).await
         };
-        let response = response.map_err(rpc_error)?;
+        let response = response.map_err(to_rpc_error)?;
         self.detect_rollback(prev_log_id, last_log_id, &response);
         Ok(response)
     }
@@ -436,7 +441,7 @@ impl RaftNetwork<TypeConfig> for Client {
         let response = self
             .call(option.hard_ttl(), Kind::Vote, encode(&rpc))
             .await
-            .map_err(rpc_error)?;
+            .map_err(to_rpc_error)?;
         if is_blocked_by_stale_candidate(&rpc, &response) {
             self.shared.election_blocked.notify_one();
         }
@@ -459,10 +464,10 @@ impl RaftNetwork<TypeConfig> for Client {
             let GroupNetwork {
                 group,
                 links,
-                catch_up_tracker: catching_up,
+                catch_up_tracker,
                 ..
             } = &*self.shared;
-            catching_up.mark_interrupted(self.peer, Instant::now());
+            catch_up_tracker.mark_interrupted(self.peer, Instant::now());
             if let Some(copy) = copy.filter(|copy| !copy.is_fully_sent) {
                 links.transfers.suspend(*group, self.peer, copy);
             }
@@ -471,7 +476,7 @@ impl RaftNetwork<TypeConfig> for Client {
     }
 
     fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF.scaled()))
+        Backoff::new(std::iter::repeat(RETRY_DELAY.scaled()))
     }
 }
 
@@ -508,9 +513,9 @@ mod tests {
     /// Returns the network of group 1, with an empty log.
     fn test_network(dir: &Path) -> Arc<GroupNetwork> {
         let database = Arc::new(Database::open(&dir.join("log")).unwrap());
-        let loaded = database.load().unwrap().remove(&1).unwrap_or_default();
+        let loaded_log = database.load().unwrap().remove(&1).unwrap_or_default();
         let writer = Writer::start(Arc::clone(&database)).unwrap();
-        let log = LogStore::new(1, database, writer, loaded);
+        let log = LogStore::new(1, database, writer, loaded_log);
         let archive = log.archive(1 << 30);
         NetworkFactory::new(
             1,
@@ -522,7 +527,7 @@ mod tests {
     }
 
     fn status(applied_index: u64) -> ReplicaStatus {
-        let group = GroupStatus {
+        let group_status = GroupStatus {
             group: MetaGroupId(1),
             leader: Some(1),
             term: 1,
@@ -534,7 +539,7 @@ mod tests {
         };
         ReplicaStatus {
             replica: 2,
-            groups: vec![group],
+            groups: vec![group_status],
         }
     }
 
@@ -556,8 +561,8 @@ mod tests {
                 handshake::accept(&mut stream, &identity.key, &identity.hello.to_bytes())
                     .await
                     .unwrap();
-                let (read, mut write) = stream.into_split();
-                let mut frames = FrameReader::new(read, None);
+                let (read_half, mut write_half) = stream.into_split();
+                let mut frames = FrameReader::new(read_half, None);
                 while let Ok(Some(Frame {
                     id,
                     kind,
@@ -565,17 +570,24 @@ mod tests {
                     body,
                 })) = frames.next().await
                 {
-                    let (mut out, done) = (Vec::new(), Kind::Done);
+                    let (mut out, response_kind) = (Vec::new(), Kind::Done);
                     {
                         let mut received = received.lock();
                         match kind {
                             Kind::Status => {
-                                let applied = if received.is_installed { 9 } else { 0 };
-                                Frame::write(&mut out, id, done, group, &status(applied)).unwrap();
+                                let applied_index = if received.is_installed { 9 } else { 0 };
+                                Frame::write(
+                                    &mut out,
+                                    id,
+                                    response_kind,
+                                    group,
+                                    &status(applied_index),
+                                )
+                                .unwrap();
                             }
                             Kind::SnapshotBegin => {
                                 received.begin_count += 1;
-                                Frame::write(&mut out, id, done, group, &7u64).unwrap();
+                                Frame::write(&mut out, id, response_kind, group, &7u64).unwrap();
                             }
                             Kind::SnapshotChunk => {
                                 if received.bytes.len() == 20 && !received.has_disconnected {
@@ -583,23 +595,25 @@ mod tests {
                                     return;
                                 }
                                 received.bytes.extend_from_slice(&body[8..]);
-                                Frame::write(&mut out, id, done, group, &()).unwrap();
+                                Frame::write(&mut out, id, response_kind, group, &()).unwrap();
                             }
                             Kind::SnapshotResume => {
                                 let progress = (8u64, received.bytes.len() as u64);
-                                Frame::write(&mut out, id, done, group, &progress).unwrap();
+                                Frame::write(&mut out, id, response_kind, group, &progress)
+                                    .unwrap();
                             }
                             Kind::SnapshotEnd => {
                                 received.is_installed = true;
-                                Frame::write(&mut out, id, done, group, &Vote::new(1, 1)).unwrap();
+                                Frame::write(&mut out, id, response_kind, group, &Vote::new(1, 1))
+                                    .unwrap();
                             }
                             _ => {
                                 let success = AppendEntriesResponse::<u64>::Success;
-                                Frame::write(&mut out, id, done, group, &success).unwrap();
+                                Frame::write(&mut out, id, response_kind, group, &success).unwrap();
                             }
                         }
                     }
-                    write.write_all(&out).await.unwrap();
+                    write_half.write_all(&out).await.unwrap();
                 }
             });
         }
@@ -608,19 +622,19 @@ mod tests {
     #[tokio::test]
     async fn interrupted_snapshot_resumes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = Peer::new(
+        let peer = PeerConnections::new(
             listener.local_addr().unwrap().into(),
             &identity(),
             ExpectedPeer::AnyReplica,
         );
         let received = Arc::<Mutex<ReceivedSnapshot>>::default();
-        let replica = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
+        let replica_task = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
         let dir = tempfile::tempdir().unwrap();
         let mut client = Client::new(2, Ok(peer), test_network(dir.path()));
         let mut send_snapshot = async |first_byte: u8| {
-            let (chunks, chunk_receiver) = tokio::sync::mpsc::channel(3);
+            let (chunk_sender, chunk_receiver) = tokio::sync::mpsc::channel(3);
             for chunk_number in 0..3 {
-                chunks
+                chunk_sender
                     .send(Ok(Bytes::from(vec![first_byte + chunk_number; 10])))
                     .await
                     .unwrap();
@@ -650,11 +664,11 @@ mod tests {
             (received.begin_count, &received.bytes),
             (1, &[[1; 10], [2; 10], [3; 10]].concat())
         );
-        replica.abort();
+        replica_task.abort();
     }
 
-    /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after its
-    /// third connection.
+    /// A mock replica that ignores heartbeats, and finishes installing a snapshot only after it has
+    /// accepted three connections.
     async fn mock_unresponsive_installer(listener: TcpListener, identity: Identity) {
         let connection_count = Arc::new(watch::Sender::new(0));
         loop {
@@ -666,8 +680,8 @@ mod tests {
                     .await
                     .unwrap();
                 connection_count.send_modify(|count| *count += 1);
-                let (read, mut write) = stream.into_split();
-                let mut frames = FrameReader::new(read, None);
+                let (read_half, mut write_half) = stream.into_split();
+                let mut frames = FrameReader::new(read_half, None);
                 while let Ok(Some(Frame {
                     id, kind, group, ..
                 })) = frames.next().await
@@ -691,7 +705,7 @@ mod tests {
                         }
                         _ => {}
                     }
-                    write.write_all(&out).await.unwrap();
+                    write_half.write_all(&out).await.unwrap();
                 }
             });
         }
@@ -701,11 +715,11 @@ mod tests {
     async fn snapshot_survives_unresponsive_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let replica = tokio::spawn(mock_unresponsive_installer(listener, identity()));
-        let peer = Peer::new(address.into(), &identity(), ExpectedPeer::AnyReplica);
+        let replica_task = tokio::spawn(mock_unresponsive_installer(listener, identity()));
+        let peer = PeerConnections::new(address.into(), &identity(), ExpectedPeer::AnyReplica);
         let dir = tempfile::tempdir().unwrap();
-        let shared = test_network(dir.path());
-        let client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&shared));
+        let network = test_network(dir.path());
+        let new_client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&network));
         peer.link.connection().await.unwrap();
         let heartbeats = async {
             loop {
@@ -717,7 +731,7 @@ mod tests {
                     leader_commit: None,
                 };
                 let option = RPCOption::new(Duration::from_millis(100));
-                client()
+                new_client()
                     .append_entries(heartbeat, option)
                     .await
                     .unwrap_err();
@@ -728,13 +742,13 @@ mod tests {
             meta: SnapshotMeta::default(),
             snapshot: Box::new(stream),
         };
-        let (sender, mut copy) = (client(), None);
-        let transfer = sender.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
+        let (sending_client, mut copy) = (new_client(), None);
+        let transfer = sending_client.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
         tokio::select! {
             () = heartbeats => {}
             sent = timeout(TIMEOUT, transfer) => assert_eq!(sent.unwrap().unwrap(), Vote::new(1, 1)),
         }
-        replica.abort();
+        replica_task.abort();
     }
 
     #[test]
@@ -758,9 +772,9 @@ mod tests {
     #[tokio::test]
     async fn deposed_leader_stops_sending() {
         let dir = tempfile::tempdir().unwrap();
-        let shared = test_network(dir.path());
-        *shared.vote.lock() = Some(Vote::new(2, 3));
-        let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), shared);
+        let network = test_network(dir.path());
+        *network.vote.lock() = Some(Vote::new(2, 3));
+        let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), network);
         let mut tries_to_send = async |vote| {
             let rpc = AppendEntriesRequest {
                 vote,

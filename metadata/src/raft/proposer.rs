@@ -29,44 +29,53 @@ pub(super) struct Proposer {
 
 impl Proposer {
     /// Runs until the group stops.
-    pub(super) async fn run(self, mut queue: mpsc::Receiver<(Bytes, ReplyTo)>) {
-        let mut pending = Vec::new();
+    pub(super) async fn run(self, mut command_receiver: mpsc::Receiver<(Bytes, ReplyTo)>) {
+        let mut pending_commands = Vec::new();
         loop {
-            let capacity = COMMANDS_PER_ENTRY_MAX.saturating_sub(pending.len()).max(1);
-            if pending.is_empty() {
-                if queue.recv_many(&mut pending, capacity).await == 0 {
+            let capacity = COMMANDS_PER_ENTRY_MAX
+                .saturating_sub(pending_commands.len())
+                .max(1);
+            if pending_commands.is_empty() {
+                if command_receiver
+                    .recv_many(&mut pending_commands, capacity)
+                    .await
+                    == 0
+                {
                     return;
                 }
             } else {
-                while pending.len() < COMMANDS_PER_ENTRY_MAX
-                    && let Ok(command) = queue.try_recv()
+                while pending_commands.len() < COMMANDS_PER_ENTRY_MAX
+                    && let Ok(command) = command_receiver.try_recv()
                 {
-                    pending.push(command);
+                    pending_commands.push(command);
                 }
             }
-            let mut batch = BatchBuilder::new();
-            let mut reply_targets = Vec::with_capacity(pending.len());
-            let mut deferred = Vec::new();
-            for (envelope, reply_to) in pending.drain(..) {
-                if !deferred.is_empty() {
-                    deferred.push((envelope, reply_to));
+            let mut batch_builder = BatchBuilder::new();
+            let mut reply_targets = Vec::with_capacity(pending_commands.len());
+            let mut deferred_commands = Vec::new();
+            for (envelope, reply_to) in pending_commands.drain(..) {
+                if !deferred_commands.is_empty() {
+                    deferred_commands.push((envelope, reply_to));
                 } else if !self.is_decodable(&envelope) {
-                    let error = RequestError::Rejected("failed to decode the command".to_owned());
+                    let error = RequestError::Rejected(
+                        "the metadata replica failed to decode the command".to_owned(),
+                    );
                     respond_and_flush(self.group.0, reply_to, Err(error));
-                } else if batch.push(&envelope) {
+                } else if batch_builder.push(&envelope) {
                     reply_targets.push(reply_to);
                 } else {
-                    deferred.push((envelope, reply_to));
+                    deferred_commands.push((envelope, reply_to));
                 }
             }
-            pending = deferred;
+            pending_commands = deferred_commands;
             if !reply_targets.is_empty() {
-                self.propose(batch, reply_targets).await;
+                self.propose(batch_builder, reply_targets).await;
             }
         }
     }
 
-    /// An undecodable command must not be proposed, because every replica would stop at it.
+    /// An undecodable command must not be proposed, because every replica would fail when applying
+    /// it.
     fn is_decodable(&self, envelope: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(
@@ -82,15 +91,20 @@ impl Proposer {
     }
 
     async fn propose(&self, batch: BatchBuilder, reply_targets: Vec<ReplyTo>) {
-        let mut dirty_outboxes = Vec::new();
+        let mut outboxes_to_flush = Vec::new();
         let mut metrics = self.raft.server_metrics();
-        let (vote, redirect) = {
+        let (vote, redirect_error) = {
             let current_metrics = metrics.borrow();
             (current_metrics.vote, not_leader_error(&current_metrics))
         };
-        if let Some(redirect) = redirect {
-            fail_all(self.group.0, reply_targets, &redirect, &mut dirty_outboxes);
-            for outbox in dirty_outboxes {
+        if let Some(redirect_error) = redirect_error {
+            fail_all(
+                self.group.0,
+                reply_targets,
+                &redirect_error,
+                &mut outboxes_to_flush,
+            );
+            for outbox in outboxes_to_flush {
                 outbox.schedule_flush();
             }
             return;
@@ -113,7 +127,7 @@ impl Proposer {
                         self.group.0,
                         reply_to,
                         Ok(CommandReply::Index(reply)),
-                        &mut dirty_outboxes,
+                        &mut outboxes_to_flush,
                     );
                 }
             }
@@ -123,26 +137,27 @@ impl Proposer {
                         self.group.0,
                         reply_to,
                         Ok(CommandReply::Cluster(reply, fence)),
-                        &mut dirty_outboxes,
+                        &mut outboxes_to_flush,
                     );
                 }
             }
             // The outcome is unknown even if openraft reports another leader: an entry truncated
-            // from this log may survive in another, and be committed later.
+            // from this replica's log may survive in another replica's log, and be committed later.
             Some(Replies::None) | None => fail_all(
                 self.group.0,
                 reply_targets,
                 &RequestError::OutcomeUnknown,
-                &mut dirty_outboxes,
+                &mut outboxes_to_flush,
             ),
         }
-        for outbox in dirty_outboxes {
+        for outbox in outboxes_to_flush {
             outbox.try_flush();
         }
     }
 }
 
-/// Returns a redirect if this replica is not the leader. Valid only before proposing.
+/// Returns a redirect if this replica is not the leader. Use it only before proposing, because a
+/// redirect tells the client that the command had no effect.
 fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
     let leader = current_leader(metrics);
     if leader == Some(metrics.id) {

@@ -1,12 +1,13 @@
-//! Linearizable reads. Reads that arrive during a `ReadIndex` round share the next round, and no
-//! round waits for a disk ([`GroupLiveness::confirm_leadership`]).
+//! Linearizable reads. Each read needs a `ReadIndex` round, in which a majority confirms the
+//! leader. Reads that arrive during a round share the next one. No round waits for disk I/O
+//! ([`GroupLiveness::confirm_leadership`]).
 //!
-//! Reads are served from the local table on a blocking thread, after the round has confirmed
-//! leadership. The nodes' background queries read hundreds of rows each and arrive constantly, so
-//! they run on a few separate threads and never delay client reads.
+//! After the round, reads are served from the local table on a blocking thread. Storage nodes
+//! constantly send background queries, which read hundreds of rows each. Those queries run on a few
+//! separate threads, so that they never delay client reads.
 
 use crate::raft::network::GroupLiveness;
-use crate::raft::reply::{enqueue_read_response, enqueue_response, mark_for_flush};
+use crate::raft::reply::{enqueue_cluster_read_response, enqueue_response, mark_for_flush};
 use crate::raft::{ReadReplyTo, RequestError, StateMachine};
 use crate::raft_types::{Raft, Replica};
 use crate::state::query_index;
@@ -100,13 +101,17 @@ impl Reader {
 /// Confirms leadership for each round of reads, and then dispatches or rejects them.
 async fn confirm_and_dispatch(
     (raft, liveness): (&Raft, &GroupLiveness),
-    mut queue: mpsc::Receiver<PendingRead>,
+    mut read_receiver: mpsc::Receiver<PendingRead>,
     executor: &ReadExecutor,
     background_sender: &mpsc::Sender<QueuedRead>,
 ) {
-    let mut pending = Vec::new();
-    while queue.recv_many(&mut pending, READS_PER_ROUND_MAX).await > 0 {
-        let reads = std::mem::take(&mut pending);
+    let mut pending_reads = Vec::new();
+    while read_receiver
+        .recv_many(&mut pending_reads, READS_PER_ROUND_MAX)
+        .await
+        > 0
+    {
+        let reads = std::mem::take(&mut pending_reads);
         if is_planted(Bug::FollowerRead) {
             executor.dispatch(reads, background_sender);
             continue;
@@ -138,7 +143,8 @@ struct ReadExecutor {
 }
 
 impl ReadExecutor {
-    /// Executes client reads at once, and queues the rest for [`ReadExecutor::serve_background`].
+    /// Executes client reads at once, and queues background reads for
+    /// [`ReadExecutor::serve_background`].
     fn dispatch(&self, mut reads: Vec<PendingRead>, background_sender: &mpsc::Sender<QueuedRead>) {
         let now = Instant::now();
         let background_reads = reads.extract_if(.., |(query, _)| query.is_background());
@@ -153,13 +159,13 @@ impl ReadExecutor {
         });
         self.reject(overflowed_reads.collect(), &RequestError::Busy);
         if !reads.is_empty() {
-            let this = self.clone();
-            tokio::task::spawn_blocking(move || this.respond(reads));
+            let executor = self.clone();
+            tokio::task::spawn_blocking(move || executor.respond(reads));
         }
     }
 
-    /// Executes each read separately, so that no response waits for another. Reads whose callers
-    /// have timed out are rejected, since they will be retried.
+    /// Executes each background read separately, so that no response waits for another. Rejects
+    /// reads that were queued for so long that the caller has timed out and will retry.
     async fn serve_background(&self, mut receiver: mpsc::Receiver<QueuedRead>) {
         let thread_permits = Arc::new(Semaphore::new(BACKGROUND_THREADS));
         while let Some((queued_at, read)) = receiver.recv().await {
@@ -170,9 +176,9 @@ impl ReadExecutor {
                 self.reject(vec![read], &RequestError::Busy);
                 continue;
             }
-            let this = self.clone();
+            let executor = self.clone();
             tokio::task::spawn_blocking(move || {
-                this.respond(vec![read]);
+                executor.respond(vec![read]);
                 drop(permit);
             });
         }
@@ -180,13 +186,13 @@ impl ReadExecutor {
 
     /// Executes the reads and sends their responses. Blocks.
     fn respond(&self, reads: Vec<PendingRead>) {
-        let mut dirty_outboxes: Vec<Arc<Outbox>> = Vec::new();
+        let mut outboxes_to_flush: Vec<Arc<Outbox>> = Vec::new();
         for (
             query,
             ReadReplyTo {
                 outbox,
                 id,
-                max_feature_level: max_level,
+                max_feature_level,
             },
         ) in reads
         {
@@ -197,20 +203,20 @@ impl ReadExecutor {
                         id,
                         self.group,
                         &response,
-                        &RequestError::too_large(),
+                        &RequestError::response_too_large(),
                     );
                 }
                 Ok(ReadResponse::Cluster(response)) => {
-                    enqueue_read_response(
+                    enqueue_cluster_read_response(
                         &outbox,
                         id,
                         self.group,
-                        max_level,
-                        &AtLevel(max_level, &response),
+                        max_feature_level,
+                        &AtLevel(max_feature_level, &response),
                     );
                 }
-                // This replica will soon stop and refetch its tables. `NotLeader` makes the client
-                // retry until there is a new leader.
+                // This replica's tables are damaged, so it will soon stop and fetch a copy from
+                // another replica. `NotLeader` makes the client retry until there is a new leader.
                 Err(TableError::Damaged(_)) if self.machine.has_other_voters() => {
                     outbox.enqueue(|out| RequestError::NotLeader(None).write(out, id, self.group));
                 }
@@ -220,25 +226,27 @@ impl ReadExecutor {
                     });
                 }
             }
-            mark_for_flush(&mut dirty_outboxes, outbox);
+            mark_for_flush(&mut outboxes_to_flush, outbox);
         }
-        for outbox in dirty_outboxes {
+        for outbox in outboxes_to_flush {
             outbox.try_flush();
         }
     }
 
     fn read(&self, request: ReadQuery) -> Result<ReadResponse, TableError> {
-        self.machine.read(|table, applied| match request {
-            ReadQuery::Index(query) => query_index(table, applied, &query).map(ReadResponse::Index),
+        self.machine.read(|table, applied_index| match request {
+            ReadQuery::Index(query) => {
+                query_index(table, applied_index, &query).map(ReadResponse::Index)
+            }
             ReadQuery::Cluster(query) => {
-                (self.cluster_query_handler)(table, applied, query).map(ReadResponse::Cluster)
+                (self.cluster_query_handler)(table, applied_index, query).map(ReadResponse::Cluster)
             }
         })
     }
 
-    fn reject(&self, reads: Vec<PendingRead>, failure: &RequestError) {
+    fn reject(&self, reads: Vec<PendingRead>, error: &RequestError) {
         for (_, ReadReplyTo { outbox, id, .. }) in reads {
-            outbox.enqueue(|out| failure.write(out, id, self.group));
+            outbox.enqueue(|out| error.write(out, id, self.group));
             outbox.schedule_flush();
         }
     }
@@ -278,13 +286,13 @@ mod tests {
         ));
         let writer = Arc::clone(&outbox);
         tokio::spawn(async move { writer.run().await });
-        let mut frames = FrameReader::new(client.into_split().0, None);
+        let mut frame_reader = FrameReader::new(client.into_split().0, None);
 
         let dir = tempfile::tempdir().unwrap();
         let tables = Tables::Index(FjallStore::open(&dir.path().join("tables")).unwrap());
         let machine = StateMachine::open(MetaGroupId(1), tables, dir.path()).unwrap();
         let cluster_query_handler: ClusterQueryHandler =
-            Arc::new(|_, _, _| Err(TableError::Corrupt("not asked".into())));
+            Arc::new(|_, _, _| Err(TableError::Corrupt("unexpected cluster query".into())));
         let executor = ReadExecutor {
             group: 1,
             machine,
@@ -292,12 +300,12 @@ mod tests {
         };
 
         let pending_read = |id, query| {
-            let reply = ReadReplyTo {
+            let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&outbox),
                 id,
                 max_feature_level: Level::NEWEST,
             };
-            (ReadQuery::Index(query), reply)
+            (ReadQuery::Index(query), reply_to)
         };
         let background_read = |id| {
             pending_read(
@@ -320,7 +328,7 @@ mod tests {
         ];
         executor.dispatch(reads, &background_sender);
         let mut next_response = async || {
-            frames
+            frame_reader
                 .next()
                 .await
                 .unwrap()
@@ -339,11 +347,11 @@ mod tests {
         assert_eq!(next_response().await, (1, Kind::Done));
 
         let (background_sender, background_receiver) = mpsc::channel(2);
-        let expired_at = Instant::now()
+        let stale_queued_at = Instant::now()
             .checked_sub(2 * ATTEMPT_TIMEOUT.scaled())
             .unwrap();
         background_sender
-            .try_send((expired_at, background_read(4)))
+            .try_send((stale_queued_at, background_read(4)))
             .map_err(drop)
             .unwrap();
         background_sender

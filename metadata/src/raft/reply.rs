@@ -1,14 +1,14 @@
 //! Request outcomes, and their delivery to a connection's outbox or to a local caller.
 //!
-//! Responses are queued, so that the caller can flush each connection once for many of them. Every
-//! accepted request gets exactly one response while its connection is open.
+//! Responses are queued, so that the caller can send many responses with one flush per connection.
+//! Every accepted request gets exactly one response while its connection is open.
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_metadata_client::api::{ClusterReply, IndexReply};
 use tenfour_metadata_client::net::{Frame, Kind, Outbox};
 use tenfour_types::Level;
-use tenfour_types::level::LARGE_RESPONSES;
+use tenfour_types::level::LARGE_RESPONSES_LEVEL;
 use tokio::sync::oneshot;
 
 /// Why a request failed.
@@ -25,9 +25,9 @@ pub(crate) enum RequestError {
 }
 
 impl RequestError {
-    /// Returns the error for a response that exceeds the message size.
-    pub(crate) fn too_large() -> Self {
-        Self::Rejected("the response exceeds the maximum message size".to_owned())
+    /// Returns the error for a response that exceeds the maximum message size.
+    pub(crate) fn response_too_large() -> Self {
+        Self::Rejected("the metadata response exceeds the maximum message size".to_owned())
     }
 
     /// Encodes the error as a frame.
@@ -46,7 +46,8 @@ pub(crate) type CommandOutcome = Result<CommandReply, RequestError>;
 /// The reply to a command.
 pub(crate) enum CommandReply {
     Index(IndexReply),
-    /// Includes the number of the fence to wait for.
+    /// The reply of group 0, and a fence number (0 for none). The client gets the reply only after
+    /// the other groups have committed that fence.
     Cluster(ClusterReply, u64),
 }
 
@@ -79,47 +80,53 @@ pub(crate) fn enqueue_response<T: Serialize>(
 }
 
 /// Queues the response to a read of group 0. The map and status grow with the cluster, so clients
-/// at feature level `LARGE_RESPONSES` or above accept responses larger than one message.
-pub(crate) fn enqueue_read_response<T: Serialize>(
+/// at feature level `LARGE_RESPONSES_LEVEL` or above accept responses larger than one message.
+pub(crate) fn enqueue_cluster_read_response<T: Serialize>(
     outbox: &Outbox,
     id: u64,
     group: u16,
-    max_level: Level,
+    max_feature_level: Level,
     response: &T,
 ) {
-    if max_level < LARGE_RESPONSES {
-        enqueue_response(outbox, id, group, response, &RequestError::too_large());
+    if max_feature_level < LARGE_RESPONSES_LEVEL {
+        enqueue_response(
+            outbox,
+            id,
+            group,
+            response,
+            &RequestError::response_too_large(),
+        );
     } else if !outbox.enqueue(|out| Frame::write_large(out, id, group, response)) {
-        outbox.enqueue(|out| RequestError::too_large().write(out, id, group));
+        outbox.enqueue(|out| RequestError::response_too_large().write(out, id, group));
     }
 }
 
 pub(super) fn fail_all(
     group: u16,
     reply_targets: Vec<ReplyTo>,
-    failure: &RequestError,
-    dirty_outboxes: &mut Vec<Arc<Outbox>>,
+    error: &RequestError,
+    outboxes_to_flush: &mut Vec<Arc<Outbox>>,
 ) {
     for reply_to in reply_targets {
-        respond(group, reply_to, Err(failure.clone()), dirty_outboxes);
+        respond(group, reply_to, Err(error.clone()), outboxes_to_flush);
     }
 }
 
 pub(super) fn respond_and_flush(group: u16, reply_to: ReplyTo, outcome: CommandOutcome) {
-    let mut dirty_outboxes = Vec::new();
-    respond(group, reply_to, outcome, &mut dirty_outboxes);
-    for outbox in dirty_outboxes {
+    let mut outboxes_to_flush = Vec::new();
+    respond(group, reply_to, outcome, &mut outboxes_to_flush);
+    for outbox in outboxes_to_flush {
         outbox.schedule_flush();
     }
 }
 
 /// Delivers an outcome. If the outcome is queued on a connection, its outbox is added to
-/// `dirty_outboxes` for the caller to flush.
+/// `outboxes_to_flush` for the caller to flush.
 pub(super) fn respond(
     group: u16,
     reply_to: ReplyTo,
     outcome: CommandOutcome,
-    dirty_outboxes: &mut Vec<Arc<Outbox>>,
+    outboxes_to_flush: &mut Vec<Arc<Outbox>>,
 ) {
     match reply_to {
         ReplyTo::Local(sender) => {
@@ -133,21 +140,21 @@ pub(super) fn respond(
                 Ok(CommandReply::Cluster(reply, _)) => {
                     enqueue_response(&outbox, id, group, reply, &RequestError::OutcomeUnknown);
                 }
-                Err(failure) => {
-                    outbox.enqueue(|out| failure.write(out, id, group));
+                Err(error) => {
+                    outbox.enqueue(|out| error.write(out, id, group));
                 }
             }
-            mark_for_flush(dirty_outboxes, outbox);
+            mark_for_flush(outboxes_to_flush, outbox);
         }
     }
 }
 
-pub(super) fn mark_for_flush(dirty_outboxes: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
-    if !dirty_outboxes
+pub(super) fn mark_for_flush(outboxes_to_flush: &mut Vec<Arc<Outbox>>, outbox: Arc<Outbox>) {
+    if !outboxes_to_flush
         .iter()
         .any(|other| Arc::ptr_eq(other, &outbox))
     {
-        dirty_outboxes.push(outbox);
+        outboxes_to_flush.push(outbox);
     }
 }
 
@@ -170,13 +177,13 @@ mod tests {
             1,
             0,
             &vec![7u8; MESSAGE_BYTES_MAX],
-            &RequestError::too_large(),
+            &RequestError::response_too_large(),
         );
-        enqueue_response(&outbox, 2, 0, &7u8, &RequestError::too_large());
+        enqueue_response(&outbox, 2, 0, &7u8, &RequestError::response_too_large());
         outbox.try_flush();
-        let mut frames = FrameReader::new(client.into_split().0, None);
+        let mut frame_reader = FrameReader::new(client.into_split().0, None);
         let mut next_response = async || {
-            frames
+            frame_reader
                 .next()
                 .await
                 .unwrap()
@@ -198,17 +205,20 @@ mod tests {
             None,
         ));
         let map = vec![7u8; 2 * MESSAGE_BYTES_MAX];
-        enqueue_read_response(&outbox, 1, 0, Level(2), &map);
-        enqueue_read_response(&outbox, 2, 0, Level(3), &map);
-        let writer = tokio::spawn({
+        enqueue_cluster_read_response(&outbox, 1, 0, Level(2), &map);
+        enqueue_cluster_read_response(&outbox, 2, 0, Level(3), &map);
+        let writer_task = tokio::spawn({
             let outbox = Arc::clone(&outbox);
             async move { outbox.run().await }
         });
         outbox.schedule_flush();
-        let mut frames = FrameReader::new(client.into_split().0, None).for_responses();
-        assert_eq!(frames.next().await.unwrap().unwrap().kind, Kind::Rejected);
-        let response = frames.next().await.unwrap().unwrap();
+        let mut frame_reader = FrameReader::new(client.into_split().0, None).for_responses();
+        assert_eq!(
+            frame_reader.next().await.unwrap().unwrap().kind,
+            Kind::Rejected
+        );
+        let response = frame_reader.next().await.unwrap().unwrap();
         assert_eq!((response.id, response.decode::<Vec<u8>>()), (2, Some(map)));
-        writer.abort();
+        writer_task.abort();
     }
 }

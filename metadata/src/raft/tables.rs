@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, IndexCommand};
 
 /// Maximum number of entries applied per table commit.
-const ENTRIES_PER_COMMIT: usize = 128;
+const ENTRIES_PER_COMMIT_MAX: usize = 128;
 pub(super) const APPLIED_KEY: &[u8] = b"applied";
 pub(super) const MEMBERSHIP_KEY: &[u8] = b"membership";
 
@@ -37,8 +37,8 @@ impl Tables {
         dir: &Path,
     ) -> Result<Self, TableError> {
         Ok(if group == 0 {
-            let (sled, sync) = database.shared_handle();
-            Self::Cluster(SledStore::open(sled, "cluster", sync)?)
+            let (sled_db, sync) = database.shared_handle();
+            Self::Cluster(SledStore::open(sled_db, "cluster", sync)?)
         } else {
             Self::Index(FjallStore::open(&tables_dir(dir, group))?)
         })
@@ -58,15 +58,15 @@ impl Tables {
             Self::Index(store) => store.commit(changes),
         }
     }
-    /// Like `commit`, for the changes made by the given log entries.
+    /// Like `commit`, for the changes made by the log entries at `log_indexes`.
     fn commit_entries(
         &self,
-        entries: &RangeInclusive<u64>,
+        log_indexes: &RangeInclusive<u64>,
         changes: Changes,
     ) -> Result<(), TableError> {
         match self {
             Self::Cluster(store) => store.commit(changes),
-            Self::Index(store) => store.commit_entries(entries, changes),
+            Self::Index(store) => store.commit_entries(log_indexes, changes),
         }
     }
     pub(crate) fn checkpoint(&self) -> Result<(), TableError> {
@@ -89,14 +89,14 @@ impl Tables {
         while let Some(first_index) = entries.peek().map(|entry| entry.log_id.index) {
             let changes = self.read(|table| {
                 let mut overlay = Overlay::new(table);
-                for entry in entries.by_ref().take(ENTRIES_PER_COMMIT) {
+                for entry in entries.by_ref().take(ENTRIES_PER_COMMIT_MAX) {
                     replies.push(self.apply_entry(&mut overlay, &entry)?);
                     last_log_id = Some(entry.log_id);
                 }
                 overlay.put(Space::Raft, APPLIED_KEY.to_vec(), encode(&last_log_id)?);
                 Ok(overlay.into_changes())
             })?;
-            let last_index = last_log_id.map_or(first_index, |last| last.index);
+            let last_index = last_log_id.map_or(first_index, |log_id| log_id.index);
             self.commit_entries(&(first_index..=last_index), changes)?;
         }
         Ok(replies)
@@ -157,9 +157,9 @@ impl Tables {
             Self::Index(store) => store.install(snapshot),
         }
     }
-    /// Describes any damage that a copy from another replica can repair. Group 0's tables are in
-    /// the same store as the log, so they are not checked separately.
-    pub(crate) fn damage(&self) -> Option<String> {
+    /// Describes any damage that a copy from another replica can repair. Returns `None` for group
+    /// 0, whose tables are in the same store as the log and are not checked separately.
+    pub(crate) fn repairable_damage(&self) -> Option<String> {
         match self {
             Self::Cluster(_) => None,
             Self::Index(store) => store.damage(),
@@ -176,7 +176,7 @@ impl Tables {
         }
     }
     /// Returns how long full memtables have been waiting without any flush completing.
-    pub(crate) fn flush_wait(&self, now: Instant) -> Duration {
+    pub(crate) fn flush_stall_duration(&self, now: Instant) -> Duration {
         match self {
             Self::Cluster(_) => Duration::ZERO,
             Self::Index(store) => store.flush_stall_duration(now),
@@ -191,9 +191,9 @@ pub(crate) fn tables_dir(replica_dir: &Path, group: u16) -> PathBuf {
 
 /// Returns the number of metadata groups, other than group 0, that have tables in a replica's
 /// directory, including those created by splits.
-pub fn count_index_groups(replica_dir: &Path) -> usize {
+pub fn count_object_metadata_groups(replica_dir: &Path) -> usize {
     let entries = fs::read_dir(replica_dir).into_iter().flatten().flatten();
-    let group_number = |entry: fs::DirEntry| {
+    let parse_group_number = |entry: fs::DirEntry| {
         entry
             .file_name()
             .to_str()?
@@ -201,7 +201,7 @@ pub fn count_index_groups(replica_dir: &Path) -> usize {
             .parse::<u16>()
             .ok()
     };
-    entries.filter_map(group_number).count()
+    entries.filter_map(parse_group_number).count()
 }
 
 fn apply_each<C: DeserializeOwned, R>(
@@ -245,17 +245,17 @@ pub(crate) fn replace_membership(
     voters: BTreeSet<u64>,
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
-    let applied = read_raft_row::<LogId>(table, APPLIED_KEY)?;
-    let applied = applied
+    let applied_log_id = read_raft_row::<LogId>(table, APPLIED_KEY)?;
+    let applied_log_id = applied_log_id
         .ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
     let membership = Membership::new(vec![voters], members.clone());
-    let stored_membership = StoredMembership::new(Some(applied), membership);
+    let stored_membership = StoredMembership::new(Some(applied_log_id), membership);
     table.put(
         Space::Raft,
         MEMBERSHIP_KEY.to_vec(),
         encode(&Some(stored_membership))?,
     );
-    Ok(applied)
+    Ok(applied_log_id)
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
@@ -281,11 +281,14 @@ mod tests {
     #[test]
     fn groups_are_counted_from_table_directories() {
         let replica_dir = tempfile::tempdir().unwrap();
-        assert_eq!(count_index_groups(&replica_dir.path().join("none")), 0);
+        assert_eq!(
+            count_object_metadata_groups(&replica_dir.path().join("none")),
+            0
+        );
         for dir in [1, 2, 11].map(|group| tables_dir(replica_dir.path(), group)) {
             fs::create_dir(dir).unwrap();
         }
         fs::create_dir(replica_dir.path().join("log")).unwrap();
-        assert_eq!(count_index_groups(replica_dir.path()), 3);
+        assert_eq!(count_object_metadata_groups(replica_dir.path()), 3);
     }
 }

@@ -6,15 +6,15 @@ use std::time::Duration;
 pub struct RaftTiming {
     /// The heartbeat interval. The actual gap can be up to 1.5 times as long.
     pub heartbeat_interval: Duration,
-    /// A follower campaigns after `election_max` without hearing from the leader, plus a random
-    /// time between `election_min` and `election_max`.
+    /// A follower starts an election when it has not heard from the leader for `election_max` plus
+    /// a random time between `election_min` and `election_max`.
     pub election_min: Duration,
     /// See `election_min`.
     pub election_max: Duration,
 }
 
 impl Default for RaftTiming {
-    /// A killed leader is replaced within 1.6 to 2.4 seconds.
+    /// With these values, a killed leader is replaced within 1.6 to 2.4 seconds.
     fn default() -> Self {
         Self {
             heartbeat_interval: Duration::from_millis(250),

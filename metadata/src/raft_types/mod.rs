@@ -91,14 +91,14 @@ impl Batch {
 }
 
 fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
-    let (length, _) = remaining.split_first_chunk::<LENGTH_BYTES>()?;
-    let end = LENGTH_BYTES.checked_add(u32::from_le_bytes(*length) as usize)?;
+    let (length_field, _) = remaining.split_first_chunk::<LENGTH_BYTES>()?;
+    let end = LENGTH_BYTES.checked_add(u32::from_le_bytes(*length_field) as usize)?;
     (end <= remaining.len()).then(|| remaining.split_to(end).slice(LENGTH_BYTES..))
 }
 
 /// A batch that is corrupt or has an unsupported format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the log entry has a format that this version does not support")]
+#[error("the Raft log entry is corrupt or has a format that this version does not support")]
 pub(crate) struct MalformedBatch;
 
 /// Builds a [`Batch`].
@@ -162,7 +162,8 @@ pub enum Replies {
     None,
     /// Replies of one of metadata groups 1..n.
     Index(Vec<IndexReply>),
-    /// Replies of group 0, each with the fence that it must wait for (0 for none).
+    /// Replies of group 0, each with the number of the fence that the other groups must commit
+    /// before the reply is sent (0 for none).
     Cluster(Vec<(ClusterReply, u64)>),
 }
 

@@ -2,8 +2,8 @@
 //!
 //! openraft does not notice when one of its tasks panics: a group without its core task still
 //! reports being the leader, and a follower whose replication task has died receives no more
-//! entries. Here each task inherits the [`Supervisor`] of the task that spawned it, and reports
-//! panics to that supervisor.
+//! entries. With this runtime, each task inherits the [`Supervisor`] of the task that spawned it,
+//! and reports panics to that supervisor.
 
 use futures::FutureExt;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
@@ -26,14 +26,15 @@ impl Supervisor {
         let outcome = SUPERVISOR
             .scope(self.clone(), AssertUnwindSafe(future).catch_unwind())
             .await;
-        outcome.unwrap_or_else(|panic| {
-            let formatted_message = panic.downcast_ref::<String>().map(String::as_str);
-            let message = formatted_message.or_else(|| panic.downcast_ref::<&str>().copied());
+        outcome.unwrap_or_else(|panic_payload| {
+            let formatted_message = panic_payload.downcast_ref::<String>().map(String::as_str);
+            let message =
+                formatted_message.or_else(|| panic_payload.downcast_ref::<&str>().copied());
             self.fail(format!(
                 "a task panicked: {}",
                 message.unwrap_or("no message")
             ));
-            resume_unwind(panic)
+            resume_unwind(panic_payload)
         })
     }
 

@@ -1,10 +1,10 @@
-//! Snapshots and increments in transit: streamed in chunks from a frozen table, and received into a
-//! file. Memory use is a few chunks, whatever the size.
+//! Snapshots and incremental backups in transit. They are streamed in chunks from a frozen table,
+//! and received into a file. Memory use is a few chunks, whatever the size.
 //!
-//! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own transport, which is not
-//! used here, so they return errors. Data moves through [`SnapshotStream::next_chunk`] and
-//! [`SnapshotStream::append`]. The table's snapshot format has its own integrity check, so none is
-//! added.
+//! openraft requires `AsyncRead`, `AsyncWrite` and `AsyncSeek` for its own snapshot transport. That
+//! transport is not used, so those implementations return errors. Data moves through
+//! [`SnapshotStream::next_chunk`] and [`SnapshotStream::append`] instead. No checksum is added
+//! here, since the snapshot format has its own.
 
 use crate::table::{Table, TableError, write_snapshot};
 use bytes::Bytes;
@@ -22,13 +22,13 @@ const CHUNK_BYTES: usize = 512 << 10;
 const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// An outgoing or incoming snapshot.
-pub struct SnapshotStream(Inner);
+pub struct SnapshotStream(StreamState);
 
 /// Writes a frozen table to a stream. Blocks.
 type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), TableError> + Send>;
 
-enum Inner {
-    /// Not started yet.
+enum StreamState {
+    /// Outgoing, and not started yet.
     Frozen(SnapshotWriter),
     /// Being streamed by a thread.
     Streaming(mpsc::Receiver<io::Result<Bytes>>),
@@ -38,7 +38,7 @@ enum Inner {
 }
 
 impl SnapshotStream {
-    pub(crate) fn outgoing(table: Box<dyn Table + Send>) -> Self {
+    pub(crate) fn from_frozen_table(table: Box<dyn Table + Send>) -> Self {
         Self::from_writer(move |out| write_snapshot(&*table, out).map(drop))
     }
 
@@ -46,16 +46,16 @@ impl SnapshotStream {
     pub(crate) fn from_writer(
         write: impl FnOnce(&mut dyn Write) -> Result<(), TableError> + Send + 'static,
     ) -> Self {
-        Self(Inner::Frozen(Box::new(write)))
+        Self(StreamState::Frozen(Box::new(write)))
     }
 
     /// Wraps incoming chunks, to be installed directly.
     pub(crate) fn from_chunks(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Self {
-        Self(Inner::Streaming(chunks))
+        Self(StreamState::Streaming(chunks))
     }
 
-    /// Creates a file for an incoming snapshot and unlinks it at once, so that a concurrent
-    /// transfer gets its own file and none is left behind. Blocks.
+    /// Creates a file for an incoming snapshot. The file is unlinked at once, so that a concurrent
+    /// transfer gets its own file and no file is left behind. Blocks.
     pub(crate) fn incoming(path: &Path) -> io::Result<Self> {
         remove_if_exists(path)?;
         let file = File::options()
@@ -64,13 +64,13 @@ impl SnapshotStream {
             .create_new(true)
             .open(path)?;
         remove_if_exists(path)?;
-        Ok(Self(Inner::File(file)))
+        Ok(Self(StreamState::File(file)))
     }
 
     /// Adds received bytes. Blocks.
     pub(crate) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         match &mut self.0 {
-            Inner::File(file) => file.write_all(bytes),
+            StreamState::File(file) => file.write_all(bytes),
             _ => Err(io::ErrorKind::Unsupported.into()),
         }
     }
@@ -80,7 +80,7 @@ impl SnapshotStream {
     pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         self.start_streaming();
         match &mut self.0 {
-            Inner::Streaming(chunks) => chunks.recv().await.transpose(),
+            StreamState::Streaming(chunks) => chunks.recv().await.transpose(),
             _ => Ok(None),
         }
     }
@@ -89,21 +89,21 @@ impl SnapshotStream {
     pub(crate) fn into_reader(mut self) -> io::Result<Box<dyn Read + Send>> {
         self.start_streaming();
         Ok(match self.0 {
-            Inner::Streaming(chunks) => Box::new(ChunkReader {
+            StreamState::Streaming(chunks) => Box::new(ChunkReader {
                 chunks,
                 current: Bytes::new(),
             }),
-            Inner::File(mut file) => {
+            StreamState::File(mut file) => {
                 file.rewind()?;
                 Box::new(io::BufReader::with_capacity(CHUNK_BYTES, file))
             }
-            Inner::Frozen(_) | Inner::Empty => Box::new(io::empty()),
+            StreamState::Frozen(_) | StreamState::Empty => Box::new(io::empty()),
         })
     }
 
     fn start_streaming(&mut self) {
-        if let Inner::Frozen(_) = self.0
-            && let Inner::Frozen(write) = std::mem::replace(&mut self.0, Inner::Empty)
+        if let StreamState::Frozen(_) = self.0
+            && let StreamState::Frozen(write) = std::mem::replace(&mut self.0, StreamState::Empty)
         {
             let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
             tokio::task::spawn_blocking(move || {
@@ -117,7 +117,7 @@ impl SnapshotStream {
                         .blocking_send(Err(io::Error::other(error.to_string())));
                 }
             });
-            self.0 = Inner::Streaming(receiver);
+            self.0 = StreamState::Streaming(receiver);
         }
     }
 }
@@ -218,16 +218,16 @@ mod tests {
     fn new_snapshot_does_not_disturb_one_being_installed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("incoming");
-        let mut first = SnapshotStream::incoming(&path).unwrap();
-        first.append(b"whole").unwrap();
-        let mut reader = first.into_reader().unwrap();
-        let mut second = SnapshotStream::incoming(&path).unwrap();
-        second.append(b"no").unwrap();
-        for (reader, bytes) in [
+        let mut first_snapshot = SnapshotStream::incoming(&path).unwrap();
+        first_snapshot.append(b"whole").unwrap();
+        let mut reader = first_snapshot.into_reader().unwrap();
+        let mut second_snapshot = SnapshotStream::incoming(&path).unwrap();
+        second_snapshot.append(b"no").unwrap();
+        for (reader, expected_contents) in [
             (&mut reader, "whole"),
-            (&mut second.into_reader().unwrap(), "no"),
+            (&mut second_snapshot.into_reader().unwrap(), "no"),
         ] {
-            assert_eq!(io::read_to_string(reader).unwrap(), bytes);
+            assert_eq!(io::read_to_string(reader).unwrap(), expected_contents);
         }
         assert!(!path.exists());
     }

@@ -1,12 +1,12 @@
-//! Compares a restored stripe table with the shards on the disks, by a merge in stripe order that
-//! uses bounded memory.
+//! Compares a restored stripe table with the shards on the disks. Both are read in stripe order and
+//! merged, so memory use is bounded.
 //!
-//! Rows are corrected if their shards are not where the restored map expects them. Stripes without
-//! a row are counted and reported, but never modified.
+//! A row is corrected if its shards are not where the restored map expects them. Stripes that are
+//! on the disks but have no row are counted and reported, but never modified.
 
 use super::{RestoreError, group_error};
 use crate::raft::Tables;
-use crate::state::{is_garbage, may_hold_stripes_of, relocate};
+use crate::state::{is_garbage, may_hold_stripes_of, replace_overrides};
 use crate::table::{Overlay, ScanControl, Space, TableError};
 use std::collections::VecDeque;
 use std::iter::Peekable;
@@ -79,7 +79,7 @@ impl RowCursor<'_> {
         let changes = self.tables.read(|table| {
             let mut overlay = Overlay::new(table);
             for (row, overrides) in corrections {
-                relocate(&mut overlay, &row, overrides)?;
+                replace_overrides(&mut overlay, &row, overrides)?;
             }
             Ok(overlay.into_changes())
         })?;
@@ -87,9 +87,10 @@ impl RowCursor<'_> {
     }
 }
 
-/// Compares metadata groups 1..n together, because after a split a stripe can have rows in several.
+/// Compares the disks with the tables of all metadata groups 1..n in one pass, because after a
+/// split a stripe can have rows in several groups.
 pub(super) fn compare(
-    groups: &[Tables],
+    tables_by_group: &[Tables],
     map: &ClusterMap,
     inventory: &mut Inventory<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
@@ -103,40 +104,49 @@ pub(super) fn compare(
         is_done: false,
         corrections: Vec::new(),
     };
-    let mut cursors: Vec<RowCursor<'_>> =
-        (1..).map(MetaGroupId).zip(groups).map(new_cursor).collect();
+    let mut cursors: Vec<RowCursor<'_>> = (1..)
+        .map(MetaGroupId)
+        .zip(tables_by_group)
+        .map(new_cursor)
+        .collect();
     loop {
-        let mut next_stripe: Option<StripeId> = None;
+        let mut next_stripe_id: Option<StripeId> = None;
         for cursor in &mut cursors {
-            let stripe = cursor
+            let stripe_id = cursor
                 .peek()
                 .map_err(|error| group_error(cursor.group.0, error))?;
-            next_stripe = next_stripe.into_iter().chain(stripe).min();
+            next_stripe_id = next_stripe_id.into_iter().chain(stripe_id).min();
         }
-        report_unknown_stripes(groups, next_stripe, inventory, on_mismatch, totals)?;
-        let Some(stripe) = next_stripe else {
+        report_unknown_stripes(
+            tables_by_group,
+            next_stripe_id,
+            inventory,
+            on_mismatch,
+            totals,
+        )?;
+        let Some(stripe_id) = next_stripe_id else {
             return Ok(());
         };
         let mut shards = Vec::new();
-        while let Some(shard) = inventory.next_if(|shard| shard.stripe == stripe) {
+        while let Some(shard) = inventory.next_if(|shard| shard.stripe == stripe_id) {
             shards.push(shard);
         }
         let mut is_counted = false;
         for cursor in &mut cursors {
-            let Some(row) = cursor.buffered_rows.pop_front_if(|row| row.id == stripe) else {
+            let Some(row) = cursor.buffered_rows.pop_front_if(|row| row.id == stripe_id) else {
                 continue;
             };
-            let mut ignored_counts = ComparisonTotals::default();
-            let counts = if is_counted {
-                &mut ignored_counts
+            let mut discarded_totals = ComparisonTotals::default();
+            let stripe_totals = if is_counted {
+                &mut discarded_totals
             } else {
                 &mut *totals
             };
-            let (overrides, readable_shards) = locate_shards(map, &row, &shards, counts);
-            counts.stripe_count += 1;
+            let (overrides, readable_shards) = locate_shards(map, &row, &shards, stripe_totals);
+            stripe_totals.stripe_count += 1;
             if readable_shards < row.shape().data_shards() && !is_counted {
-                counts.unreadable_stripes += 1;
-                on_mismatch(Mismatch::Unreadable(stripe));
+                stripe_totals.unreadable_stripes += 1;
+                on_mismatch(Mismatch::Unreadable(stripe_id));
             }
             is_counted = true;
             if overrides != row.overrides {
@@ -173,8 +183,8 @@ fn locate_shards(
             Some(_) if map.holders(row, index).any(holds_shard) => recorded_disk,
             Some(found_disk) => {
                 totals.moved_shards += 1;
-                let home = map.home(row, index).filter(|home| holds_shard(*home));
-                if home.is_some() {
+                let home_disk = map.home(row, index).filter(|home| holds_shard(*home));
+                if home_disk.is_some() {
                     None
                 } else {
                     Some(found_disk)
@@ -189,14 +199,14 @@ fn locate_shards(
 /// Reports the stripes that are in no table, up to but excluding `end_stripe`, or all remaining
 /// ones if it is `None`.
 fn report_unknown_stripes(
-    groups: &[Tables],
+    tables_by_group: &[Tables],
     end_stripe: Option<StripeId>,
     inventory: &mut Inventory<'_>,
     on_mismatch: &mut dyn FnMut(Mismatch),
     totals: &mut ComparisonTotals,
 ) -> Result<(), RestoreError> {
     while let Some(first_shard) =
-        inventory.next_if(|shard| end_stripe.is_none_or(|limit| shard.stripe < limit))
+        inventory.next_if(|shard| end_stripe.is_none_or(|end_stripe| shard.stripe < end_stripe))
     {
         let mut index_mask = 1u16 << first_shard.index.get();
         while let Some(shard) = inventory.next_if(|shard| shard.stripe == first_shard.stripe) {
@@ -204,16 +214,20 @@ fn report_unknown_stripes(
         }
         let origin_group = first_shard.stripe.meta_group;
         // Stripes of metadata backups are in no table.
-        let is_from_index_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
-        let mut is_decided = true;
-        for (group, tables) in (1..).zip(groups).filter(|_| is_from_index_group) {
+        let is_from_object_metadata_group =
+            (1..=tables_by_group.len()).contains(&usize::from(origin_group.0));
+        let mut is_known_garbage = true;
+        for (group, tables) in (1..)
+            .zip(tables_by_group)
+            .filter(|_| is_from_object_metadata_group)
+        {
             let result = tables.read(|table| {
                 Ok(!may_hold_stripes_of(table, origin_group)?
                     || is_garbage(table, first_shard.stripe)?)
             });
-            is_decided &= result.map_err(|error| group_error(group, error))?;
+            is_known_garbage &= result.map_err(|error| group_error(group, error))?;
         }
-        if !is_decided {
+        if !is_known_garbage {
             totals.newer_stripes += 1;
             // No row gives the shape, but a readable stripe has no more data shards than were found.
             let data_shards = u64::from(index_mask.count_ones()).min(DATA_SHARDS as u64);
@@ -227,16 +241,16 @@ fn report_unknown_stripes(
 
 fn read_page(
     table: &dyn crate::table::Table,
-    after: Option<StripeId>,
+    start_after: Option<StripeId>,
 ) -> Result<Vec<StripeRow>, TableError> {
-    let mut start = after
-        .map(|after| after.to_bytes().to_vec())
+    let mut start_key = start_after
+        .map(|stripe_id| stripe_id.to_bytes().to_vec())
         .unwrap_or_default();
-    if after.is_some() {
-        start.push(0);
+    if start_after.is_some() {
+        start_key.push(0);
     }
     let mut rows = Vec::new();
-    table.scan(Space::Stripes, &start, &mut |_, value| {
+    table.scan(Space::Stripes, &start_key, &mut |_, value| {
         rows.push(
             StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?,
         );
@@ -259,13 +273,13 @@ mod tests {
 
     #[test]
     fn row_overrides_are_updated_to_actual_shard_locations() {
-        let slot = |id: usize| Slot {
+        let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         let map = ClusterMap {
             groups: vec![PlacementGroup {
-                slots: std::array::from_fn(slot),
+                slots: std::array::from_fn(make_slot),
             }],
             ..ClusterMap::default()
         };
@@ -297,8 +311,8 @@ mod tests {
         let mut shards: Vec<StoredShard> = (0..TOTAL_SHARDS)
             .map(|index| stored_shard(index, index as u32, index))
             .collect();
-        // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is at its override, 5 is back
-        // home, and 6 is on an absent disk.
+        // Shard 1 has moved, 2 is missing, 3 has the wrong digest, 4 is on its override's disk, 5
+        // is back on its slot's disk, and 6 is on an absent disk.
         shards[1] = stored_shard(1, 91, 1);
         shards[2] = stored_shard(2, 92, 77);
         shards[3] = stored_shard(3, 3, 77);

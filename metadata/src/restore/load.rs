@@ -1,5 +1,5 @@
-//! Loads empty tables from backups: the group's last full snapshot, followed by each later
-//! increment.
+//! Loads a group's empty tables from backups: first its last full snapshot, then each later
+//! incremental backup.
 
 use super::RestoreError;
 use super::group_error;
@@ -40,7 +40,7 @@ pub(super) fn load_tables(
         let applied_index = || {
             tables
                 .read(|table| last_applied_id(table))
-                .map(|applied| applied.map_or(0, |applied| applied.index))
+                .map(|log_id| log_id.map_or(0, |applied| applied.index))
         };
         let result = open_snapshot(backup_number, snapshot)
             .map_err(TableError::Io)
@@ -50,12 +50,14 @@ pub(super) fn load_tables(
                     read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
                 }
                 Some(_) => Err(TableError::Corrupt(format!(
-                    "backup {backup_number} does not continue from the state restored so far"
+                    "incremental backup {backup_number} does not continue from the log index that the earlier backups restored"
                 ))),
             });
         result.map_err(to_error)?;
         if applied_index().map_err(to_error)? != snapshot.applied {
-            let reason = format!("backup {backup_number} does not end at its recorded log index");
+            let reason = format!(
+                "restoring backup {backup_number} did not reach the log index recorded in its catalogue"
+            );
             return Err(to_error(TableError::Corrupt(reason)));
         }
     }

@@ -1,9 +1,9 @@
 //! Staging and installation of a restored replica's directory.
 //!
 //! The replica is normally built next to its directory and installed by one rename. A mount point
-//! cannot be renamed, so there it is built in a subdirectory and its entries are moved up one at a
-//! time, ending with the identity and then the marker. A directory without an identity is not a
-//! replica, so a start in between changes nothing.
+//! cannot be renamed, so there the replica is built in a subdirectory, and its entries are moved up
+//! one at a time. The identity file and then the marker file are moved last. A directory without an
+//! identity file is not a replica, so starting the service during the installation changes nothing.
 
 use super::{RestoreError, dir_error};
 use crate::store::Identity;
@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-/// Extension of the staging directory or, inside a mount point, its name.
+/// The staging directory is `<dir>.restoring`, or `<dir>/restoring` if `<dir>` is a mount point.
 const STAGING_NAME: &str = "restoring";
 /// Identifies the restore that built a directory. Written once all replicas are complete.
 const MARKER_FILE: &str = "restored";
@@ -105,7 +105,8 @@ impl<'a> ReplicaDir<'a> {
     }
 }
 
-/// Lists a directory, which may be missing. The identity and then the marker come last.
+/// Lists a directory; empty if it does not exist. The identity file and then the marker file come
+/// last.
 fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -119,13 +120,17 @@ fn list_names(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
     Ok(names)
 }
 
-fn move_all(names: Vec<OsString>, from: &Path, to: &Path) -> Result<(), RestoreError> {
+fn move_all(
+    names: Vec<OsString>,
+    source_dir: &Path,
+    destination_dir: &Path,
+) -> Result<(), RestoreError> {
     for name in names {
-        fs::rename(from.join(&name), to.join(&name))
-            .map_err(|error| dir_error(&from.join(&name), error))?;
-        sync_dir(to)?;
+        fs::rename(source_dir.join(&name), destination_dir.join(&name))
+            .map_err(|error| dir_error(&source_dir.join(&name), error))?;
+        sync_dir(destination_dir)?;
     }
-    sync_dir(from)
+    sync_dir(source_dir)
 }
 
 pub(super) fn write_marker(dir: &Path, marker: &str) -> Result<(), RestoreError> {
@@ -149,9 +154,9 @@ pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
 
 /// Returns the marker's modification time, in milliseconds since the Unix epoch.
 pub(super) fn marker_time_ms(dir: &Path) -> Result<u64, RestoreError> {
-    let modified = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
-    let modified = modified.map_err(|error| dir_error(dir, error))?;
-    Ok(modified
+    let modified_result = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
+    let modified_at = modified_result.map_err(|error| dir_error(dir, error))?;
+    Ok(modified_at
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since_epoch| since_epoch.as_millis() as u64))
 }

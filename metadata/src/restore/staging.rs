@@ -1,9 +1,10 @@
 //! Builds one restored replica: loads its tables, prepares them for restart, and initializes each
 //! log to start after the last applied entry.
 //!
-//! A group created by a split starts as on any replica: from its own tables, or from a copy of its
-//! parent as of the split. If the survivor had not yet applied the split in the parent group, the
-//! child starts once the split is applied (`metadata/src/server/splits/follow.rs`).
+//! A child group (one created by a split) starts as it would on any replica: from its own tables,
+//! or from a copy of its parent as of the split. If the surviving replica's parent group had not
+//! applied the split yet, the child starts later, once the split is applied
+//! (`metadata/src/server/splits/follow.rs`).
 
 use super::survivor::copy_tables;
 use super::{ComparisonTotals, Mismatch, ReplicaLocation, RestoreError, RestoreSource, Survivor};
@@ -12,7 +13,7 @@ use crate::raft::{Tables, last_applied_id, replace_membership};
 use crate::raft_types::{Replica, Vote};
 use crate::state::{
     cluster_config, cluster_map, cluster_overview, last_fence, pending_fences,
-    prepare_restored_state, restore_series, resume_fences,
+    prepare_restored_state, reset_series_after_restore, resume_fences,
 };
 use crate::store::{Database, Identity};
 use crate::table::{Overlay, TableError, TableMut};
@@ -37,7 +38,7 @@ pub(super) struct StagedReplica {
 impl StagedReplica {
     pub(super) fn create(
         dir: &Path,
-        id: u64,
+        replica_id: u64,
         members: &BTreeMap<u64, Replica>,
         source: &RestoreSource<'_>,
     ) -> Result<Self, RestoreError> {
@@ -45,20 +46,22 @@ impl StagedReplica {
         let database = Arc::new(Database::open(&dir.join("log"))?);
         let identity = Identity {
             cluster: source.cluster(),
-            replica: id,
-            incarnation: members.get(&id).map_or(0, |replica| replica.incarnation),
-            index_groups: source.index_group_count(),
+            replica: replica_id,
+            incarnation: members
+                .get(&replica_id)
+                .map_or(0, |replica| replica.incarnation),
+            index_groups: source.object_metadata_group_count(),
         };
         identity.create(dir, &database)?;
-        let (dir, groups, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
-        let mut staged = Self {
+        let (dir, tables_by_group, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
+        let mut staged_replica = Self {
             dir,
             database,
-            groups,
+            groups: tables_by_group,
             pending_splits,
         };
-        staged.open_groups_up_to(identity.index_groups)?;
-        Ok(staged)
+        staged_replica.open_groups_up_to(identity.index_groups)?;
+        Ok(staged_replica)
     }
 
     fn open_groups_up_to(&mut self, last_group: u16) -> Result<(), RestoreError> {
@@ -103,10 +106,11 @@ impl StagedReplica {
             }
             self.open_groups_up_to(child.0)?;
             let tables_of = |group: &MetaGroupId| self.groups.get(usize::from(group.0));
-            let (Some(parent_tables), Some(tables)) = (tables_of(parent), tables_of(child)) else {
+            let (Some(parent_tables), Some(child_tables)) = (tables_of(parent), tables_of(child))
+            else {
                 return Err(RestoreError::SurvivorLagging(*child));
             };
-            if !survivor.copy_split_child_to(*child, (*parent, parent_tables), tables)? {
+            if !survivor.copy_split_child_to(*child, (*parent, parent_tables), child_tables)? {
                 self.pending_splits.insert(child.0, *parent);
             }
         }
@@ -117,8 +121,8 @@ impl StagedReplica {
     pub(super) fn copy_from(&mut self, source: &Self) -> Result<(), RestoreError> {
         self.open_groups_up_to(source.groups.len().saturating_sub(1) as u16)?;
         self.pending_splits.clone_from(&source.pending_splits);
-        for ((group, tables), source) in (0..).zip(&self.groups).zip(&source.groups) {
-            copy_tables(source, tables).map_err(|error| group_error(group, error))?;
+        for ((group, tables), source_tables) in (0..).zip(&self.groups).zip(&source.groups) {
+            copy_tables(source_tables, tables).map_err(|error| group_error(group, error))?;
         }
         Ok(())
     }
@@ -131,28 +135,29 @@ impl StagedReplica {
         rebuilt_locations: &BTreeMap<u64, ReplicaLocation>,
         members: &BTreeMap<u64, Replica>,
     ) -> Result<(), RestoreError> {
-        let (backup, earlier_backups) = match source {
+        let (restored_backup, earlier_backups) = match source {
             RestoreSource::Backup { chain, .. } => (
                 Some(backup_info(chain.newest())),
                 chain.earlier().iter().map(backup_info).collect(),
             ),
             RestoreSource::Replica(_) => (None, Vec::new()),
         };
-        // A backup's groups are all at the same fence, but a survivor's may not be.
+        // In a backup, all groups have committed the same fences (changes from group 0). On a
+        // surviving replica, they may differ.
         let mut last_fences = Vec::new();
         let started_groups = (0..)
             .zip(&self.groups)
             .skip(1)
             .filter(|(group, _)| !self.pending_splits.contains_key(group));
-        for (group, tables) in started_groups.filter(|_| backup.is_none()) {
-            let number = tables
+        for (group, tables) in started_groups.filter(|_| restored_backup.is_none()) {
+            let fence_number = tables
                 .read(|table| last_fence(table))
                 .map_err(|error| group_error(group, error))?;
-            last_fences.push((MetaGroupId(group), number));
+            last_fences.push((MetaGroupId(group), fence_number));
         }
         let now_s = SystemTime::now()
             .duration_since(UNIX_EPOCH)
-            .map_or(0, |now| now.as_secs());
+            .map_or(0, |since_epoch| since_epoch.as_secs());
         let mut lagging_group = None;
         for (group, tables) in (0..).zip(&self.groups) {
             let changes_result = tables.read(|table| {
@@ -163,17 +168,17 @@ impl StagedReplica {
                     members,
                 )?;
                 if group == 0 {
-                    let index_groups = cluster_overview(&overlay)?.index_groups;
-                    if index_groups.len() + 1 != self.groups.len() {
-                        lagging_group = index_groups.last().copied();
+                    let object_groups = cluster_overview(&overlay)?.index_groups;
+                    if object_groups.len() + 1 != self.groups.len() {
+                        lagging_group = object_groups.last().copied();
                         return Ok(overlay.into_changes());
                     }
                     lagging_group = match resume_fences(&mut overlay, &last_fences)? {
                         None => self.resume_splits(&mut overlay)?,
                         lagging_group => lagging_group,
                     };
-                    prepare_restored_state(&mut overlay, used_ids, backup.clone(), now_s)?;
-                    restore_series(&mut overlay, &earlier_backups)?;
+                    prepare_restored_state(&mut overlay, used_ids, restored_backup.clone(), now_s)?;
+                    reset_series_after_restore(&mut overlay, &earlier_backups)?;
                 }
                 Ok(overlay.into_changes())
             });
@@ -188,8 +193,8 @@ impl StagedReplica {
         Ok(())
     }
 
-    /// Sets each pending child group to start after its split fence, which the parent has yet to
-    /// receive. Returns the first group for which that is impossible.
+    /// Arranges for each pending child group to receive the fences that follow its split fence,
+    /// which its parent has not received yet. Returns the first group for which this is impossible.
     fn resume_splits(
         &self,
         cluster_tables: &mut dyn TableMut,
@@ -198,10 +203,11 @@ impl StagedReplica {
             let child = MetaGroupId(*child);
             let fences = pending_fences(cluster_tables, *parent, usize::MAX)?;
             let is_split_fence = |fence: &Fence| matches!(fence, Fence::Split { child: split_child, .. } if *split_child == child);
-            let Some((number, _)) = fences.iter().find(|(_, fence)| is_split_fence(fence)) else {
+            let Some((fence_number, _)) = fences.iter().find(|(_, fence)| is_split_fence(fence))
+            else {
                 return Ok(Some(child));
             };
-            if let Some(lagging_group) = resume_fences(cluster_tables, &[(child, *number)])? {
+            if let Some(lagging_group) = resume_fences(cluster_tables, &[(child, *fence_number)])? {
                 return Ok(Some(lagging_group));
             }
         }
@@ -214,28 +220,28 @@ impl StagedReplica {
         shards: Option<&mut dyn Iterator<Item = StoredShard>>,
         on_mismatch: &mut dyn FnMut(Mismatch),
     ) -> Result<ComparisonTotals, RestoreError> {
-        let mut comparison = ComparisonTotals::default();
-        let Some((cluster_tables, index_groups)) = self.groups.split_first() else {
-            return Ok(comparison);
+        let mut totals = ComparisonTotals::default();
+        let Some((cluster_tables, object_group_tables)) = self.groups.split_first() else {
+            return Ok(totals);
         };
         let map = cluster_tables
             .read(|table| cluster_map(table))
             .map_err(|error| group_error(0, error))?;
-        comparison.config = cluster_tables
+        totals.config = cluster_tables
             .read(|table| cluster_config(table))
             .map_err(|error| group_error(0, error))?;
         let Some(shards) = shards else {
-            return Ok(comparison);
+            return Ok(totals);
         };
         let mut shards = shards.peekable();
         compare::compare(
-            index_groups,
+            object_group_tables,
             &map,
             &mut shards,
             on_mismatch,
-            &mut comparison,
+            &mut totals,
         )?;
-        Ok(comparison)
+        Ok(totals)
     }
 
     /// Starts each log after the tables' last applied entry, in that entry's term. Pending child
@@ -251,12 +257,16 @@ impl StagedReplica {
             let last_applied = tables
                 .read(|table| last_applied_id(table))
                 .map_err(|error| group_error(group, error))?;
-            let empty_error = || TableError::Corrupt("no log entry was ever applied".into());
-            let applied = last_applied.ok_or_else(|| group_error(group, empty_error()))?;
-            self.database.put_purged(group, &applied)?;
+            let empty_error =
+                || TableError::Corrupt("the restored tables have no applied log entry".into());
+            let applied_log_id = last_applied.ok_or_else(|| group_error(group, empty_error()))?;
+            self.database.put_last_purged(group, &applied_log_id)?;
             self.database.put_vote(
                 group,
-                &Vote::new(applied.leader_id.term, applied.leader_id.node_id),
+                &Vote::new(
+                    applied_log_id.leader_id.term,
+                    applied_log_id.leader_id.node_id,
+                ),
             )?;
         }
         Ok(self.database.persist()?)

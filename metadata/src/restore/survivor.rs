@@ -1,8 +1,9 @@
 //! Reads the only surviving replica after the others are permanently lost.
 //!
-//! The survivor's log may end with entries whose commit it never learned of. Some of these may have
-//! been committed and acknowledged, so all are applied. Entries that only the other replicas had
-//! are lost. The survivor's directory is changed no more than by a normal start.
+//! The survivor's log may end with entries that it does not know to be committed. Some of them may
+//! have been committed and acknowledged, so all are applied. Entries that only the other replicas
+//! had are lost. Opening the survivor makes only the changes to its directory that a normal start
+//! would make.
 
 use super::RestoreError;
 use crate::raft::{Tables, last_applied_id, members, tables_dir};
@@ -22,7 +23,7 @@ const BATCH_ENTRIES: u64 = 256;
 
 /// Returns the status of the replicas that respond at the configured addresses, without needing a
 /// leader. Returns `None` if none responds.
-pub async fn running_replicas(config: &MetadataConfig) -> Option<MetadataStatus> {
+pub async fn query_running_replicas(config: &MetadataConfig) -> Option<MetadataStatus> {
     Metadata::unconnected(config).status().await.ok()
 }
 
@@ -37,7 +38,7 @@ pub struct Survivor {
 
 struct SurvivingGroup {
     tables: Tables,
-    /// The last entry of its log.
+    /// The id of the last entry in the group's log.
     last_log_id: LogId,
 }
 
@@ -66,11 +67,12 @@ impl Survivor {
             };
             if logs.get(&group).is_some_and(has_moved_away) {
                 return Err(to_error(TableError::Store(
-                    "the group was hosted only on other replicas".to_owned(),
+                    "this replica does not host the group, which was moved to other replicas"
+                        .to_owned(),
                 )));
             }
             let tables = Tables::open(group, &database, dir).map_err(to_error)?;
-            if let Some(reason) = tables.damage() {
+            if let Some(reason) = tables.repairable_damage() {
                 return Err(to_error(TableError::Damaged(reason)));
             }
             let last_applied = tables
@@ -114,8 +116,8 @@ impl Survivor {
         })
     }
 
-    /// Returns the backups known to the replica, including those only in its unapplied log, since
-    /// the tables may lag after a kill. Blocks.
+    /// Returns the backups known to the replica. This includes backups recorded only in unapplied
+    /// log entries, since the tables may lag behind the log after a crash. Blocks.
     pub fn backups(&self) -> Result<Backups, RestoreError> {
         let to_error = |error| RestoreError::Survivor { group: 0, error };
         let Some(tables) = self.tables(0) else {
@@ -166,72 +168,79 @@ impl Survivor {
             .map(|surviving_group| &surviving_group.tables)
     }
 
-    /// Copies a group into empty `tables`, and replays the rest of its log. Blocks.
-    pub(super) fn copy_to(&self, group: u16, tables: &Tables) -> Result<(), RestoreError> {
-        let Some(source) = self.tables(group) else {
+    /// Copies a group into empty `destination_tables`, and replays the rest of its log. Blocks.
+    pub(super) fn copy_to(
+        &self,
+        group: u16,
+        destination_tables: &Tables,
+    ) -> Result<(), RestoreError> {
+        let Some(source_tables) = self.tables(group) else {
             return Ok(());
         };
-        copy_tables(source, tables).map_err(|error| RestoreError::Survivor { group, error })?;
-        self.replay(group, tables, u64::MAX)
+        copy_tables(source_tables, destination_tables)
+            .map_err(|error| RestoreError::Survivor { group, error })?;
+        self.replay_log(group, destination_tables, u64::MAX)
     }
 
-    /// Like `copy_to`, for a group created by a split. If the child has not started on this
-    /// replica, it is derived from the parent's tables and log; `parent_tables` holds the parent's
-    /// fully replayed state. Returns `false` if that state is before the split point; `tables` is
-    /// then a copy of the parent, to which the parent's later entries can be applied. Blocks.
+    /// Like `copy_to`, for a group created by a split. Blocks.
+    ///
+    /// If the child has not started on this replica, its state is derived from the parent's tables
+    /// and log. `parent_tables` must hold the parent's fully replayed state. Returns `false` if
+    /// that state does not include the split yet. In that case `child_tables` is a copy of the
+    /// parent, to which the parent's later entries can be applied.
     pub(super) fn copy_split_child_to(
         &self,
         child: MetaGroupId,
         (parent, parent_tables): (MetaGroupId, &Tables),
-        tables: &Tables,
+        child_tables: &Tables,
     ) -> Result<bool, RestoreError> {
         if self.groups.contains_key(&child.0) {
-            return self.copy_to(child.0, tables).map(|()| true);
+            return self.copy_to(child.0, child_tables).map(|()| true);
         }
         let to_error = |error| RestoreError::Survivor {
             group: child.0,
             error,
         };
-        let (group, split_index) = parent_tables
+        let (owning_group, split_index) = parent_tables
             .read(|table| Ok((group_of_tables(table)?, split_log_index(table, child)?)))
             .map_err(to_error)?;
-        if group != parent {
+        if owning_group != parent {
             return Err(RestoreError::SurvivorLagging(child));
         }
         let Some(split_index) = split_index else {
-            return copy_tables(parent_tables, tables)
+            return copy_tables(parent_tables, child_tables)
                 .map(|()| false)
                 .map_err(to_error);
         };
-        let is_before_split = |source: &&Tables| {
+        let is_before_split = |source_tables: &&Tables| {
             let last_applied =
-                source.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)));
+                source_tables.read(|table| Ok((group_of_tables(table)?, last_applied_id(table)?)));
             last_applied.is_ok_and(|(group, last_applied)| {
                 [parent, child].contains(&group)
                     && last_applied.is_some_and(|last_applied| last_applied.index <= split_index)
             })
         };
-        // Use the split's copy of the parent, or the parent's own tables, whichever is not past the
-        // split point on disk.
+        // Start from tables that have not passed the split point on disk: either the copy of the
+        // parent that the split made, or the parent's own tables.
         let split_copy = self.open_split_copy(child).map_err(to_error)?;
-        for source in split_copy
+        for source_tables in split_copy
             .iter()
             .chain(self.tables(parent.0))
             .filter(is_before_split)
         {
-            copy_tables(source, tables).map_err(to_error)?;
-            self.replay(parent.0, tables, split_index)?;
-            let last_applied = tables
+            copy_tables(source_tables, child_tables).map_err(to_error)?;
+            self.replay_log(parent.0, child_tables, split_index)?;
+            let last_applied = child_tables
                 .read(|table| last_applied_id(table))
                 .map_err(to_error)?;
             if last_applied.is_some_and(|last_applied| last_applied.index == split_index) {
-                let changes = tables.read(|table| {
+                let changes = child_tables.read(|table| {
                     let mut overlay = Overlay::new(table);
                     split_off(&mut overlay, child)?;
                     Ok(overlay.into_changes())
                 });
                 return changes
-                    .and_then(|changes| tables.commit(changes))
+                    .and_then(|changes| child_tables.commit(changes))
                     .map(|()| true)
                     .map_err(to_error);
             }
@@ -239,19 +248,21 @@ impl Survivor {
         Err(RestoreError::SurvivorLagging(child))
     }
 
-    /// Opens the usable table copy, if any, that a split left for a child that has not started.
+    /// Opens the copy of the parent's tables that a split prepared for a child that has not
+    /// started. Returns `None` if the copy is missing or damaged.
     fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<Tables>, TableError> {
         if !tables_dir(&self.dir, child.0).exists() {
             return Ok(None);
         }
         match Tables::open(child.0, &self.database, &self.dir) {
             Err(TableError::Damaged(_) | TableError::Corrupt(_)) => Ok(None),
-            result => result.map(|tables| Some(tables).filter(|tables| tables.damage().is_none())),
+            result => result
+                .map(|tables| Some(tables).filter(|tables| tables.repairable_damage().is_none())),
         }
     }
 
     /// Applies the rest of a group's log, up to and including `last_index`.
-    fn replay(&self, group: u16, tables: &Tables, last_index: u64) -> Result<(), RestoreError> {
+    fn replay_log(&self, group: u16, tables: &Tables, last_index: u64) -> Result<(), RestoreError> {
         let to_error = |error| RestoreError::Survivor { group, error };
         let last_applied = tables
             .read(|table| last_applied_id(table))
@@ -261,39 +272,40 @@ impl Survivor {
         })
     }
 
-    /// Visits the entries after `applied`, up to and including `last_index`, in batches.
+    /// Visits the entries after `last_applied`, up to and including `last_index`, in batches.
     fn for_each_unapplied_batch(
         &self,
         group: u16,
-        applied: Option<LogId>,
+        last_applied: Option<LogId>,
         last_index: u64,
         visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
-        let mut next_index = applied.map_or(0, |applied| applied.index);
-        // Tables received from another replica may supersede a divergent log. Then none of the log
-        // applies.
+        let mut next_index = last_applied.map_or(0, |log_id| log_id.index);
+        // If the tables came from another replica's snapshot, this log may conflict with them. In
+        // that case, none of the log may be applied.
         let entries_at_applied = self
             .database
             .read_entries(group, next_index, next_index + 1)?;
         if entries_at_applied
             .first()
-            .is_some_and(|(entry, _)| Some(entry.log_id) != applied)
-            && applied.is_some()
+            .is_some_and(|(entry, _)| Some(entry.log_id) != last_applied)
+            && last_applied.is_some()
         {
             return Ok(());
         }
-        next_index += u64::from(applied.is_some());
+        next_index += u64::from(last_applied.is_some());
         while next_index <= last_index {
-            let end = next_index
+            let end_index = next_index
                 .saturating_add(BATCH_ENTRIES)
                 .min(last_index.saturating_add(1));
-            let entries = self.database.read_entries(group, next_index, end)?;
+            let entries = self.database.read_entries(group, next_index, end_index)?;
             let (Some((first_entry, _)), Some((last_entry, _))) = (entries.first(), entries.last())
             else {
                 return Ok(());
             };
-            // A copy may be older than the retained log.
-            if applied.is_some() && first_entry.log_id.index != next_index {
+            // If the tables are older than the start of the retained log, the entries in between
+            // are missing, so stop.
+            if last_applied.is_some() && first_entry.log_id.index != next_index {
                 return Ok(());
             }
             next_index = last_entry.log_id.index + 1;
@@ -305,6 +317,6 @@ impl Survivor {
 
 /// Replaces the contents of `destination` with those of `source`. Blocks.
 pub(super) fn copy_tables(source: &Tables, destination: &Tables) -> Result<(), TableError> {
-    let mut snapshot = SnapshotStream::outgoing(source.freeze()?).into_reader()?;
+    let mut snapshot = SnapshotStream::from_frozen_table(source.freeze()?).into_reader()?;
     destination.install(&mut *snapshot).map(drop)
 }

@@ -1,5 +1,5 @@
-//! Restores from a survivor whose log is ahead of its tables, with unapplied backups or a split
-//! whose child has not started.
+//! Tests of restoring from a surviving replica whose log is ahead of its tables. The log holds
+//! unapplied backups, or a split whose child has not started.
 
 use super::*;
 use crate::raft::{Tables, tables_dir};
@@ -35,9 +35,9 @@ enum SplitProgress {
     NotReceived,
     /// The split is in its log, but not in its tables.
     InLog,
-    /// Its tables have the split too, and an older copy of them exists.
+    /// The split is applied to its tables, and a copy of the tables from before the split exists.
     AppliedWithCopy,
-    /// Its tables have the split, and there is no older copy.
+    /// The split is applied to its tables, and there is no copy from before the split.
     Applied,
 }
 
@@ -47,7 +47,7 @@ async fn connect(address: SocketAddr) -> Metadata {
     loop {
         match Metadata::connect(config.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
-            other => assert!(started.elapsed() < TIMEOUT, "{:?}", other.err()),
+            result => assert!(started.elapsed() < TIMEOUT, "{:?}", result.err()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -60,13 +60,13 @@ fn key(number: u8) -> ObjectKey {
 /// Stores an empty object under each key, with the key's number as its ETag.
 async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
     let lease = metadata.acquire_lease("test").await.unwrap();
-    for number in 0..KEY_COUNT {
+    for key_number in 0..KEY_COUNT {
         let ticket = lease.allocate_command();
         let manifest = Manifest {
             version: ticket.id(),
             size: 0,
             etag: ETag {
-                md5: [number; 16],
+                md5: [key_number; 16],
                 parts: None,
             },
             modified_ms: 1,
@@ -74,7 +74,7 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
             headers: Headers::default(),
             body: Body::Extents(Vec::new()),
         };
-        let (key, precondition) = (key(number), Precondition::None);
+        let (key, precondition) = (key(key_number), Precondition::None);
         let group = metadata.group_of(bucket.id, &key);
         let stripes = Vec::new();
         let command = IndexCommand::PutObject {
@@ -95,8 +95,8 @@ async fn write_objects(metadata: &Metadata, bucket: &Bucket) {
 }
 
 async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
-    for number in 0..KEY_COUNT {
-        let key = key(number);
+    for key_number in 0..KEY_COUNT {
+        let key = key(key_number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
         let response = metadata
             .query(
@@ -110,9 +110,9 @@ async fn verify_objects(metadata: &Metadata, bucket: &Bucket) {
             .await
             .unwrap();
         let IndexResponse::Object(Some(object)) = response.response else {
-            panic!("key {number} is missing from {group}")
+            panic!("key {key_number} is missing from {group}")
         };
-        assert_eq!(object.manifest.etag.md5, [number; 16]);
+        assert_eq!(object.manifest.etag.md5, [key_number; 16]);
     }
 }
 
@@ -132,11 +132,11 @@ impl StoppedReplica {
         let mut last_log_id = log.last_log_id.max(log.last_purged).unwrap();
         let append_entry = |envelope: &T| {
             last_log_id = LogId::new(last_log_id.leader_id, last_log_id.index + 1);
-            let mut batch = BatchBuilder::new();
-            assert!(batch.push(&postcard::to_stdvec(envelope).unwrap()));
+            let mut batch_builder = BatchBuilder::new();
+            assert!(batch_builder.push(&postcard::to_stdvec(envelope).unwrap()));
             let entry = Entry {
                 log_id: last_log_id,
-                payload: EntryPayload::Normal(batch.build()),
+                payload: EntryPayload::Normal(batch_builder.build()),
             };
             let bytes = postcard::to_stdvec(&entry).unwrap();
             self.database
@@ -199,14 +199,18 @@ impl StoppedReplica {
     }
 }
 
-/// Restores the replica in `from` into the directory `to`.
-fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<(), RestoreError> {
-    let survivor = Survivor::open(from, CLUSTER)?;
+/// Restores the replica in `survivor_dir` into `destination_dir`.
+fn restore_from_survivor(
+    survivor_dir: &Path,
+    destination_dir: &Path,
+    address: SocketAddr,
+) -> Result<(), RestoreError> {
+    let survivor = Survivor::open(survivor_dir, CLUSTER)?;
     let locations = BTreeMap::from([(
         1,
         ReplicaLocation {
             address: address.into(),
-            dir: to.to_owned(),
+            dir: destination_dir.to_owned(),
         },
     )]);
     let input = RestoreInput {
@@ -249,19 +253,19 @@ async fn unstarted_split_group_is_restored_from_survivor() {
         server.shutdown().await;
 
         let address = peers[&1];
-        let (from, to) = (old_dir.join("1"), new_dir.join("1"));
+        let (survivor_dir, destination_dir) = (old_dir.join("1"), new_dir.join("1"));
         let restore_task = tokio::task::spawn_blocking(move || {
-            let database = Arc::new(Database::open(&from.join("log")).unwrap());
+            let database = Arc::new(Database::open(&survivor_dir.join("log")).unwrap());
             StoppedReplica {
-                dir: from.clone(),
+                dir: survivor_dir.clone(),
                 database,
             }
             .split(progress);
             assert_eq!(
-                tables_dir(&from, CHILD.0).exists(),
+                tables_dir(&survivor_dir, CHILD.0).exists(),
                 progress == SplitProgress::AppliedWithCopy
             );
-            restore_from_survivor(&from, &to, address)
+            restore_from_survivor(&survivor_dir, &destination_dir, address)
         });
         let result = restore_task.await.unwrap();
         if progress == SplitProgress::Applied {
@@ -303,17 +307,15 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
     drop(connect(peers[&1]).await);
     server.shutdown().await;
     let replica_dir = dir.path().join("1");
-    let backups = tokio::task::spawn_blocking(move || {
+    let backups_task = tokio::task::spawn_blocking(move || {
         let database = Arc::new(Database::open(&replica_dir.join("log")).unwrap());
         let replica = StoppedReplica {
             dir: replica_dir.clone(),
             database,
         };
-        let start_backup = |after| ClusterEnvelope {
+        let start_backup = |last_known_number| ClusterEnvelope {
             id: None,
-            command: ClusterCommand::StartBackup {
-                last_known_number: after,
-            },
+            command: ClusterCommand::StartBackup { last_known_number },
         };
         replica.append(MetaGroupId(0), &[start_backup(0), start_backup(1)]);
         replica.database.persist().unwrap();
@@ -323,7 +325,7 @@ async fn survivor_reports_backups_recorded_only_in_its_log() {
             .backups()
             .unwrap()
     });
-    assert_eq!(backups.await.unwrap().last_started, 2);
+    assert_eq!(backups_task.await.unwrap().last_started, 2);
 }
 
 #[test]
@@ -334,7 +336,7 @@ fn install_fails_if_staging_directory_is_missing() {
         address: free_address().into(),
         dir: dir.clone(),
     };
-    let staged_restore = || StagedRestore {
+    let make_staged_restore = || StagedRestore {
         locations: BTreeMap::from([(1, location.clone())]),
         marker: "all are whole".to_owned(),
     };
@@ -342,12 +344,12 @@ fn install_fails_if_staging_directory_is_missing() {
     write_marker(&staging_dir(&dir), "all are whole").unwrap();
     // Simulate a disk being mounted there, which hides the staging directory from the restore.
     fs::rename(staging_dir(&dir), &hidden_dir).unwrap();
-    assert!(staged_restore().occupied_dirs().is_err());
-    assert!(staged_restore().install().is_err());
+    assert!(make_staged_restore().occupied_dirs().is_err());
+    assert!(make_staged_restore().install().is_err());
     fs::rename(&hidden_dir, staging_dir(&dir)).unwrap();
-    staged_restore().install().unwrap();
+    make_staged_restore().install().unwrap();
     assert!(dir.join("restored").exists());
-    staged_restore()
+    make_staged_restore()
         .install()
         .expect("installing again must succeed");
 }

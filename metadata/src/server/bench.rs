@@ -1,6 +1,6 @@
-//! On-disk metadata groups without the rest of a replica. `tenfour bench scale` fills these groups
-//! to measure how costs grow with size. `tenfour-chaos split` fills the groups of stopped replicas,
-//! which then resume after the entries applied here.
+//! On-disk metadata groups without the rest of a replica, for benchmarks. `tenfour bench scale`
+//! fills such groups to measure how costs grow with size. `tenfour-chaos split` fills the groups of
+//! stopped replicas, which continue from the entries applied here when restarted.
 //!
 //! The state machines, tables and failure detector are the production code. There is no Raft, log
 //! or network, so millions of entries can be applied in minutes.
@@ -28,13 +28,13 @@ use tenfour_metadata_client::api::{
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 
-/// The metadata group that is filled.
-pub const INDEX_GROUP: MetaGroupId = MetaGroupId(1);
+/// The metadata group that the benchmarks fill with objects.
+pub const OBJECT_GROUP_ID: MetaGroupId = MetaGroupId(1);
 /// Commands per log entry, typical of batching under many concurrent writers.
 const COMMANDS_PER_ENTRY: usize = 16;
 
 /// A response and its cost.
-pub struct Measured<A> {
+pub struct MeasuredResponse<A> {
     pub response: A,
     /// Time to read and encode the response.
     pub elapsed: Duration,
@@ -44,7 +44,7 @@ pub struct Measured<A> {
     pub bytes: u64,
 }
 
-impl<A: Serialize> Measured<A> {
+impl<A: Serialize> MeasuredResponse<A> {
     fn measure(
         table: &dyn Table,
         run_query: impl FnOnce(&dyn Table) -> Result<A, TableError>,
@@ -57,12 +57,12 @@ impl<A: Serialize> Measured<A> {
             },
         );
         let response = run_query(&counting_table)?;
-        let bytes = encode(&response)?.len() as u64;
+        let encoded_bytes = encode(&response)?.len() as u64;
         Ok(Self {
             response,
             elapsed: started.elapsed(),
             rows: counting_table.rows.get(),
-            bytes,
+            bytes: encoded_bytes,
         })
     }
 }
@@ -102,8 +102,9 @@ pub struct IndexGroup(Group);
 impl IndexGroup {
     /// Opens the tables in `dir`, or creates empty ones. Blocks, as do all methods here.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let store = FjallStore::open(&tables_dir(dir, INDEX_GROUP.0)).map_err(io::Error::other)?;
-        Group::open(INDEX_GROUP, Tables::Index(store), dir).map(Self)
+        let store =
+            FjallStore::open(&tables_dir(dir, OBJECT_GROUP_ID.0)).map_err(io::Error::other)?;
+        Group::open(OBJECT_GROUP_ID, Tables::Index(store), dir).map(Self)
     }
 
     /// Applies commands and returns the time taken. Fails if any is rejected.
@@ -113,7 +114,7 @@ impl IndexGroup {
 
     /// Returns the path of the group's tables within `dir`.
     pub fn tables_path(dir: &Path) -> PathBuf {
-        tables_dir(dir, INDEX_GROUP.0)
+        tables_dir(dir, OBJECT_GROUP_ID.0)
     }
 
     /// The index of the last entry that was applied.
@@ -131,21 +132,21 @@ impl IndexGroup {
     }
 
     /// Runs a query as a replica would, and measures it.
-    pub fn query(&self, query: &IndexQuery) -> io::Result<Measured<IndexResponse>> {
-        let run_query = |table: &dyn Table, applied: u64| {
-            Measured::measure(table, |table| {
-                query_index(table, applied, query).map(|response| response.response)
+    pub fn query(&self, query: &IndexQuery) -> io::Result<MeasuredResponse<IndexResponse>> {
+        let run_query = |table: &dyn Table, applied_index: u64| {
+            MeasuredResponse::measure(table, |table| {
+                query_index(table, applied_index, query).map(|response| response.response)
             })
         };
         self.0.machine.read(run_query).map_err(io::Error::other)
     }
 
     /// Measures generating a backup snapshot. The output is discarded.
-    pub fn measure_backup(&self) -> io::Result<Measured<()>> {
+    pub fn measure_backup(&self) -> io::Result<MeasuredResponse<()>> {
         let started = Instant::now();
         let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
         let summary = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
-        Ok(Measured {
+        Ok(MeasuredResponse {
             response: (),
             elapsed: started.elapsed(),
             rows: summary.rows,
@@ -160,14 +161,14 @@ pub struct ClusterGroup {
     group: Group,
     cluster: Cluster,
     /// Start of the simulated leadership.
-    leader_since: Instant,
+    leadership_started_at: Instant,
 }
 
 impl ClusterGroup {
     /// Opens the tables in `dir`, or creates empty ones.
     pub fn open(dir: &Path) -> io::Result<Self> {
-        let log = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
-        let tables = Tables::open(0, &log, dir).map_err(io::Error::other)?;
+        let log_database = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
+        let tables = Tables::open(0, &log_database, dir).map_err(io::Error::other)?;
         let group = Group::open(MetaGroupId(0), tables, dir)?;
         let cluster = Cluster::new(
             group.machine.clone(),
@@ -177,7 +178,7 @@ impl ClusterGroup {
         Ok(Self {
             group,
             cluster,
-            leader_since: Instant::now(),
+            leadership_started_at: Instant::now(),
         })
     }
 
@@ -192,13 +193,13 @@ impl ClusterGroup {
     }
 
     /// Applies the pending fences to the cluster's only other metadata group, as the leader would.
-    pub fn apply_fences(&mut self, index_group: &mut IndexGroup) -> io::Result<()> {
-        let pending = self
+    pub fn apply_fences(&mut self, object_group: &mut IndexGroup) -> io::Result<()> {
+        let fences_result = self
             .group
             .machine
-            .read(|table, _| pending_fences(table, INDEX_GROUP, usize::MAX));
-        let pending = pending.map_err(io::Error::other)?;
-        let Some(&(last_fence, _)) = pending.last() else {
+            .read(|table, _| pending_fences(table, OBJECT_GROUP_ID, usize::MAX));
+        let fences = fences_result.map_err(io::Error::other)?;
+        let Some(&(last_fence, _)) = fences.last() else {
             return Ok(());
         };
         let to_envelope = |(number, fence)| Envelope {
@@ -209,9 +210,9 @@ impl ClusterGroup {
             config: ConfigVersion(u64::MAX),
             command: IndexCommand::Fence { number, fence },
         };
-        index_group.apply(&pending.into_iter().map(to_envelope).collect::<Vec<_>>())?;
+        object_group.apply(&fences.into_iter().map(to_envelope).collect::<Vec<_>>())?;
         self.apply(&[ClusterCommand::FenceDone {
-            group: INDEX_GROUP,
+            group: OBJECT_GROUP_ID,
             number: last_fence,
         }])
         .map(drop)
@@ -226,18 +227,19 @@ impl ClusterGroup {
             .map_err(io::Error::other)
     }
 
-    /// Measures decoding the changed state, which each replica does after every entry of group 0.
-    pub fn refresh_view(&self) -> io::Result<Duration> {
+    /// Measures the time to decode the changed state, as each replica does after every entry of
+    /// group 0.
+    pub fn measure_view_refresh(&self) -> io::Result<Duration> {
         let started = Instant::now();
         self.cluster.local_view().map_err(io::Error::other)?;
         Ok(started.elapsed())
     }
 
     /// Runs a query as the leader would, and measures it.
-    pub fn query(&self, query: ClusterQuery) -> io::Result<Measured<ClusterResponse>> {
-        let run_query = |table: &dyn Table, applied: u64| {
-            Measured::measure(table, |table| {
-                self.cluster.evaluate_query(table, applied, query)
+    pub fn query(&self, query: ClusterQuery) -> io::Result<MeasuredResponse<ClusterResponse>> {
+        let run_query = |table: &dyn Table, applied_index: u64| {
+            MeasuredResponse::measure(table, |table| {
+                self.cluster.evaluate_query(table, applied_index, query)
             })
         };
         self.group.machine.read(run_query).map_err(io::Error::other)
@@ -250,11 +252,11 @@ impl ClusterGroup {
         heartbeat: Heartbeat,
         leader_uptime: Duration,
     ) -> io::Result<u64> {
-        let bytes = encode(&heartbeat).map_err(io::Error::other)?.len() as u64;
-        let received_at = self.leader_since + leader_uptime;
+        let encoded_bytes = encode(&heartbeat).map_err(io::Error::other)?.len() as u64;
+        let received_at = self.leadership_started_at + leader_uptime;
         let last_heartbeat = LastHeartbeat {
             received_at,
-            last_serving: Some(received_at),
+            last_serving_at: Some(received_at),
             poisoned_disks: heartbeat.poisoned_disks,
             repair: heartbeat.repair,
             gc: heartbeat.gc,
@@ -268,7 +270,7 @@ impl ClusterGroup {
             .heartbeats
             .lock()
             .insert(heartbeat.node, last_heartbeat);
-        Ok(bytes)
+        Ok(encoded_bytes)
     }
 
     /// Runs the failure detector once, `leader_uptime` after the start of leadership. Returns its
@@ -278,16 +280,19 @@ impl ClusterGroup {
         leader_uptime: Duration,
     ) -> io::Result<(Vec<ClusterCommand>, Duration)> {
         let timeouts = HeartbeatTimeouts {
-            down_after: Duration::from_millis(NODE_DOWN_AFTER_MS),
+            down_timeout: Duration::from_millis(NODE_DOWN_AFTER_MS),
             out_after: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
-            gateway_out_after: None,
+            lease_timeout: None,
         };
         let view = self.cluster.local_view().map_err(io::Error::other)?;
         let (started, heartbeats) = (Instant::now(), self.cluster.heartbeats.lock());
         let commands = detect(
             &view.map,
             &heartbeats,
-            (self.leader_since, self.leader_since + leader_uptime),
+            (
+                self.leadership_started_at,
+                self.leadership_started_at + leader_uptime,
+            ),
             timeouts,
         );
         Ok((commands, started.elapsed()))
@@ -308,13 +313,13 @@ impl Group {
         Ok(Self { machine, applied })
     }
 
-    /// Continues in the last leader's term, so that any existing log ends before these entries and
-    /// in no later term.
+    /// Applies commands as log entries, and returns the time taken. The entries continue in the
+    /// last leader's term, so that no existing log entry has a later index or term.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
         let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
-            let mut batch = BatchBuilder::new();
+            let mut batch_builder = BatchBuilder::new();
             for envelope in commands {
-                if !batch.push(&encode(envelope).map_err(io::Error::other)?) {
+                if !batch_builder.push(&encode(envelope).map_err(io::Error::other)?) {
                     return Err(io::Error::other(
                         "the commands exceed the maximum log entry size",
                     ));
@@ -329,7 +334,7 @@ impl Group {
             self.applied = Some(log_id);
             Ok(Entry {
                 log_id,
-                payload: EntryPayload::Normal(batch.build()),
+                payload: EntryPayload::Normal(batch_builder.build()),
             })
         });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;

@@ -1,17 +1,17 @@
 //! Determines which parts of the cluster configuration group (group 0) must be decoded again after
-//! an entry. The map and the config can be large, and most entries change neither.
+//! a log entry is applied. The map and the config can be large, and most entries change neither.
 //!
-//! Every new map or config is announced to the other metadata groups by a fence (a numbered
-//! notification committed in each of them), so the recent fences show what has changed.
+//! Every new map or config is announced to the other metadata groups by a fence: a numbered
+//! notification that each of them commits. The recent fences therefore show what has changed.
 
 use crate::state::{ClusterOverview, pending_fences};
 use crate::table::{Table, TableError};
 use tenfour_metadata_client::api::index::Fence;
 
-/// Maximum number of fences examined. Beyond that, both the map and the config are decoded.
-const FENCES_MAX: usize = 64;
+/// Maximum number of fences examined. If there are more, both the map and the config are decoded.
+const EXAMINED_FENCES_MAX: usize = 64;
 
-/// What may have changed.
+/// The parts of group 0's state that may have changed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ChangedParts {
     pub(super) map: bool,
@@ -35,22 +35,24 @@ impl ChangedParts {
         table: &dyn Table,
     ) -> Result<Self, TableError> {
         let (previous_fence, current_fence) = (previous.last_fence, current.last_fence);
-        // A restored cluster has a different state, whatever its fence numbers are.
+        // After a restore, the fence numbers do not show what has changed.
         if previous.state_mark != current.state_mark || previous_fence > current_fence {
             return Ok(Self::ALL);
         }
         if previous_fence == current_fence {
             return Ok(Self::NOTHING);
         }
-        // Fences are retained until every group has committed them, so use a group that has not.
+        // The only way to read fences is to list those that a group has yet to commit. So find a
+        // group that has committed none of the new fences.
         let lagging_groups = current
             .committed_fences
             .iter()
-            .filter(|(_, done_fence)| *done_fence <= previous_fence);
-        let Some((group, _)) = lagging_groups.max_by_key(|(_, done_fence)| *done_fence) else {
+            .filter(|(_, committed_fence)| *committed_fence <= previous_fence);
+        let Some((group, _)) = lagging_groups.max_by_key(|(_, committed_fence)| *committed_fence)
+        else {
             return Ok(Self::ALL);
         };
-        let fences = pending_fences(table, *group, FENCES_MAX)?;
+        let fences = pending_fences(table, *group, EXAMINED_FENCES_MAX)?;
         if fences
             .last()
             .is_none_or(|(number, _)| *number < current_fence)
@@ -78,7 +80,7 @@ mod tests {
     #[test]
     fn only_changed_parts_are_decoded_again() {
         let mut table = MemoryTable::default();
-        let register = |node: u32| ClusterCommand::RegisterNode {
+        let register_node = |node: u32| ClusterCommand::RegisterNode {
             node: NodeId(node),
             endpoints: vec![format!("tcp:127.0.0.1:{node}")],
             rack: "r".to_owned(),
@@ -97,17 +99,17 @@ mod tests {
             number,
         };
         let [access_key, secret_key, display_name] = ["root", "secret", "root"].map(str::to_owned);
-        let root = Some(User {
+        let root_user = Some(User {
             access_key,
             secret_key,
             display_name,
             enabled: true,
             root: true,
         });
-        let bootstrap = ClusterCommand::Bootstrap {
+        let bootstrap_command = ClusterCommand::Bootstrap {
             cluster: ClusterId([1; 16]),
             index_groups: 1,
-            root,
+            root: root_user,
         };
         let (nothing_changed, all_changed) = (ChangedParts::NOTHING, ChangedParts::ALL);
         let (map_changed, config_changed) = (
@@ -127,12 +129,12 @@ mod tests {
                 },
                 nothing_changed,
             ),
-            (bootstrap, config_changed),
-            (register(1), map_changed),
+            (bootstrap_command, config_changed),
+            (register_node(1), map_changed),
             (create_bucket, config_changed),
             (grant_lease.clone(), nothing_changed),
             (fence_done(2), nothing_changed),
-            (register(2), map_changed),
+            (register_node(2), map_changed),
             // This discards all fences.
             (fence_done(u64::MAX), nothing_changed),
             (grant_lease, nothing_changed),
@@ -165,7 +167,7 @@ mod tests {
             );
         }
         let previous_overview = cluster_overview(&table).unwrap();
-        apply_cluster(&mut table, None, &register(3)).unwrap();
+        apply_cluster(&mut table, None, &register_node(3)).unwrap();
         apply_cluster(&mut table, None, &fence_done(u64::MAX)).unwrap();
         let current_overview = cluster_overview(&table).unwrap();
         assert_eq!(

@@ -10,9 +10,9 @@ use crate::server::history::History;
 use crate::server::levels::FeatureLevels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, backup_series, backups, cluster_config, cluster_config_after, cluster_map,
-    cluster_overview, config_page, config_slots, config_updates, last_backup_before_restore,
-    locations, rebalance_rate, removed_ids, splits, was_removed,
+    ClusterOverview, backup_series, backups, cluster_config, cluster_map, cluster_overview,
+    config_page, config_slots, config_updates, last_backup_before_restore, locations,
+    rebalance_rate, removed_ids, splits, update_cluster_config, was_removed,
 };
 use crate::table::{Table, TableError};
 use parking_lot::Mutex;
@@ -25,13 +25,13 @@ use tenfour_metadata_client::api::cluster::{
 };
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Config};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_types::level::CONFIG_ENTRIES;
+use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{ConfigVersion, DiskId, Epoch, LeaseId, NodeId};
 use tokio::sync::{Notify, watch};
 
-/// Group 0 at one log index.
+/// The decoded state of group 0 at one log index.
 pub(super) struct ClusterView {
     applied: u64,
     pub(super) map: Arc<ClusterMap>,
@@ -60,7 +60,7 @@ pub(super) struct LastHeartbeat {
     pub(super) received_at: Instant,
     /// When the node last reported that it is serving. `None` if it has been opening its disks ever
     /// since this replica became leader.
-    pub(super) last_serving: Option<Instant>,
+    pub(super) last_serving_at: Option<Instant>,
     pub(super) poisoned_disks: Vec<DiskId>,
     pub(super) repair: RepairProgress,
     pub(super) gc: GcProgress,
@@ -75,10 +75,10 @@ pub(super) struct LastHeartbeat {
 pub(super) struct Cluster {
     machine: StateMachine,
     view: Mutex<Option<Arc<ClusterView>>>,
-    /// Locked before `view`.
+    /// Lock order: `history` before `cached_view`.
     history: Mutex<History>,
     versions: watch::Sender<WatchedVersions>,
-    /// Only the leader receives heartbeats.
+    /// Each node's latest heartbeat. Only the leader receives heartbeats.
     pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
     /// When each lease's holder last sent a heartbeat or, if it has sent none, when this leader
     /// first saw the lease. Leader only.
@@ -122,53 +122,53 @@ impl Cluster {
     pub(super) fn evaluate_query(
         &self,
         table: &dyn Table,
-        applied: u64,
+        applied_index: u64,
         query: ClusterQuery,
     ) -> Result<ClusterResponse, TableError> {
-        let view = self.decode(table, applied)?;
+        let view = self.decode(table, applied_index)?;
         Ok(match query {
-            ClusterQuery::ConfigSince {
-                known_version: known,
+            ClusterQuery::ConfigSince { known_version }
+            | ClusterQuery::ConfigChangesSince { known_version }
+                if view.config.version <= known_version =>
+            {
+                ClusterResponse::ConfigUpToDate
             }
-            | ClusterQuery::ConfigChangesSince {
-                known_version: known,
-            } if view.config.version <= known => ClusterResponse::ConfigUpToDate,
             ClusterQuery::Config
             | ClusterQuery::ConfigSince { .. }
             | ClusterQuery::ConfigChangesSince { .. }
-                if view.overview.level >= CONFIG_ENTRIES =>
+                if view.overview.level >= CONFIG_ENTRIES_LEVEL =>
             {
                 ClusterResponse::ConfigIsPaged
             }
             ClusterQuery::ConfigPage { after } => {
                 ClusterResponse::ConfigBatch(Some(config_page(table, after.as_ref())?))
             }
-            ClusterQuery::ConfigUpdates {
-                known_version: known,
-            } => ClusterResponse::ConfigBatch(config_updates(table, known)?),
+            ClusterQuery::ConfigUpdates { known_version } => {
+                ClusterResponse::ConfigBatch(config_updates(table, known_version)?)
+            }
             ClusterQuery::ConfigSlots => ClusterResponse::ConfigBatch(Some(config_slots(table)?)),
             ClusterQuery::Config | ClusterQuery::ConfigSince { .. } => {
                 ClusterResponse::Config(Arc::clone(&view.config))
             }
             ClusterQuery::StateMark => ClusterResponse::StateMark(view.overview.state_mark),
-            ClusterQuery::Map { known_epoch: known } => {
-                ClusterResponse::Map((view.map.epoch > known).then(|| Arc::clone(&view.map)))
+            ClusterQuery::Map { known_epoch } => {
+                ClusterResponse::Map((view.map.epoch > known_epoch).then(|| Arc::clone(&view.map)))
             }
-            ClusterQuery::MapSince { known_epoch: known } if view.map.epoch <= known => {
+            ClusterQuery::MapSince { known_epoch } if view.map.epoch <= known_epoch => {
                 ClusterResponse::Map(None)
             }
-            ClusterQuery::MapSince { known_epoch: known } => {
-                match self.history.lock().map_since(known) {
+            ClusterQuery::MapSince { known_epoch } => {
+                match self.history.lock().map_deltas_since(known_epoch) {
                     Some(deltas) => ClusterResponse::MapChanges(deltas),
                     None => ClusterResponse::Map(Some(Arc::clone(&view.map))),
                 }
             }
-            ClusterQuery::ConfigChangesSince {
-                known_version: known,
-            } => match self.history.lock().config_since(known) {
-                Some(deltas) => ClusterResponse::ConfigChanges(deltas),
-                None => ClusterResponse::Config(Arc::clone(&view.config)),
-            },
+            ClusterQuery::ConfigChangesSince { known_version } => {
+                match self.history.lock().config_deltas_since(known_version) {
+                    Some(deltas) => ClusterResponse::ConfigChanges(deltas),
+                    None => ClusterResponse::Config(Arc::clone(&view.config)),
+                }
+            }
             ClusterQuery::DiskStatuses => {
                 let heartbeats = self.heartbeats.lock();
                 let member_heartbeats = heartbeats
@@ -258,7 +258,7 @@ impl Cluster {
                     scrub: member_heartbeats()
                         .map(|(node, heartbeat)| (*node, heartbeat.scrub))
                         .collect(),
-                    holders_silent_ms: self.lease_idle_ms(),
+                    holders_silent_ms: self.lease_silence_ms(),
                     disks: member_heartbeats()
                         .map(|(node, heartbeat)| (*node, heartbeat.disks.clone()))
                         .collect(),
@@ -274,7 +274,7 @@ impl Cluster {
         })
     }
 
-    fn lease_idle_ms(&self) -> BTreeMap<LeaseId, u64> {
+    fn lease_silence_ms(&self) -> BTreeMap<LeaseId, u64> {
         let lease_heartbeats = self.lease_heartbeats.lock();
         lease_heartbeats
             .iter()
@@ -285,49 +285,57 @@ impl Cluster {
     /// Returns the state that this replica has applied. Blocks only for decoding.
     pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
         self.machine
-            .read(|table, applied| self.decode(table, applied))
+            .read(|table, applied_index| self.decode(table, applied_index))
     }
 
-    fn decode(&self, table: &dyn Table, applied: u64) -> Result<Arc<ClusterView>, TableError> {
-        let previous: Option<Arc<ClusterView>> = self.view.lock().clone();
-        if let Some(view) = previous.as_ref().filter(|view| view.applied == applied) {
+    fn decode(
+        &self,
+        table: &dyn Table,
+        applied_index: u64,
+    ) -> Result<Arc<ClusterView>, TableError> {
+        let previous_view: Option<Arc<ClusterView>> = self.view.lock().clone();
+        if let Some(view) = previous_view
+            .as_ref()
+            .filter(|view| view.applied == applied_index)
+        {
             return Ok(Arc::clone(view));
         }
         let overview: ClusterOverview = cluster_overview(table)?;
-        let changed_parts = match &previous {
+        let changed_parts = match &previous_view {
             Some(previous) => ChangedParts::between(&previous.overview, &overview, table)?,
             None => ChangedParts::ALL,
         };
-        let map = match previous.as_ref().filter(|_| !changed_parts.map) {
+        let map = match previous_view.as_ref().filter(|_| !changed_parts.map) {
             Some(previous) => Arc::clone(&previous.map),
             None => cluster_map(table)?,
         };
-        let config = match &previous {
+        let config = match &previous_view {
             Some(previous) if !changed_parts.config => Arc::clone(&previous.config),
-            Some(previous) => cluster_config_after(table, &previous.config)?,
+            Some(previous) => update_cluster_config(table, &previous.config)?,
             None => cluster_config(table)?,
         };
-        let (rate, splits, locations) = (rebalance_rate(table)?, splits(table)?, locations(table)?);
+        let (rate_limits, splits, locations) =
+            (rebalance_rate(table)?, splits(table)?, locations(table)?);
         let view = Arc::new(ClusterView {
-            applied,
+            applied: applied_index,
             map,
             config,
             overview,
-            rebalance_rate: rate,
+            rebalance_rate: rate_limits,
             splits,
             locations,
         });
         // Update the history before publishing the view, since watchers request the changes
         // immediately.
         let mut history = self.history.lock();
-        let cached: Option<Arc<ClusterView>> = self.view.lock().clone();
-        if cached
+        let cached_view: Option<Arc<ClusterView>> = self.view.lock().clone();
+        if cached_view
             .as_ref()
-            .is_none_or(|cached| cached.applied < applied)
+            .is_none_or(|cached| cached.applied < applied_index)
         {
-            if let Some(cached) = cached {
+            if let Some(cached) = cached_view {
                 history.add_map(&cached.map, &view.map);
-                if view.overview.level < CONFIG_ENTRIES {
+                if view.overview.level < CONFIG_ENTRIES_LEVEL {
                     history.add_config(&cached.config, &view.config);
                 }
             }
@@ -341,17 +349,18 @@ impl Cluster {
         self.versions.subscribe()
     }
 
-    /// Follows the applied index, and notifies watchers.
-    pub(super) async fn watch_applied(self: Arc<Self>) {
-        let mut applied = self.machine.subscribe_applied();
+    /// Notifies the watchers whenever an applied entry changes one of the [`WatchedVersions`].
+    pub(super) async fn publish_applied_versions(self: Arc<Self>) {
+        let mut applied_index = self.machine.subscribe_applied();
         loop {
-            let this = Arc::clone(&self);
-            let view = match tokio::task::spawn_blocking(move || this.local_view()).await {
+            let cluster = Arc::clone(&self);
+            let view_result = match tokio::task::spawn_blocking(move || cluster.local_view()).await
+            {
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-                view => view,
+                join_result => join_result,
             };
-            if let Ok(Ok(view)) = view {
-                let min_fence_done = view
+            if let Ok(Ok(view)) = view_result {
+                let min_committed_fence = view
                     .overview
                     .committed_fences
                     .iter()
@@ -360,13 +369,14 @@ impl Cluster {
                 let versions = WatchedVersions {
                     epoch: view.map.epoch,
                     config: view.config.version,
-                    last_completed_fence: min_fence_done.unwrap_or(0),
+                    last_completed_fence: min_committed_fence.unwrap_or(0),
                     last_scrub_request: view.overview.last_scrub_request,
                 };
-                self.versions
-                    .send_if_modified(|current| std::mem::replace(current, versions) != versions);
+                self.versions.send_if_modified(|current_versions| {
+                    std::mem::replace(current_versions, versions) != versions
+                });
             }
-            if applied.changed().await.is_err() {
+            if applied_index.changed().await.is_err() {
                 return;
             }
         }

@@ -1,7 +1,7 @@
-//! The greeting that replicas exchange before there is a leader: their identities and known
-//! members.
+//! The greeting that replicas exchange before there is a leader. It carries a replica's identity
+//! and the members that it knows of.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tenfour_metadata_client::net::{ExpectedPeer, Identity as Introduction, Kind, Link, LinkError};
@@ -22,7 +22,7 @@ pub(crate) struct Greeting {
     pub(crate) members: Vec<(u64, u128)>,
 }
 
-pub(super) fn local_greeting(core: &Core) -> Greeting {
+pub(super) fn local_greeting(core: &ReplicaCore) -> Greeting {
     let metrics = core.cluster_group().raft.metrics();
     let metrics = metrics.borrow();
     let membership = metrics.membership_config.membership();
@@ -76,7 +76,7 @@ async fn greet_on_link(link: &Link) -> Result<GreetedPeer, LinkError> {
 
 /// Retries until the peer responds and, if it is bootstrapped, knows its members.
 pub(super) async fn wait_for_greeting(identity: &Introduction, address: &HostPort) -> Greeting {
-    // Reuse one link, so that its backoff applies to a wrong peer.
+    // Reuse one link, so that retries back off if the wrong peer responds.
     let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
         match greet_on_link(&link).await {

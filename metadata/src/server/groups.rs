@@ -1,6 +1,6 @@
 //! The Raft groups on this replica: the cluster configuration group (group 0) and the other
-//! metadata groups that the replica hosts. The latter are added by splits and moves, and removed by
-//! moves.
+//! metadata groups that the replica hosts. Groups are added by splits, and added or removed when
+//! they move between replicas.
 
 use crate::raft::Group;
 use parking_lot::{Mutex, RwLock};
@@ -18,24 +18,24 @@ pub(crate) struct Groups {
     start_lock: tokio::sync::Mutex<()>,
 }
 
-/// Groups that are not running on this replica.
+/// The metadata groups that are not running on this replica.
 #[derive(Default)]
 struct AbsentGroups {
     /// Groups that this replica used to host.
     departed_groups: BTreeSet<u16>,
     /// Departed groups whose data has been removed.
-    cleaned_up: BTreeSet<u16>,
-    /// Groups whose leaders consider this replica a member.
-    start_requested: BTreeSet<u16>,
+    cleaned_up_groups: BTreeSet<u16>,
+    /// Groups to start here, because their leaders consider this replica a member.
+    requested_groups: BTreeSet<u16>,
 }
 
 impl Groups {
     pub(super) fn new(
         cluster_group: Group,
-        index_groups: Vec<Group>,
+        object_metadata_groups: Vec<Group>,
         departed_groups: BTreeSet<u16>,
     ) -> Self {
-        let index_groups = index_groups
+        let object_metadata_groups = object_metadata_groups
             .into_iter()
             .map(|group| (group.id.0, Arc::new(group)))
             .collect();
@@ -45,7 +45,7 @@ impl Groups {
         };
         Self {
             cluster_group: Arc::new(cluster_group),
-            index_groups: RwLock::new(index_groups),
+            index_groups: RwLock::new(object_metadata_groups),
             absent_groups: Mutex::new(absent_groups),
             start_lock: tokio::sync::Mutex::default(),
         }
@@ -77,7 +77,7 @@ impl Groups {
         let can_start = {
             let absent_groups = self.absent_groups.lock();
             !absent_groups.departed_groups.contains(&group_id)
-                || absent_groups.cleaned_up.contains(&group_id)
+                || absent_groups.cleaned_up_groups.contains(&group_id)
         };
         (can_start && self.get(group_id).is_none()).then_some(guard)
     }
@@ -86,8 +86,8 @@ impl Groups {
     pub(super) fn add(&self, group: Group) {
         let (group_id, mut absent_groups) = (group.id.0, self.absent_groups.lock());
         absent_groups.departed_groups.remove(&group_id);
-        absent_groups.cleaned_up.remove(&group_id);
-        absent_groups.start_requested.remove(&group_id);
+        absent_groups.cleaned_up_groups.remove(&group_id);
+        absent_groups.requested_groups.remove(&group_id);
         self.index_groups.write().insert(group_id, Arc::new(group));
     }
 
@@ -95,21 +95,21 @@ impl Groups {
     pub(super) fn remove(&self, group_id: u16) {
         let mut absent_groups = self.absent_groups.lock();
         absent_groups.departed_groups.insert(group_id);
-        absent_groups.start_requested.remove(&group_id);
+        absent_groups.requested_groups.remove(&group_id);
         self.index_groups.write().remove(&group_id);
     }
 
     /// Records that a departed group's data has been removed.
     pub(super) fn mark_cleaned_up(&self, group_id: u16) {
-        self.absent_groups.lock().cleaned_up.insert(group_id);
+        self.absent_groups.lock().cleaned_up_groups.insert(group_id);
     }
 
-    /// Returns the departed groups that still have data here.
-    pub(super) fn pending_cleanup(&self) -> Vec<MetaGroupId> {
+    /// Returns the departed groups that still have data on this replica.
+    pub(super) fn groups_pending_cleanup(&self) -> Vec<MetaGroupId> {
         let absent_groups = self.absent_groups.lock();
         absent_groups
             .departed_groups
-            .difference(&absent_groups.cleaned_up)
+            .difference(&absent_groups.cleaned_up_groups)
             .map(|group| MetaGroupId(*group))
             .collect()
     }
@@ -122,9 +122,10 @@ impl Groups {
             .contains(&group_id)
     }
 
-    /// Records that a leader sent a message for a group that is not running here.
+    /// Requests the start of a group that is not running on this replica. Called when the group's
+    /// leader sends this replica a message.
     pub(super) fn request_start(&self, group_id: u16) {
-        self.absent_groups.lock().start_requested.insert(group_id);
+        self.absent_groups.lock().requested_groups.insert(group_id);
     }
 
     /// Returns the requested groups that can be started now.
@@ -132,10 +133,10 @@ impl Groups {
         let absent_groups = self.absent_groups.lock();
         let can_start = |group: &&u16| {
             !absent_groups.departed_groups.contains(*group)
-                || absent_groups.cleaned_up.contains(*group)
+                || absent_groups.cleaned_up_groups.contains(*group)
         };
         absent_groups
-            .start_requested
+            .requested_groups
             .iter()
             .filter(can_start)
             .map(|group| MetaGroupId(*group))
@@ -143,7 +144,8 @@ impl Groups {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Arc<Group>> {
-        let index_groups: Vec<Arc<Group>> = self.index_groups.read().values().cloned().collect();
-        std::iter::once(Arc::clone(&self.cluster_group)).chain(index_groups)
+        let object_metadata_groups: Vec<Arc<Group>> =
+            self.index_groups.read().values().cloned().collect();
+        std::iter::once(Arc::clone(&self.cluster_group)).chain(object_metadata_groups)
     }
 }

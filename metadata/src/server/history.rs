@@ -1,8 +1,8 @@
 //! Recent changes to the map and the config, so that clients can receive deltas instead of full
 //! copies.
 //!
-//! Invariant: the steps (deltas between consecutive versions) are contiguous, and together are at
-//! most half the size of the full value.
+//! Invariant: the steps (deltas between consecutive versions) are contiguous, and their total size
+//! is at most half that of the full map or config.
 
 use serde::Serialize;
 use std::collections::VecDeque;
@@ -43,49 +43,58 @@ impl History {
             // No delta expresses this change, so clients fetch the whole map.
             self.map = Steps::default();
         } else if old.epoch != new.epoch {
-            let change = MapDelta::between(old, new);
+            let delta = MapDelta::between(old, new);
             self.map
-                .add((old.epoch.0, new.epoch.0), change, new.to_bytes().len());
+                .add((old.epoch.0, new.epoch.0), delta, new.to_bytes().len());
         }
     }
 
     /// Records a config change. Does nothing if the version is unchanged.
-    pub(super) fn add_config(&mut self, old: &Config, new: &Config) {
-        if old.version != new.version
-            && let (Ok(old_bytes), Ok(new_bytes)) =
-                (postcard::to_stdvec(old), postcard::to_stdvec(new))
+    pub(super) fn add_config(&mut self, old_config: &Config, new_config: &Config) {
+        if old_config.version != new_config.version
+            && let (Ok(old_bytes), Ok(new_bytes)) = (
+                postcard::to_stdvec(old_config),
+                postcard::to_stdvec(new_config),
+            )
         {
-            let change = Delta::between(&old_bytes, &new_bytes);
-            self.config
-                .add((old.version.0, new.version.0), change, new_bytes.len());
+            let delta = Delta::between(&old_bytes, &new_bytes);
+            self.config.add(
+                (old_config.version.0, new_config.version.0),
+                delta,
+                new_bytes.len(),
+            );
         }
     }
 
     /// Returns the deltas from `epoch` to the newest, or `None` if the history has no step from
     /// that epoch.
-    pub(super) fn map_since(&self, epoch: Epoch) -> Option<Vec<Arc<MapDelta>>> {
+    pub(super) fn map_deltas_since(&self, epoch: Epoch) -> Option<Vec<Arc<MapDelta>>> {
         self.map.deltas_since(epoch.0)
     }
 
-    /// Like `map_since`, for the config.
-    pub(super) fn config_since(&self, version: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
+    /// Like `map_deltas_since`, for the config.
+    pub(super) fn config_deltas_since(&self, version: ConfigVersion) -> Option<Vec<Arc<Delta>>> {
         self.config.deltas_since(version.0)
     }
 }
 
 impl<T: Serialize> Steps<T> {
-    /// `full_bytes` is the encoded size of the new value.
-    fn add(&mut self, (from, to): (u64, u64), change: T, full_bytes: usize) {
+    /// Appends a step, and drops the oldest steps as the limits require. `full_bytes` is the
+    /// encoded size of the new map or config.
+    fn add(&mut self, (from_version, to_version): (u64, u64), delta: T, full_bytes: usize) {
         let Self(steps) = self;
-        if steps.back().is_some_and(|last| last.to != from) {
+        if steps
+            .back()
+            .is_some_and(|last_step| last_step.to != from_version)
+        {
             steps.clear();
         }
-        let bytes: usize = postcard::to_stdvec(&change).map_or(usize::MAX, |bytes| bytes.len());
+        let bytes: usize = postcard::to_stdvec(&delta).map_or(usize::MAX, |bytes| bytes.len());
         steps.push_back(Step {
-            from,
-            to,
+            from: from_version,
+            to: to_version,
             bytes,
-            delta: Arc::new(change),
+            delta: Arc::new(delta),
         });
         let total_bytes = |steps: &VecDeque<Step<T>>| {
             steps
@@ -117,7 +126,7 @@ mod tests {
     use tenfour_types::{BucketId, BucketName, NodeId};
 
     fn map(epoch: u64) -> ClusterMap {
-        let node = |id: u32| {
+        let make_node = |id: u32| {
             let state = if u64::from(id) == epoch % 200 {
                 NodeState::Down
             } else {
@@ -135,44 +144,48 @@ mod tests {
         };
         ClusterMap {
             epoch: Epoch(epoch),
-            nodes: (0..200).map(node).collect(),
+            nodes: (0..200).map(make_node).collect(),
             ..ClusterMap::default()
         }
     }
 
     #[test]
-    fn recent_epoch_gets_map_differences() {
+    fn history_returns_map_deltas_only_for_recent_epochs() {
         let mut history = History::default();
         for epoch in 1..=50 {
             history.add_map(&map(epoch - 1), &map(epoch));
             history.add_map(&map(epoch), &map(epoch));
         }
         for epoch in [40, 45, 49] {
-            let steps = history
-                .map_since(Epoch(epoch))
+            let deltas = history
+                .map_deltas_since(Epoch(epoch))
                 .expect("a recent epoch must be in the history");
-            let steps = steps.iter().map(AsRef::as_ref);
-            assert_eq!(MapDelta::apply_all(steps, &map(epoch)), Ok(map(50)));
+            let deltas = deltas.iter().map(AsRef::as_ref);
+            assert_eq!(MapDelta::apply_all(deltas, &map(epoch)), Ok(map(50)));
         }
         assert_eq!(
-            history.map_since(Epoch(50)),
+            history.map_deltas_since(Epoch(50)),
             None,
-            "nothing has changed since"
+            "the newest epoch has no deltas"
         );
         assert_eq!(
-            history.map_since(Epoch(0)),
+            history.map_deltas_since(Epoch(0)),
             None,
             "the steps would be as large as the map"
         );
         history.add_map(&map(60), &map(61));
-        assert_eq!(history.map_since(Epoch(49)), None, "steps are missing");
-        assert!(history.map_since(Epoch(60)).is_some());
+        assert_eq!(
+            history.map_deltas_since(Epoch(49)),
+            None,
+            "the history has a gap after epoch 50"
+        );
+        assert!(history.map_deltas_since(Epoch(60)).is_some());
     }
 
     #[test]
     fn new_bucket_delta_excludes_other_buckets() {
-        let config = |bucket_count: u64| {
-            let bucket = |number: u64| {
+        let config_with_buckets = |bucket_count: u64| {
+            let make_bucket = |number: u64| {
                 let name = BucketName::new(&format!("bucket-{number:04}")).unwrap();
                 let (owner, state) = ("alice".to_owned(), BucketState::Open);
                 let id = BucketId(number);
@@ -187,7 +200,7 @@ mod tests {
                     },
                 )
             };
-            let buckets_by_name = (0..bucket_count).map(bucket).collect();
+            let buckets_by_name = (0..bucket_count).map(make_bucket).collect();
             Config {
                 version: ConfigVersion(bucket_count),
                 buckets: buckets_by_name,
@@ -196,22 +209,28 @@ mod tests {
         };
         let mut history = History::default();
         for bucket_count in 500..510 {
-            history.add_config(&config(bucket_count), &config(bucket_count + 1));
+            history.add_config(
+                &config_with_buckets(bucket_count),
+                &config_with_buckets(bucket_count + 1),
+            );
         }
-        let steps = history
-            .config_since(ConfigVersion(505))
+        let deltas = history
+            .config_deltas_since(ConfigVersion(505))
             .expect("a recent version must be in the history");
-        let encoded_bytes = postcard::to_stdvec(&steps).unwrap().len();
+        let encoded_bytes = postcard::to_stdvec(&deltas).unwrap().len();
         assert!(
             encoded_bytes < 5 * 200,
             "{encoded_bytes} bytes for five buckets"
         );
-        let mut bytes = postcard::to_stdvec(&config(505)).unwrap();
-        for step in steps {
-            bytes = step
+        let mut bytes = postcard::to_stdvec(&config_with_buckets(505)).unwrap();
+        for delta in deltas {
+            bytes = delta
                 .apply(&bytes)
                 .expect("the delta must apply to the previous version");
         }
-        assert_eq!(postcard::from_bytes::<Config>(&bytes), Ok(config(510)));
+        assert_eq!(
+            postcard::from_bytes::<Config>(&bytes),
+            Ok(config_with_buckets(510))
+        );
     }
 }

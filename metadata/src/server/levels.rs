@@ -1,13 +1,14 @@
 //! The cluster's feature level. The leader of group 0 (the cluster configuration group) raises it
 //! once all processes support a newer level.
 //!
-//! The leader queries the replicas, reads the heartbeats of all nodes that are not marked out, and
-//! checks the other clients connected to it: mainly gateways, which connect to every replica in
-//! turn. A down node blocks the upgrade, since it may return with its old version. An older process
-//! that connects afterwards gets a version error instead of responses that it might not understand.
+//! To learn the supported levels, the leader queries the replicas and reads the heartbeats of all
+//! nodes that are not marked out. It also checks the levels of its other clients, mainly gateways,
+//! which connect to every replica in turn. A down node blocks the upgrade, since it may return with
+//! its old release. After the upgrade, an older process that connects gets a version error instead
+//! of responses that it might not understand.
 
 use crate::raft_types::Replica;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -30,15 +31,16 @@ pub(super) struct FeatureLevels {
     cluster_level: AtomicU16,
     node_levels: Mutex<BTreeMap<NodeId, Level>>,
     /// Number of connections from clients with a lower maximum level than this process.
-    older_clients: AtomicUsize,
-    /// The processes that block an upgrade; `None` until this replica has checked as the leader.
+    older_client_count: AtomicUsize,
+    /// Descriptions of the processes that block an upgrade; `None` until this replica has checked
+    /// them as the leader.
     blockers: Mutex<Option<Vec<String>>>,
 }
 
 impl FeatureLevels {
     pub(super) fn status(&self, level: Level) -> LevelStatus {
         let max_supported = Level::process_max();
-        let not_checked_yet = || {
+        let not_checked_yet_message = || {
             vec![
                 "the metadata leader has not finished checking versions: try again shortly"
                     .to_owned(),
@@ -47,7 +49,10 @@ impl FeatureLevels {
         let blockers = if level >= max_supported {
             Vec::new()
         } else {
-            self.blockers.lock().clone().unwrap_or_else(not_checked_yet)
+            self.blockers
+                .lock()
+                .clone()
+                .unwrap_or_else(not_checked_yet_message)
         };
         LevelStatus {
             level,
@@ -65,7 +70,7 @@ impl FeatureLevels {
         let cluster_level = Level(self.cluster_level.load(Ordering::Relaxed));
         (max_level < cluster_level).then(|| {
             format!(
-                "this process supports only level {max_level}, but the cluster is at level \
+                "this process supports only feature level {max_level}, but the cluster is at level \
                  {cluster_level}: run a newer version of tenfour"
             )
         })
@@ -77,15 +82,15 @@ impl FeatureLevels {
 }
 
 /// Counts an older client's connection until dropped.
-pub(super) struct OldClientGuard(Option<Arc<Core>>);
+pub(super) struct OldClientGuard(Option<Arc<ReplicaCore>>);
 
 impl OldClientGuard {
-    pub(super) fn new(core: &Arc<Core>, max_level: Level) -> Self {
+    pub(super) fn new(core: &Arc<ReplicaCore>, max_level: Level) -> Self {
         let guarded_core = (max_level < Level::process_max()).then(|| Arc::clone(core));
         if let Some(core) = &guarded_core {
             core.cluster
                 .feature_levels
-                .older_clients
+                .older_client_count
                 .fetch_add(1, Ordering::Relaxed);
         }
         Self(guarded_core)
@@ -97,14 +102,14 @@ impl Drop for OldClientGuard {
         if let Some(core) = &self.0 {
             core.cluster
                 .feature_levels
-                .older_clients
+                .older_client_count
                 .fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
 
-pub(super) async fn run(core: Arc<Core>) {
-    let mut quiet_since = Instant::now();
+pub(super) async fn run(core: Arc<ReplicaCore>) {
+    let mut last_blocked_at = Instant::now();
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -116,7 +121,7 @@ pub(super) async fn run(core: Arc<Core>) {
             .feature_levels
             .set_cluster_level(view.overview.level);
         if !core.is_leader(0) {
-            quiet_since = Instant::now();
+            last_blocked_at = Instant::now();
             core.cluster.feature_levels.node_levels.lock().clear();
             *core.cluster.feature_levels.blockers.lock() = None;
             continue;
@@ -133,28 +138,28 @@ pub(super) async fn run(core: Arc<Core>) {
             .membership()
             .clone();
         let levels_by_replica = replica_levels(&core, membership.nodes()).await;
-        let older_clients = core
+        let older_client_count = core
             .cluster
             .feature_levels
-            .older_clients
+            .older_client_count
             .load(Ordering::Relaxed);
         let blockers = upgrade_blockers(
             &view.map,
             &core.cluster.feature_levels.node_levels.lock(),
             &levels_by_replica,
-            older_clients,
+            older_client_count,
         );
         if !blockers.is_empty() {
-            quiet_since = Instant::now();
+            last_blocked_at = Instant::now();
         }
         *core.cluster.feature_levels.blockers.lock() = Some(blockers);
-        if quiet_since.elapsed() >= QUIET_PERIOD.scaled() {
+        if last_blocked_at.elapsed() >= QUIET_PERIOD.scaled() {
             raise_level(&core).await;
         }
     }
 }
 
-async fn raise_level(core: &Core) {
+async fn raise_level(core: &ReplicaCore) {
     let level = Level::process_max();
     let command = ClusterCommand::RaiseLevel { level };
     let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -166,13 +171,13 @@ async fn raise_level(core: &Core) {
         .await
         .is_ok()
     {
-        tracing::info!(%level, "raised the cluster level: all processes support the new level");
+        tracing::info!(%level, "raised the cluster feature level: all processes support the new level");
     }
 }
 
 /// Returns each replica's maximum level, or `None` for those that do not respond.
 async fn replica_levels(
-    core: &Core,
+    core: &ReplicaCore,
     members: impl Iterator<Item = (&u64, &Replica)>,
 ) -> BTreeMap<u64, Option<Level>> {
     let mut levels_by_replica = BTreeMap::from([(core.id, Some(Level::process_max()))]);
@@ -192,36 +197,42 @@ async fn replica_levels(
 
 /// Returns the lowest level among a new cluster's replicas, or `None` if one of them does not
 /// respond.
-pub(super) async fn lowest_level(core: &Core, members: &BTreeMap<u64, Replica>) -> Option<Level> {
+pub(super) async fn lowest_level(
+    core: &ReplicaCore,
+    members: &BTreeMap<u64, Replica>,
+) -> Option<Level> {
     let max_levels = replica_levels(core, members.iter()).await;
-    let all: Option<Vec<Level>> = max_levels.into_values().collect();
-    all.and_then(|levels| levels.into_iter().min())
+    let all_levels: Option<Vec<Level>> = max_levels.into_values().collect();
+    all_levels.and_then(|levels| levels.into_iter().min())
 }
 
-/// Describes the processes that keep the cluster from the newest level.
+/// Describes the processes that prevent raising the cluster to the newest level.
 fn upgrade_blockers(
     map: &ClusterMap,
     levels_by_node: &BTreeMap<NodeId, Level>,
     levels_by_replica: &BTreeMap<u64, Option<Level>>,
-    older_clients: usize,
+    older_client_count: usize,
 ) -> Vec<String> {
     let max_supported = Level::process_max();
-    let describe = |name: String, max_level: Option<Level>| match max_level {
+    let describe_blocker = |name: String, max_level: Option<Level>| match max_level {
         Some(level) if level >= max_supported => None,
         Some(level) => Some(format!("{name} supports only level {level}")),
         None => Some(format!("{name} has not reported its level")),
     };
-    let replica_blockers = levels_by_replica
-        .iter()
-        .filter_map(|(id, max_level)| describe(format!("metadata replica {id}"), *max_level));
-    let members = map
+    let replica_blockers = levels_by_replica.iter().filter_map(|(id, max_level)| {
+        describe_blocker(format!("metadata replica {id}"), *max_level)
+    });
+    let member_nodes = map
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let node_blockers = members
-        .filter_map(|(id, _)| describe(format!("node {}", id.0), levels_by_node.get(id).copied()));
-    let client_blocker = (older_clients > 0).then(|| {
-        format!("{older_clients} connections from gateways or commands running an older version")
+    let node_blockers = member_nodes.filter_map(|(id, _)| {
+        describe_blocker(format!("node {}", id.0), levels_by_node.get(id).copied())
+    });
+    let client_blocker = (older_client_count > 0).then(|| {
+        format!(
+            "{older_client_count} connections from gateways or commands running an older version"
+        )
     });
     replica_blockers
         .chain(node_blockers)
@@ -236,13 +247,13 @@ mod tests {
 
     #[test]
     fn upgrade_is_blocked_by_old_processes_except_out_nodes() {
-        let node = |state| Node {
+        let make_node = |state| Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
             state,
         };
         let states = [NodeState::Up, NodeState::Down, NodeState::Out];
-        let nodes = (1..).map(NodeId).zip(states.map(node)).collect();
+        let nodes = (1..).map(NodeId).zip(states.map(make_node)).collect();
         let map = ClusterMap {
             nodes,
             ..ClusterMap::default()

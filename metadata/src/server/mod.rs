@@ -59,9 +59,9 @@ use tokio::task::JoinSet;
 pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
 /// Interval between checks for failed groups and for logs that need a checkpoint.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
-/// How long shutdown waits for the store to be released.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// How long shutdown waits for the stores to be closed.
+const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+const STORE_CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Startup configuration of a replica.
 #[derive(Clone)]
@@ -80,14 +80,14 @@ pub struct MetadataServerConfig {
     pub dir: PathBuf,
     /// Number of metadata groups at bootstrap, not counting group 0. Splits add more later.
     pub index_group_count: u16,
-    /// Allows this replica to bootstrap a new cluster of all `peers`, if neither the peers nor the
-    /// data directory know of an existing cluster.
+    /// Allows this replica to bootstrap a new cluster whose members are all of `peers`, if neither
+    /// the peers nor the data directory know of an existing cluster.
     pub bootstrap: bool,
     /// Marker files outside `dir`, which each replica creates once the cluster is bootstrapped. A
-    /// replica never bootstraps again while one of them exists.
+    /// replica never bootstraps again while one of these files exists.
     pub bootstrap_markers: Vec<PathBuf>,
     /// If the store is lost or damaged, rejoin automatically under a newly chosen id and replace
-    /// the old member. `id` is then only the initial id.
+    /// the old member. With this option, `id` is only the replica's initial id.
     pub replace_lost: bool,
     /// The first user of a new cluster. Required for bootstrap.
     pub root_user: Option<User>,
@@ -107,10 +107,10 @@ pub struct MetadataServerConfig {
     /// replicas.
     pub log_retained_entries: u64,
     /// Maximum bytes of purged log entries archived across all groups, disk space permitting. A
-    /// returning replica that lags by less needs no snapshot.
+    /// returning replica needs no snapshot if the archive still has the entries that it lacks.
     pub log_archive_bytes: u64,
-    /// Builds the response for machines that present a join token. With `None`, they receive
-    /// nothing.
+    /// Builds the response for machines that present a join token. With `None`, join requests are
+    /// rejected.
     pub join_handler: Option<JoinHandler>,
 }
 
@@ -170,7 +170,7 @@ impl MetadataServerConfig {
 }
 
 /// State shared by all parts of a running replica.
-pub(crate) struct Core {
+pub(crate) struct ReplicaCore {
     id: u64,
     incarnation: u128,
     peers: BTreeMap<u64, HostPort>,
@@ -202,7 +202,7 @@ enum InitialiseError {
     Raft(Box<RaftError<u64, InitializeError<u64, Replica>>>),
 }
 
-impl Core {
+impl ReplicaCore {
     /// Returns the group if this replica hosts it.
     fn group(&self, group: u16) -> Option<Arc<Group>> {
         self.groups.get(group)
@@ -212,8 +212,7 @@ impl Core {
         self.groups.cluster_group()
     }
 
-    /// Returns the metadata groups known at startup, except group 0 and including those hosted
-    /// elsewhere.
+    /// Returns the metadata groups 1..n known at startup, including those hosted on other replicas.
     fn index_groups(&self) -> impl Iterator<Item = MetaGroupId> + '_ {
         self.startup_groups.iter().copied()
     }
@@ -239,15 +238,15 @@ impl Core {
         ))
     }
 
-    /// Returns whether a missing group will be created here by a split, rather than copied from
-    /// other replicas.
+    /// Returns whether a group that is not running on this replica will be created locally by a
+    /// split, rather than copied from other replicas.
     fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
         let may_host = |locations: &Locations| locations.may_host(group, self.id);
         !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_host)
     }
 
     /// Initializes a group that has no log yet. Does nothing if it has one.
-    async fn initialise(
+    async fn initialise_group(
         &self,
         group: u16,
         members: BTreeMap<u64, Replica>,
@@ -267,8 +266,11 @@ impl Core {
     }
 
     /// Runs `task` and treats a panic as fatal, since its work would otherwise stop unnoticed.
-    async fn supervise(self: Arc<Self>, name: &'static str, task: impl Future<Output = ()>) {
-        let _guard = PanicGuard { core: self, name };
+    async fn supervise(self: Arc<Self>, task_name: &'static str, task: impl Future<Output = ()>) {
+        let _guard = PanicGuard {
+            core: self,
+            name: task_name,
+        };
         task.await;
     }
 
@@ -290,21 +292,22 @@ fn member_addresses(metrics: &RaftMetrics<u64, Replica>) -> Vec<HostPort> {
 
 /// Reports a fatal error if dropped during a panic.
 struct PanicGuard {
-    core: Arc<Core>,
+    core: Arc<ReplicaCore>,
     name: &'static str,
 }
 
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.core.fail(format!("the {} panicked", self.name));
+            self.core
+                .fail(format!("the metadata replica's {} panicked", self.name));
         }
     }
 }
 
 /// A running replica with all its groups.
 pub struct MetadataServer {
-    core: Arc<Core>,
+    core: Arc<ReplicaCore>,
     database: Arc<Database>,
     writer: Writer,
     local_addr: SocketAddr,
@@ -328,7 +331,7 @@ impl MetadataServer {
         let mut fatal_error = self.core.fatal_error.subscribe();
         match fatal_error.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone().unwrap_or_default(),
-            Err(_) => "the replica has stopped".to_owned(),
+            Err(_) => "the metadata replica has stopped".to_owned(),
         }
     }
 
@@ -339,11 +342,11 @@ impl MetadataServer {
         let has_changed =
             |addresses: &Vec<HostPort>| !addresses.is_empty() && addresses != previous_addresses;
         let result = metrics
-            .wait_for(|current| has_changed(&member_addresses(current)))
+            .wait_for(|current_metrics| has_changed(&member_addresses(current_metrics)))
             .await
-            .map(|current| member_addresses(&current));
+            .map(|current_metrics| member_addresses(&current_metrics));
         match result {
-            Ok(replicas) => replicas,
+            Ok(addresses) => addresses,
             // The replica has stopped.
             Err(_) => std::future::pending().await,
         }
@@ -353,7 +356,7 @@ impl MetadataServer {
     /// periodically.
     pub async fn checkpoint(&self) {
         for group in self.core.groups.iter() {
-            group.checkpoint().await;
+            group.request_checkpoint().await;
         }
     }
 
@@ -382,23 +385,26 @@ impl MetadataServer {
             .map(|group| group.state_machine.tables())
             .collect();
         drop(core);
-        // Blocking tasks that have started run to completion, and the last reference to a store
-        // closes it. Wait for that, since the caller may reopen the directory immediately.
+        // Blocking tasks that have started run to completion, and a store closes only when its last
+        // reference is dropped. Wait until the stores are closed, since the caller may reopen the
+        // directory immediately.
         let close_stores = async {
             while tables.iter().any(Tables::is_in_use) {
-                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+                tokio::time::sleep(STORE_CLOSE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || (drop(tables), writer.stop())).await;
             while Arc::strong_count(&database) > 1 {
-                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
+                tokio::time::sleep(STORE_CLOSE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || drop(database)).await;
         };
-        if tokio::time::timeout(RELEASE_TIMEOUT.scaled(), close_stores)
+        if tokio::time::timeout(STORE_CLOSE_TIMEOUT.scaled(), close_stores)
             .await
             .is_err()
         {
-            tracing::warn!("the replica stopped, but its store is still in use");
+            tracing::warn!(
+                "the metadata replica has stopped, but timed out waiting for its store to be closed"
+            );
         }
     }
 }
@@ -411,8 +417,8 @@ mod tests {
     use openraft::AsyncRuntime;
     use tokio::time::{sleep, timeout};
 
-    /// The failed replica is left running, because the election must not depend on its process
-    /// exiting.
+    /// Injects a failure into a group's leader, and asserts that another replica takes over. The
+    /// failed replica is left running, because the election must not depend on its process exiting.
     async fn assert_failed_leader_is_replaced(inject_failure: impl Fn(&Group)) {
         let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
@@ -443,7 +449,7 @@ mod tests {
         assert_failed_leader_is_replaced(Group::inject_panic).await;
     }
 
-    /// The Raft core spawns its replication tasks in the same way as this test's task.
+    /// The injected task is spawned in the same way as the Raft core's replication tasks.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn raft_subtask_panic_is_fatal() {
         assert_failed_leader_is_replaced(|group| {

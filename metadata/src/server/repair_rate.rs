@@ -14,15 +14,15 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct RepairRate {
-    last_reported: BTreeMap<NodeId, u64>,
+    last_reported_bytes: BTreeMap<NodeId, u64>,
     total_bytes: u64,
     /// Samples of `total_bytes` from the last minute, at most one per second.
     samples: VecDeque<(Instant, u64)>,
 }
 
 impl RepairRate {
-    /// Records a sample. `bytes_by_node` has the bytes that each node has repaired since it
-    /// started.
+    /// Records a sample. `bytes_by_node` holds the total that each node has repaired since its
+    /// process started.
     pub(super) fn record_sample(
         &mut self,
         now: Instant,
@@ -33,9 +33,14 @@ impl RepairRate {
         }) {
             return;
         }
-        for (node, bytes) in bytes_by_node {
-            let previous_bytes = self.last_reported.insert(node, bytes).unwrap_or(bytes);
-            self.total_bytes += bytes.checked_sub(previous_bytes).unwrap_or(bytes);
+        for (node, reported_bytes) in bytes_by_node {
+            let previous_bytes = self
+                .last_reported_bytes
+                .insert(node, reported_bytes)
+                .unwrap_or(reported_bytes);
+            self.total_bytes += reported_bytes
+                .checked_sub(previous_bytes)
+                .unwrap_or(reported_bytes);
         }
         self.samples.push_back((now, self.total_bytes));
         while self
@@ -55,11 +60,11 @@ impl RepairRate {
             .samples
             .iter()
             .rev()
-            .find(|(_, total)| *total == initial_total)?;
+            .find(|(_, sample_total)| *sample_total == initial_total)?;
         let elapsed = last_sample.0.saturating_duration_since(start_sample.0);
-        let bytes = last_sample.1 - start_sample.1;
+        let repaired_bytes = last_sample.1 - start_sample.1;
         (elapsed >= WINDOW_MIN)
-            .then(|| bytes.saturating_mul(1000) / elapsed.as_millis().max(1) as u64)
+            .then(|| repaired_bytes.saturating_mul(1000) / elapsed.as_millis().max(1) as u64)
             .filter(|rate| *rate > 0)
     }
 }
@@ -93,6 +98,10 @@ mod tests {
             "a restarted node counts from zero"
         );
         rate.record_sample(instant_at(90), bytes_by_node(&[1000, 7_002_000]));
-        assert_eq!(rate.bytes_per_second(), None, "long ago");
+        assert_eq!(
+            rate.bytes_per_second(),
+            None,
+            "all progress is older than the window"
+        );
     }
 }

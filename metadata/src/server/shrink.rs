@@ -1,19 +1,19 @@
 //! Reclaims the disk space of deleted rows, such as after a split or after a large bucket was
 //! emptied.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::store::Database;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::{MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// Free disk space that compaction must leave. Copies for a split need half of this, and the
-/// replica exits if it cannot write its log.
+/// Free disk space that compaction must leave, because the replica exits if it cannot write its
+/// log. This is twice the minimum free space that a split's copy requires.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Runs until the replica stops.
-pub(super) async fn run(core: Arc<Core>, database: Arc<Database>) {
+pub(super) async fn run(core: Arc<ReplicaCore>, database: Arc<Database>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
         let groups: Vec<MetaGroupId> = core.groups.iter().map(|group| group.id).collect();
@@ -23,10 +23,13 @@ pub(super) async fn run(core: Arc<Core>, database: Arc<Database>) {
     }
 }
 
-/// Compacts a group's tables in steps, for as long as that is worthwhile. The group is not held
-/// between steps, since it may have to leave this replica.
-async fn compact_group(core: &Core, database: &Database, id: MetaGroupId) {
-    while let Some(tables) = core.group(id.0).map(|group| group.state_machine.tables()) {
+/// Compacts a group's tables in steps, for as long as that is worthwhile. No reference to the group
+/// is kept between steps, so that the group can move off this replica.
+async fn compact_group(core: &ReplicaCore, database: &Database, group_id: MetaGroupId) {
+    while let Some(tables) = core
+        .group(group_id.0)
+        .map(|group| group.state_machine.tables())
+    {
         let free_bytes = database
             .free_disk_bytes()
             .unwrap_or_default()
@@ -37,9 +40,9 @@ async fn compact_group(core: &Core, database: &Database, id: MetaGroupId) {
             Ok(Ok(true)) => tokio::time::sleep(started.elapsed()).await,
             Ok(Err(error)) => {
                 tracing::warn!(
-                    group = %id,
+                    group = %group_id,
                     %error,
-                    "failed to reclaim the disk space of deleted rows"
+                    "failed to reclaim the disk space of deleted metadata rows"
                 );
                 return;
             }

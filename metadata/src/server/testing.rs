@@ -15,11 +15,16 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Returns a port not returned before, on a loopback address specific to this process, so that
-/// other processes do not take it.
+/// Returns an address with a port that was not returned before. The loopback IP address is specific
+/// to this process, so that other processes do not take the port.
 pub(crate) fn free_address() -> SocketAddr {
-    let [.., high, middle, low] = std::process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
+    let [.., pid_high_byte, pid_middle_byte, pid_low_byte] = std::process::id().to_be_bytes();
+    let host = Ipv4Addr::new(
+        127,
+        1 + pid_high_byte % 250,
+        pid_middle_byte,
+        pid_low_byte.max(1),
+    );
     loop {
         let address = TcpListener::bind((host, 0)).unwrap().local_addr().unwrap();
         if USED_PORTS.lock().insert(address.port()) {
@@ -38,7 +43,7 @@ pub(crate) async fn start(
     let replica_dir = dir.join(format!("{id}"));
     let config =
         MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], replica_dir);
-    let root = User {
+    let root_user = User {
         access_key: "root".to_owned(),
         display_name: "root".to_owned(),
         secret_key: "secret".to_owned(),
@@ -47,7 +52,7 @@ pub(crate) async fn start(
     };
     let config = MetadataServerConfig {
         bootstrap: id == 1,
-        root_user: Some(root),
+        root_user: Some(root_user),
         ..config
     };
     MetadataServer::start(config).await.unwrap()

@@ -2,9 +2,11 @@
 //! `fuzz/corpus`.
 //!
 //! A command that panics or corrupts a table stops every replica at the same log entry,
-//! permanently, so any sequence of commands that a client can send must get replies. Each function
-//! takes arbitrary bytes, panics if an invariant is violated, and returns whether any of the input
-//! could be decoded.
+//! permanently. The state machine must therefore reply to any sequence of commands that a client
+//! can send.
+//!
+//! Each function takes arbitrary bytes, panics if an invariant is violated, and returns whether any
+//! of the input could be decoded.
 
 use super::rows::{
     self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead,
@@ -28,30 +30,30 @@ const GROUP: MetaGroupId = MetaGroupId(1);
 const STEPS_MAX: usize = 48;
 /// Longest key that every store accepts.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
-/// The first byte of each step selects a query (`QUERY`) or a command (`COMMAND`).
-const QUERY: u8 = 0;
-const COMMAND: u8 = 1;
+/// The first byte of each step selects a query (`QUERY_TAG`) or a command (`COMMAND_TAG`).
+const QUERY_TAG: u8 = 0;
+const COMMAND_TAG: u8 = 1;
 /// Above these limits, planning a map is too slow for millions of runs.
-const GROUPS_MAX: u32 = 8;
+const PLACEMENT_GROUPS_MAX: u32 = 8;
 const INDEX_GROUPS_MAX: u16 = 4;
 const NODES_MAX: usize = 24;
 
 /// Runs a sequence of commands and queries against a metadata group that has leases 1 and 2.
 pub fn index_commands(mut bytes: &[u8]) -> bool {
-    let mut replica = TestGroup::new();
-    for (number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
-        replica.apply_fence(number, Fence::LeaseGranted(lease));
+    let mut test_group = TestGroup::new();
+    for (fence_number, lease) in [(1, LeaseId(1)), (2, LeaseId(2))] {
+        test_group.apply_fence(fence_number, Fence::LeaseGranted(lease));
     }
     let mut decoded_steps = 0;
-    while let Some((kind, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
-        let remaining = match *kind {
-            QUERY => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
-                let response = query_index(&replica.table, replica.log_index, &query);
+    while let Some((step_tag, rest)) = bytes.split_first().filter(|_| decoded_steps < STEPS_MAX) {
+        let remaining = match *step_tag {
+            QUERY_TAG => decode_next::<IndexQuery>(rest).map(|(query, rest)| {
+                let response = query_index(&test_group.table, test_group.log_index, &query);
                 assert!(response.is_ok(), "{query:?} returned {response:?}");
                 rest
             }),
-            COMMAND => decode_next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
-                replica.send_twice(&envelope);
+            COMMAND_TAG => decode_next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
+                test_group.send_twice(&envelope);
                 rest
             }),
             _ => None,
@@ -59,36 +61,36 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
         let Some(rest) = remaining else { break };
         (bytes, decoded_steps) = (rest, decoded_steps + 1);
     }
-    assert!(is_stripe_index_consistent(&replica.table).is_ok_and(|consistent| consistent));
-    assert!(is_usage_consistent(&replica.table).is_ok_and(|consistent| consistent));
+    assert!(is_stripe_index_consistent(&test_group.table).is_ok_and(|consistent| consistent));
+    assert!(is_usage_consistent(&test_group.table).is_ok_and(|consistent| consistent));
     decoded_steps > 0
 }
 
 /// Runs a sequence of commands against group 0, and applies the resulting fences to group 1.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
-    let (mut group_0, mut replica) = (MemoryTable::default(), TestGroup::new());
+    let (mut cluster_tables, mut test_group) = (MemoryTable::default(), TestGroup::new());
     let mut decoded_steps = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) =
         decode_next(bytes).filter(|_| decoded_steps < STEPS_MAX)
     {
         (bytes, decoded_steps) = (rest, decoded_steps + 1);
-        if takes_too_long(&command, &group_0) {
+        if is_too_slow_to_fuzz(&command, &cluster_tables) {
             continue;
         }
-        let result = apply_cluster(&mut group_0, id, &command);
+        let result = apply_cluster(&mut cluster_tables, id, &command);
         let Ok(outcome) = result else {
             panic!("{command:?} corrupted the table: {result:?}")
         };
         if id.is_some() {
-            let retry_outcome = apply_cluster(&mut group_0, id, &command);
+            let retry_outcome = apply_cluster(&mut cluster_tables, id, &command);
             assert!(
                 retry_outcome.is_ok_and(|repeated| repeated == outcome),
                 "{command:?} got a different reply when repeated"
             );
         }
-        apply_fences(&mut group_0, &mut replica);
+        apply_fences(&mut cluster_tables, &mut test_group);
     }
-    assert!(cluster_overview(&group_0).is_ok() && cluster_config(&group_0).is_ok());
+    assert!(cluster_overview(&cluster_tables).is_ok() && cluster_config(&cluster_tables).is_ok());
     decoded_steps > 0
 }
 
@@ -96,32 +98,36 @@ fn decode_next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     postcard::take_from_bytes(bytes).ok()
 }
 
-fn takes_too_long(command: &ClusterCommand, group_0: &MemoryTable) -> bool {
+fn is_too_slow_to_fuzz(command: &ClusterCommand, cluster_tables: &MemoryTable) -> bool {
     match command {
-        ClusterCommand::BuildGroups { count } => count.is_none_or(|count| count > GROUPS_MAX),
+        ClusterCommand::BuildGroups { count } => {
+            count.is_none_or(|count| count > PLACEMENT_GROUPS_MAX)
+        }
         ClusterCommand::Bootstrap { index_groups, .. } => *index_groups > INDEX_GROUPS_MAX,
         ClusterCommand::RegisterNode { disks, .. } => {
-            let map = cluster_map(group_0).unwrap_or_default();
+            let map = cluster_map(cluster_tables).unwrap_or_default();
             map.nodes.len() > NODES_MAX || map.disks.len() + disks.len() > NODES_MAX
         }
         _ => false,
     }
 }
 
-/// Applies the group's pending fences to its tables, as the driver does.
-fn apply_fences(group_0: &mut MemoryTable, replica: &mut TestGroup) {
-    let pending = pending_fences(group_0, GROUP, usize::MAX).unwrap_or_default();
-    let Some(last_fence) = pending.last().map(|(number, _)| *number) else {
+/// Applies group 1's pending fences to its tables, as the leader of group 0 does.
+fn apply_fences(cluster_tables: &mut MemoryTable, test_group: &mut TestGroup) {
+    let fences = pending_fences(cluster_tables, GROUP, usize::MAX).unwrap_or_default();
+    let Some(last_fence) = fences.last().map(|(number, _)| *number) else {
         return;
     };
-    for (number, fence) in pending {
-        replica.apply_fence(number, fence);
+    for (number, fence) in fences {
+        test_group.apply_fence(number, fence);
     }
     let fence_done = ClusterCommand::FenceDone {
         group: GROUP,
         number: last_fence,
     };
-    assert!(apply_cluster(group_0, None, &fence_done).is_ok_and(|outcome| outcome.reply.is_ok()));
+    assert!(
+        apply_cluster(cluster_tables, None, &fence_done).is_ok_and(|outcome| outcome.reply.is_ok())
+    );
 }
 
 /// Metadata group 1, in memory.
@@ -141,12 +147,15 @@ impl TestGroup {
     }
 
     /// Applies a fence from group 0, which must never be rejected.
-    fn apply_fence(&mut self, number: u64, fence: Fence) {
+    fn apply_fence(&mut self, fence_number: u64, fence: Fence) {
         let id = CommandId {
             lease: LeaseId(0),
             sequence: 0,
         };
-        let command = IndexCommand::Fence { number, fence };
+        let command = IndexCommand::Fence {
+            number: fence_number,
+            fence,
+        };
         let reply = self
             .send(&Envelope {
                 id,
@@ -154,10 +163,14 @@ impl TestGroup {
                 command,
             })
             .0;
-        assert!(reply.is_ok(), "fence {number} was rejected: {reply:?}");
+        assert!(
+            reply.is_ok(),
+            "fence {fence_number} was rejected: {reply:?}"
+        );
     }
 
-    /// Checks that repeating a successful command returns the same reply and changes nothing.
+    /// Sends a command. If it is a client command and succeeds, checks that repeating it returns
+    /// the same reply and changes nothing.
     fn send_twice(&mut self, envelope: &Envelope<IndexCommand>) {
         let (first_reply, _) = self.send(envelope);
         let is_client_command = !matches!(
@@ -221,11 +234,11 @@ pub fn rows(bytes: &[u8]) -> bool {
         round_trips::<Event>,
         check_noncurrent_key,
     ];
-    let Some((kind, body)) = bytes.split_first() else {
+    let Some((type_selector, body)) = bytes.split_first() else {
         return false;
     };
     checks
-        .get(usize::from(*kind))
+        .get(usize::from(*type_selector))
         .is_some_and(|check| check(body))
 }
 
@@ -251,36 +264,38 @@ fn check_move_key(key: &[u8]) -> bool {
 }
 
 fn check_upload_key(key: &[u8]) -> bool {
-    let parsed = keys::parse_upload(key).zip(key.first_chunk::<9>());
-    parsed.is_some_and(|((object_key, upload), [tag, bucket @ ..])| {
+    let parsed_key = keys::parse_upload(key).zip(key.first_chunk::<9>());
+    parsed_key.is_some_and(|((object_key, upload), [tag, bucket @ ..])| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let encoded = keys::upload(*tag, bucket, &object_key, upload);
-        assert_eq!(keys::parse_upload(&encoded), Some((object_key, upload)));
+        let encoded_key = keys::upload(*tag, bucket, &object_key, upload);
+        assert_eq!(keys::parse_upload(&encoded_key), Some((object_key, upload)));
         true
     })
 }
 
-/// Checks a version row. A row stored with fewer attributes may grow when re-encoded.
+/// Checks that a version row round-trips. The length is not checked, since a row stored with fewer
+/// attributes may grow when re-encoded.
 fn check_version_row(bytes: &[u8]) -> bool {
     let Ok(row) = VersionRow::decode(bytes) else {
         return false;
     };
     let encoded = row.encode().unwrap_or_default();
     assert_eq!(VersionRow::decode(&encoded).ok().as_ref(), Some(&row));
-    let head = VersionRow::decode_head(bytes).ok();
+    let manifest_header = VersionRow::decode_head(bytes).ok();
     assert_eq!(
-        head,
+        manifest_header,
         Some((row.attributes, ManifestHead::from_manifest(&row.manifest)))
     );
     true
 }
 
 fn check_noncurrent_key(key: &[u8]) -> bool {
-    let parsed = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
-    parsed.is_some_and(|(object_key, bucket)| {
+    let parsed_key = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
+    parsed_key.is_some_and(|(object_key, bucket)| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let encoded = keys::noncurrent(bucket, &object_key, tenfour_types::VersionId::default());
-        assert_eq!(keys::parse_noncurrent(&encoded), Some(object_key));
+        let encoded_key =
+            keys::noncurrent(bucket, &object_key, tenfour_types::VersionId::default());
+        assert_eq!(keys::parse_noncurrent(&encoded_key), Some(object_key));
         true
     })
 }
@@ -322,13 +337,13 @@ mod tests {
 
     /// A new version in a versioned bucket, with an event notification.
     fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
-        let [user, address, request, bucket, owner, rule, target] =
+        let [user, address, request_id, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
         let notification = Some(EventNotification {
             kind,
             user,
             address,
-            request_id: request,
+            request_id,
             timestamp_ms: 9,
             bucket,
             owner,
@@ -354,7 +369,7 @@ mod tests {
             }),
             ..Attributes::default()
         };
-        let put_version = |sequence, attributes: Attributes, versioning| {
+        let put_version_step = |sequence, attributes: Attributes, versioning| {
             let put_object =
                 put_command(id(1, sequence), "k", 5, etag(sequence), Precondition::None);
             let IndexCommand::PutObject {
@@ -384,7 +399,7 @@ mod tests {
             )
         };
         let delete_step = |sequence, version: Option<VersionRef>, bypass_governance| {
-            let marker = new_version(Attributes::default(), EventKind::Deleted);
+            let delete_marker = new_version(Attributes::default(), EventKind::Deleted);
             let conditions = DeleteConditions {
                 size: version.map(|_| 5),
                 ..DeleteConditions::default()
@@ -395,7 +410,7 @@ mod tests {
                 key,
                 version,
                 conditions,
-                marker,
+                marker: delete_marker,
                 deleted_ms,
                 bypass_governance,
             };
@@ -424,13 +439,13 @@ mod tests {
             },
             BUCKET,
         );
-        let versions_request = |bucket, delimiter: Option<&str>, after| {
+        let versions_request = |bucket, delimiter: Option<&str>, start_after| {
             let delimiter = delimiter.map(str::to_owned);
             VersionsRequest {
                 bucket,
                 prefix: String::new(),
                 delimiter,
-                after,
+                after: start_after,
                 limit: 2,
                 with_tags: true,
             }
@@ -445,8 +460,8 @@ mod tests {
         };
         concat_steps(&[
             put_step(1, "k", 5),
-            put_version(2, locked_attributes, Versioning::Enabled),
-            put_version(3, Attributes::default(), Versioning::Enabled),
+            put_version_step(2, locked_attributes, Versioning::Enabled),
+            put_version_step(3, Attributes::default(), Versioning::Enabled),
             delete_step(4, None, false),
             command_step(
                 0,
@@ -465,7 +480,7 @@ mod tests {
                     bypass_governance: true,
                 },
             ),
-            put_version(9, Attributes::default(), Versioning::Suspended),
+            put_version_step(9, Attributes::default(), Versioning::Suspended),
             query_step(&IndexQuery::Versions(versions_request(bucket, None, None))),
             query_step(&IndexQuery::Versions(versions_request(
                 bucket,
@@ -561,23 +576,23 @@ mod tests {
     }
 
     fn command_step(sequence: u64, command: IndexCommand) -> Vec<u8> {
-        postcard::to_extend(&envelope(id(1, sequence), command), vec![COMMAND]).unwrap()
+        postcard::to_extend(&envelope(id(1, sequence), command), vec![COMMAND_TAG]).unwrap()
     }
 
     fn query_step(query: &IndexQuery) -> Vec<u8> {
-        postcard::to_extend(query, vec![QUERY]).unwrap()
+        postcard::to_extend(query, vec![QUERY_TAG]).unwrap()
     }
 
     fn put_step(sequence: u64, name: &str, size: u64) -> Vec<u8> {
         postcard::to_extend(
             &put_envelope(id(1, sequence), name, size, etag(sequence)),
-            vec![COMMAND],
+            vec![COMMAND_TAG],
         )
         .unwrap()
     }
 
     #[test]
-    fn index_group_handles_any_input() {
+    fn object_metadata_group_handles_any_input() {
         let list_request = ListRequest {
             bucket: BUCKET,
             prefix: "a".into(),
@@ -809,7 +824,7 @@ mod tests {
             put_step(5, "b", 1),
             command_step(6, delete_command("k")),
         ]);
-        let (row, extent) = stripe(id(1, 2), 0, 5);
+        let (stripe_row, extent) = stripe(id(1, 2), 0, 5);
         let old_extents = vec![stripe(id(1, 1), 0, 5).1];
         let repack_seed = concat_steps(&[
             put_step(1, "k", 5),
@@ -826,22 +841,23 @@ mod tests {
                     version: VersionRef::Null,
                     from: old_extents,
                     to: vec![extent],
-                    stripes: vec![row],
+                    stripes: vec![stripe_row],
                 },
             ),
         ]);
-        // Regression: a client can send any fence, and this one used to stop every replica.
+        // Regression test: a client can send any fence, and one with too few key slots used to stop
+        // every replica.
         let short_slots_seed = concat_steps(&[
             fence_step(3, Fence::Slots(vec![GROUP])),
             put_step(1, "k", 5),
         ]);
-        let conditions = [
+        let preconditions = [
             Precondition::Absent,
             Precondition::Present,
             Precondition::Match(vec![etag(1)]),
         ];
-        let conditions: Vec<_> = (1..)
-            .zip(conditions)
+        let condition_steps: Vec<_> = (1..)
+            .zip(preconditions)
             .map(|(sequence, precondition)| {
                 command_step(
                     sequence,
@@ -858,7 +874,7 @@ mod tests {
             ("listed", stripe_listing_seed),
             ("fates", stripe_states_seed),
             ("short-slots", short_slots_seed),
-            ("conditions", concat_steps(&conditions)),
+            ("conditions", concat_steps(&condition_steps)),
             ("versions", versions_seed()),
             ("completed-version", completed_version_seed()),
             ("usage", usage_seed),
@@ -878,7 +894,7 @@ mod tests {
             })
             .unwrap()
         };
-        let user = |name: &str| User {
+        let make_user = |name: &str| User {
             access_key: name.into(),
             secret_key: "secret".into(),
             display_name: name.into(),
@@ -888,9 +904,9 @@ mod tests {
         let bootstrap = ClusterCommand::Bootstrap {
             cluster: ClusterId([1; 16]),
             index_groups: 2,
-            root: Some(user("root")),
+            root: Some(make_user("root")),
         };
-        let register = |node: u32| ClusterCommand::RegisterNode {
+        let register_node = |node: u32| ClusterCommand::RegisterNode {
             node: NodeId(node),
             endpoints: vec![format!("tcp:127.0.0.1:{node}")],
             rack: "r".into(),
@@ -912,7 +928,9 @@ mod tests {
                 round: 1,
                 is_empty: true,
             }),
-            encode(ClusterCommand::PutUser { user: user("eve") }),
+            encode(ClusterCommand::PutUser {
+                user: make_user("eve"),
+            }),
             encode(ClusterCommand::RemoveUser {
                 access_key: "eve".into(),
             }),
@@ -930,10 +948,10 @@ mod tests {
         ]);
         let nodes_seed = concat_steps(&[
             encode(bootstrap.clone()),
-            encode(register(1)),
-            encode(register(2)),
+            encode(register_node(1)),
+            encode(register_node(2)),
             encode(ClusterCommand::BuildGroups { count: Some(2) }),
-            encode(register(3)),
+            encode(register_node(3)),
             encode(ClusterCommand::PoisonDisk { disk: DiskId(1) }),
             encode(ClusterCommand::SetNodeState {
                 node: NodeId(2),
@@ -943,7 +961,7 @@ mod tests {
                 node: NodeId(3),
                 state: NodeState::Down,
             }),
-            encode(register(3)),
+            encode(register_node(3)),
         ]);
         let replacement_disk = DiskId(1_000_000);
         let register_replacement = ClusterCommand::RegisterNode {
@@ -963,8 +981,8 @@ mod tests {
         ] = [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
         let repair_seed = concat_steps(&[
             encode(bootstrap),
-            encode(register(1)),
-            encode(register(2)),
+            encode(register_node(1)),
+            encode(register_node(2)),
             encode(ClusterCommand::BuildGroups { count: Some(2) }),
             encode(ClusterCommand::ReplaceDisk {
                 node: NodeId(2),
@@ -1004,11 +1022,11 @@ mod tests {
         let growth_seed = concat_steps(&[
             encode(bootstrap_for_growth),
             encode(ClusterCommand::RaiseLevel { level: Level(3) }),
-            encode(register(1)),
-            encode(register(2)),
+            encode(register_node(1)),
+            encode(register_node(2)),
             encode(ClusterCommand::BuildGroups { count: Some(1) }),
-            encode(register(3)),
-            encode(register(4)),
+            encode(register_node(3)),
+            encode(register_node(4)),
             encode(ClusterCommand::AdmitNodes {
                 nodes: vec![NodeId(3)],
             }),
@@ -1031,12 +1049,12 @@ mod tests {
             encode(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
         let name = BucketName::new("vault").unwrap();
-        let lock = ObjectLock::default();
+        let object_lock = ObjectLock::default();
         let settings = BucketSettings {
             versioning: Versioning::Enabled,
             ..BucketSettings::default()
         };
-        let change = |change| ClusterCommand::ChangeBucket {
+        let change_bucket = |change| ClusterCommand::ChangeBucket {
             bucket: BucketId(1),
             change,
         };
@@ -1049,14 +1067,16 @@ mod tests {
                 created_ms: 5,
                 settings,
             }),
-            encode(change(BucketChange::ObjectLock(lock))),
-            encode(change(BucketChange::Versioning(Versioning::Suspended))),
-            encode(change(BucketChange::Document {
+            encode(change_bucket(BucketChange::ObjectLock(object_lock))),
+            encode(change_bucket(BucketChange::Versioning(
+                Versioning::Suspended,
+            ))),
+            encode(change_bucket(BucketChange::Document {
                 name: document_name.clone(),
                 text,
             })),
             encode(ClusterCommand::SetTime { now_ms: 1 << 40 }),
-            encode(change(BucketChange::Document {
+            encode(change_bucket(BucketChange::Document {
                 name: document_name,
                 text: None,
             })),
@@ -1129,7 +1149,7 @@ mod tests {
         fn encode_with_kind<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
             [vec![kind], rows::encode(row).unwrap()].concat()
         }
-        let with_kind = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
+        let prefix_with_kind = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
         let version = id(70_000, 12);
         let manifest = manifest(
             version,
@@ -1155,12 +1175,12 @@ mod tests {
             upload: UploadId(version),
             numbers: vec![1, 300],
         };
-        let lease = LeaseRow {
+        let lease_row = LeaseRow {
             ended_by_fence: Some(3),
             watermark: Watermark::default(),
-            pruned_below: 4,
+            replies_pruned_below: 4,
         };
-        let upload = UploadRow {
+        let upload_row = UploadRow {
             created_ms: 5,
             checksum: None,
             headers: Headers::default(),
@@ -1210,9 +1230,9 @@ mod tests {
                     },
                 ),
             ),
-            ("lease", encode_with_kind(1, &lease)),
+            ("lease", encode_with_kind(1, &lease_row)),
             ("bucket-fence", encode_with_kind(2, &BucketFence::Removed)),
-            ("upload", encode_with_kind(3, &upload)),
+            ("upload", encode_with_kind(3, &upload_row)),
             ("completed", encode_with_kind(4, &completed_row)),
             ("past", encode_with_kind(5, &replaced_row)),
             (
@@ -1230,19 +1250,19 @@ mod tests {
             ("stripe", encode_with_kind(9, &stripes[0])),
             (
                 "move-key",
-                with_kind(
+                prefix_with_kind(
                     11,
                     keys::moves(Epoch(4), Some(PlacementGroupId(5)), ShardIndex::new(13)),
                 ),
             ),
             (
                 "upload-key",
-                with_kind(
+                prefix_with_kind(
                     12,
                     keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)),
                 ),
             ),
-            ("command-key", with_kind(13, keys::command(version))),
+            ("command-key", prefix_with_kind(13, keys::command(version))),
             (
                 "version",
                 [vec![14], version_row.encode().unwrap()].concat(),
@@ -1261,7 +1281,7 @@ mod tests {
             ("event", encode_with_kind(16, &event)),
             (
                 "kept-key",
-                with_kind(
+                prefix_with_kind(
                     17,
                     keys::noncurrent(BUCKET, "a\0b", version_row.attributes.id),
                 ),

@@ -1,8 +1,8 @@
 //! Row keys of each key space (`Space`). All numbers are big-endian, so that byte order matches
 //! numeric order.
 //!
-//! An object key followed by other fields is escaped in an order-preserving way: 0x00 becomes 0x00
-//! 0xff, and 0x00 0x00 terminates the key.
+//! An object key followed by other fields is escaped in an order-preserving way: `0x00` becomes
+//! `0x00 0xff`, and `0x00 0x00` terminates the key.
 
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_types::{
@@ -10,35 +10,37 @@ use tenfour_types::{
     StripeId, UploadId, VersionId,
 };
 
-/// First key byte of the rows in `Space::State`.
+/// First key byte of the rows in `Space::State`. Each comment names the metadata groups that store
+/// the row. It then gives the rest of the key and the value, as "key → value". If the row has only
+/// one of the two, only that one is given.
 pub(super) mod tag {
     /// Groups 1..n: the `GroupHead`.
     pub(in crate::state) const HEAD: u8 = 1;
-    /// Groups 1..n: the metadata group of each key slot, two bytes each.
+    /// Groups 1..n: the metadata group that owns each key slot, two bytes per slot.
     pub(in crate::state) const SLOTS: u8 = 2;
     /// Groups 1..n: lease → `LeaseRow`.
     pub(in crate::state) const LEASE: u8 = 3;
     /// Groups 1..n: bucket → `BucketFence`.
     pub(in crate::state) const BUCKET_FENCE: u8 = 4;
-    /// Groups 1..n: epoch, placement group, shard → its old and new disk.
+    /// Groups 1..n: epoch, placement group, shard index → the moved slot's old and new disk.
     pub(in crate::state) const MOVE: u8 = 5;
-    /// Groups 1..n: the epochs whose moves are kept.
+    /// Groups 1..n: the epochs whose slot moves are still stored.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
-    /// Groups 1..n: a stripe whose row has overrides.
+    /// Groups 1..n: a stripe that has overrides (shards stored outside their assigned disks).
     pub(in crate::state) const OVERRIDDEN: u8 = 7;
     /// Groups 1..n: a disk that no longer accepts shards.
     pub(in crate::state) const CLOSED_DISK: u8 = 8;
-    /// Groups 1..n: selector, stripe (an entry of the secondary index).
+    /// Groups 1..n: `StripeSelector`, stripe id. An entry of the stripe table's secondary index.
     pub(in crate::state) const STRIPE_INDEX: u8 = 9;
     /// Groups 1..n: backfill progress of the stripe table's secondary index.
     pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
     /// Groups 1..n: cluster time, in milliseconds since the Unix epoch.
     pub(in crate::state) const TIME: u8 = 11;
-    /// Groups 1..n: event target, number → undelivered `Event`.
+    /// Groups 1..n: event target, event number → undelivered `Event`.
     pub(in crate::state) const EVENT: u8 = 12;
     /// Groups 1..n: the `Outbox` of events.
     pub(in crate::state) const OUTBOX: u8 = 13;
-    /// Groups 1..n: the `LifecycleRound`.
+    /// Groups 1..n: the `LifecycleScanProgress`.
     pub(in crate::state) const LIFECYCLE: u8 = 14;
     /// Groups 1..n: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
@@ -48,15 +50,15 @@ pub(super) mod tag {
     pub(in crate::state) const LEAVING_KEYS: u8 = 17;
     /// Groups 1..n: bucket → `BucketUsage` of the keys that a split moves or has moved.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
-    /// Groups 1..n: the `CountProgress` of the leaving keys.
+    /// Groups 1..n: the `CountProgress` of the keys that a pending split will move.
     pub(in crate::state) const LEAVING_COUNT_PROGRESS: u8 = 19;
     /// Groups 1..n: the config version of the current slot assignment; absent before the first
     /// split.
     pub(in crate::state) const GROUPING_VERSION: u8 = 20;
-    /// Groups 1..n: the groups it was split from, whose stripes it may reference.
+    /// Groups 1..n: the groups that this group was split from, whose stripes it may reference.
     pub(in crate::state) const ANCESTORS: u8 = 21;
-    /// Groups 1..n: the `TrimProgress`, while rows that belong to another group remain after a
-    /// split.
+    /// Groups 1..n: the `TrimProgress` of deleting the rows that belong to another group after a
+    /// split; absent when none remain.
     pub(in crate::state) const TRIM: u8 = 22;
     /// Groups 1..n: child group → log index of the split.
     pub(in crate::state) const SPLIT_AT: u8 = 23;
@@ -75,19 +77,20 @@ pub(super) mod tag {
     pub(in crate::state) const USER: u8 = 36;
     /// Group 0: lease → its holder.
     pub(in crate::state) const LEASE_HOLDER: u8 = 37;
-    /// Group 0: number → `Fence`.
+    /// Group 0: fence number → `Fence`.
     pub(in crate::state) const FENCE: u8 = 38;
-    /// Group 0: metadata group → the last fence it has committed.
+    /// Group 0: metadata group → the last fence that the group has committed.
     pub(in crate::state) const FENCE_DONE: u8 = 39;
-    /// Group 0: sequence number → id of a command whose reply is kept.
+    /// Group 0: sequence number → id of a command whose reply is stored for retries.
     pub(in crate::state) const REPLY_ORDER: u8 = 40;
     /// Group 0: lost disk → id of its replacement.
     pub(in crate::state) const REPLACED_DISK: u8 = 41;
-    /// Group 0: placement group, shard → the epoch of the slot's last move, until it is repaired.
+    /// Group 0: placement group, shard index → the epoch of the slot's last move. Kept until the
+    /// slot is repaired.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
     /// Group 0: the `StateMark`.
     pub(in crate::state) const STATE_MARK: u8 = 43;
-    /// Group 0: the cluster feature level; absent means the first level.
+    /// Group 0: the cluster feature level; absent at the lowest level.
     pub(in crate::state) const LEVEL: u8 = 48;
     /// Group 0: the `Backups`.
     pub(in crate::state) const BACKUPS: u8 = 52;
@@ -115,19 +118,20 @@ pub(super) mod tag {
     pub(in crate::state) const SLOT_ASSIGNMENT: u8 = 57;
     /// Group 0: the split in progress.
     pub(in crate::state) const SPLIT: u8 = 58;
-    /// Group 0: the object count above which a group is split.
+    /// Group 0: the object count above which a metadata group is split.
     pub(in crate::state) const OBJECTS_MAX: u8 = 59;
     /// Group 0: the `FullBackups`.
     pub(in crate::state) const FULL_BACKUPS: u8 = 60;
-    /// Group 0: the `Locations`, once groups need not be on all replicas.
+    /// Group 0: the `Locations` (which replicas host each group); absent while all replicas host
+    /// every group.
     pub(in crate::state) const LOCATIONS: u8 = 61;
-    /// Group 0: config version → the `ConfigKey`s that it changed.
+    /// Group 0: config version → the `ConfigKey`s that changed in that version.
     pub(in crate::state) const CONFIG_LOG: u8 = 70;
-    /// Group 0: the number of entries of the config.
+    /// Group 0: the number of entries in the cluster configuration.
     pub(in crate::state) const ENTRY_COUNT: u8 = 71;
-    /// Group 0: bucket → its name.
+    /// Group 0: bucket id → bucket name.
     pub(in crate::state) const BUCKET_ID: u8 = 72;
-    /// Group 0: access key → the `OwnerUsage` of the buckets that it owns.
+    /// Group 0: access key → the `OwnerUsage` of that user's buckets.
     pub(in crate::state) const OWNER_USAGE: u8 = 73;
 }
 
@@ -144,14 +148,15 @@ pub(super) fn state(tag: u8) -> Vec<u8> {
 }
 
 pub(super) fn state_number(tag: u8, number: u64) -> Vec<u8> {
-    tagged(tag, &number.to_be_bytes())
+    tagged_key(tag, &number.to_be_bytes())
 }
 
 pub(super) fn state_text(tag: u8, text: &str) -> Vec<u8> {
-    tagged(tag, text.as_bytes())
+    tagged_key(tag, text.as_bytes())
 }
 
-/// Key of an event for an event target. Without a number, the prefix of all that target's events.
+/// Key of an event queued for an event target. If `number` is `None`, returns the prefix of all of
+/// that target's events.
 pub(super) fn event(target: &str, number: Option<u64>) -> Vec<u8> {
     let mut key = state(tag::EVENT);
     escape(&mut key, target);
@@ -170,59 +175,59 @@ pub(super) fn bucket_fence(bucket: BucketId) -> Vec<u8> {
 
 /// Key of the log index at which `child` was split off.
 pub(super) fn split_at(child: MetaGroupId) -> Vec<u8> {
-    tagged(tag::SPLIT_AT, &child.0.to_be_bytes())
+    tagged_key(tag::SPLIT_AT, &child.0.to_be_bytes())
 }
 
 pub(super) fn fence_done(group: MetaGroupId) -> Vec<u8> {
-    tagged(tag::FENCE_DONE, &group.0.to_be_bytes())
+    tagged_key(tag::FENCE_DONE, &group.0.to_be_bytes())
 }
 
 pub(super) fn replaced_disk(disk: DiskId) -> Vec<u8> {
-    tagged(tag::REPLACED_DISK, &disk.0.to_be_bytes())
+    tagged_key(tag::REPLACED_DISK, &disk.0.to_be_bytes())
 }
 
-pub(super) fn slot_moved(group: PlacementGroupId, index: ShardIndex) -> Vec<u8> {
-    let mut key = tagged(tag::SLOT_MOVED, &group.0.to_be_bytes());
-    key.push(u8::from(index));
+pub(super) fn slot_moved(group: PlacementGroupId, shard_index: ShardIndex) -> Vec<u8> {
+    let mut key = tagged_key(tag::SLOT_MOVED, &group.0.to_be_bytes());
+    key.push(u8::from(shard_index));
     key
 }
 
 pub(super) fn closed_disk(disk: DiskId) -> Vec<u8> {
-    tagged(tag::CLOSED_DISK, &disk.0.to_be_bytes())
+    tagged_key(tag::CLOSED_DISK, &disk.0.to_be_bytes())
 }
 
 pub(super) fn removed_node(node: NodeId) -> Vec<u8> {
-    tagged(tag::REMOVED_NODE, &node.0.to_be_bytes())
+    tagged_key(tag::REMOVED_NODE, &node.0.to_be_bytes())
 }
 
 pub(super) fn removed_disk(disk: DiskId) -> Vec<u8> {
-    tagged(tag::REMOVED_DISK, &disk.0.to_be_bytes())
+    tagged_key(tag::REMOVED_DISK, &disk.0.to_be_bytes())
 }
 
 /// Key that marks a stripe as having overrides.
 pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
-    tagged(tag::OVERRIDDEN, &stripe.to_bytes())
+    tagged_key(tag::OVERRIDDEN, &stripe.to_bytes())
 }
 
 /// The inverse of [`overridden`].
 pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
-    let (&tag::OVERRIDDEN, id) = key.split_first()? else {
+    let (&tag::OVERRIDDEN, id_bytes) = key.split_first()? else {
         return None;
     };
-    Some(StripeId::from_bytes(id.try_into().ok()?))
+    Some(StripeId::from_bytes(id_bytes.try_into().ok()?))
 }
 
-/// Key of a secondary index entry. Without a stripe, the prefix of the selector's entries. Sorts by
-/// selector, then by stripe.
+/// Key of a secondary index entry. Entries sort by selector, then by stripe. If `stripe` is `None`,
+/// returns the prefix of all of the selector's entries.
 pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
-    let (kind, number, index) = match selector {
+    let (kind, group_or_disk_id, shard_index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
         StripeSelector::OverrideFrom(group, index) => (1, group.0, Some(index)),
         StripeSelector::OverrideOn(disk) => (2, disk.0, None),
     };
-    let mut key = tagged(tag::STRIPE_INDEX, &[kind]);
-    key.extend(number.to_be_bytes());
-    key.extend(index.map(u8::from));
+    let mut key = tagged_key(tag::STRIPE_INDEX, &[kind]);
+    key.extend(group_or_disk_id.to_be_bytes());
+    key.extend(shard_index.map(u8::from));
     key.extend(stripe.into_iter().flat_map(StripeId::to_bytes));
     key
 }
@@ -232,24 +237,30 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
     let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else {
         return None;
     };
-    let (&number, rest) = rest.split_first_chunk()?;
-    let number = u32::from_be_bytes(number);
-    let (selector, stripe) = match kind {
-        0 => (StripeSelector::Group(PlacementGroupId(number)), rest),
+    let (&id_bytes, rest) = rest.split_first_chunk()?;
+    let group_or_disk_id = u32::from_be_bytes(id_bytes);
+    let (selector, stripe_bytes) = match kind {
+        0 => (
+            StripeSelector::Group(PlacementGroupId(group_or_disk_id)),
+            rest,
+        ),
         1 => {
             let (&index, rest) = rest.split_first()?;
             (
                 StripeSelector::OverrideFrom(
-                    PlacementGroupId(number),
+                    PlacementGroupId(group_or_disk_id),
                     ShardIndex::try_from(index).ok()?,
                 ),
                 rest,
             )
         }
-        2 => (StripeSelector::OverrideOn(DiskId(number)), rest),
+        2 => (StripeSelector::OverrideOn(DiskId(group_or_disk_id)), rest),
         _ => return None,
     };
-    Some((selector, StripeId::from_bytes(stripe.try_into().ok()?)))
+    Some((
+        selector,
+        StripeId::from_bytes(stripe_bytes.try_into().ok()?),
+    ))
 }
 
 /// Key prefix of an epoch's moves, optionally narrowed to a placement group, and further to one
@@ -257,11 +268,11 @@ pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId
 pub(super) fn moves(
     epoch: Epoch,
     group: Option<PlacementGroupId>,
-    index: Option<ShardIndex>,
+    shard_index: Option<ShardIndex>,
 ) -> Vec<u8> {
     let mut key = state_number(tag::MOVE, epoch.0);
     key.extend(group.into_iter().flat_map(|group| group.0.to_be_bytes()));
-    key.extend(index.map(u8::from));
+    key.extend(shard_index.map(u8::from));
     key
 }
 
@@ -270,13 +281,13 @@ pub(super) fn parse_move(key: &[u8]) -> Option<(Epoch, PlacementGroupId, ShardIn
     let (&tag::MOVE, rest) = key.split_first()? else {
         return None;
     };
-    let (&epoch, rest) = rest.split_first_chunk::<8>()?;
-    let (&group, rest) = rest.split_first_chunk::<4>()?;
-    let index = ShardIndex::try_from(*rest.first()?).ok()?;
+    let (&epoch_bytes, rest) = rest.split_first_chunk::<8>()?;
+    let (&group_bytes, rest) = rest.split_first_chunk::<4>()?;
+    let shard_index = ShardIndex::try_from(*rest.first()?).ok()?;
     Some((
-        Epoch(u64::from_be_bytes(epoch)),
-        PlacementGroupId(u32::from_be_bytes(group)),
-        index,
+        Epoch(u64::from_be_bytes(epoch_bytes)),
+        PlacementGroupId(u32::from_be_bytes(group_bytes)),
+        shard_index,
     ))
 }
 
@@ -289,53 +300,53 @@ pub(super) fn command(id: CommandId) -> Vec<u8> {
 
 /// The inverse of [`command`].
 pub(super) fn parse_command(key: &[u8]) -> Option<CommandId> {
-    let (&lease, sequence) = key.split_first_chunk::<8>()?;
+    let (&lease_bytes, sequence) = key.split_first_chunk::<8>()?;
     let sequence = u64::from_be_bytes(sequence.try_into().ok()?);
     Some(CommandId {
-        lease: LeaseId(u64::from_be_bytes(lease)),
+        lease: LeaseId(u64::from_be_bytes(lease_bytes)),
         sequence,
     })
 }
 
-/// Key of a current object. With an empty or partial `key`, a prefix for scans.
+/// Key of a current object. An empty or partial `key` gives a prefix for scans.
 pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(8 + key.len() + 1);
-    out.extend_from_slice(&bucket.0.to_be_bytes());
-    out.extend_from_slice(key.as_bytes());
-    out
+    let mut row_key = Vec::with_capacity(8 + key.len() + 1);
+    row_key.extend_from_slice(&bucket.0.to_be_bytes());
+    row_key.extend_from_slice(key.as_bytes());
+    row_key
 }
 
-/// Set in the bucket id of the row keys of noncurrent versions and delete markers.
+/// Flag in the bucket id of a row key: the row is a noncurrent version or a delete marker.
 const NONCURRENT_BIT: u64 = 1 << 62;
-/// Set in the bucket id of the rows that point to a key's noncurrent null version.
+/// Flag in the bucket id of a row key: the row points to a key's noncurrent null version.
 const NULL_VERSION_BIT: u64 = 1 << 61;
 
-/// Whether this is a valid bucket id, and not one of the ranges reserved for versions.
+/// Whether the bucket id is small enough not to collide with the flag bits above.
 pub(super) fn is_valid_bucket_id(bucket: BucketId) -> bool {
     bucket.0 < NULL_VERSION_BIT
 }
 
 /// Key of a noncurrent version. Versions of a key sort newest first.
 pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
-    let mut out = noncurrent_of_key(bucket, key);
-    out.extend_from_slice(&(!id.order).to_be_bytes());
-    out.extend_from_slice(&id.nonce.to_be_bytes());
-    out
+    let mut row_key = noncurrent_of_key(bucket, key);
+    row_key.extend_from_slice(&(!id.order).to_be_bytes());
+    row_key.extend_from_slice(&id.nonce.to_be_bytes());
+    row_key
 }
 
 /// Prefix of the noncurrent versions of exactly this key.
 pub(super) fn noncurrent_of_key(bucket: BucketId, key: &str) -> Vec<u8> {
-    let mut out = noncurrent_of_prefix(bucket, key);
-    out.extend_from_slice(&[0, 0]);
-    out
+    let mut row_key = noncurrent_of_prefix(bucket, key);
+    row_key.extend_from_slice(&[0, 0]);
+    row_key
 }
 
 /// Prefix of the noncurrent versions of all keys that start with `prefix`.
 pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(8 + prefix.len() + 18);
-    out.extend_from_slice(&(bucket.0 | NONCURRENT_BIT).to_be_bytes());
-    escape(&mut out, prefix);
-    out
+    let mut row_key = Vec::with_capacity(8 + prefix.len() + 18);
+    row_key.extend_from_slice(&(bucket.0 | NONCURRENT_BIT).to_be_bytes());
+    escape(&mut row_key, prefix);
+    row_key
 }
 
 /// Extracts the object key from a [`noncurrent`] row key.
@@ -350,14 +361,14 @@ pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
 
 /// Returns the bucket of a version row, or `None` for a null-version pointer.
 pub(super) fn bucket_of_version(row_key: &[u8]) -> Option<BucketId> {
-    let number = row_key.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
-    Some(BucketId(number)).filter(|bucket| is_valid_bucket_id(*bucket))
+    let bucket_id = row_key.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
+    Some(BucketId(bucket_id)).filter(|bucket| is_valid_bucket_id(*bucket))
 }
 
 /// Returns the bucket and object key of a version row, or `None` for a null-version pointer.
 pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
-    let (bucket, (number, key)) = (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
-    let is_noncurrent = u64::from_be_bytes(*number) & NONCURRENT_BIT != 0;
+    let (bucket, (bucket_bytes, key)) = (bucket_of_version(row_key)?, row_key.split_first_chunk()?);
+    let is_noncurrent = u64::from_be_bytes(*bucket_bytes) & NONCURRENT_BIT != 0;
     let key = if is_noncurrent {
         parse_noncurrent(row_key)?
     } else {
@@ -369,14 +380,17 @@ pub(super) fn parse_version(row_key: &[u8]) -> Option<(BucketId, String)> {
 /// Returns the bucket and object key of any row in `Space::Objects`, including null-version
 /// pointers.
 pub(super) fn parse_bucket_and_key(row_key: &[u8]) -> Option<(BucketId, String)> {
-    let (number, key) = row_key.split_first_chunk()?;
-    let number = u64::from_be_bytes(*number);
-    let key = if number & NONCURRENT_BIT != 0 {
+    let (bucket_bytes, key) = row_key.split_first_chunk()?;
+    let flagged_bucket_id = u64::from_be_bytes(*bucket_bytes);
+    let key = if flagged_bucket_id & NONCURRENT_BIT != 0 {
         parse_noncurrent(row_key)?
     } else {
         String::from_utf8(key.to_vec()).ok()?
     };
-    Some((BucketId(number & !(NONCURRENT_BIT | NULL_VERSION_BIT)), key))
+    Some((
+        BucketId(flagged_bucket_id & !(NONCURRENT_BIT | NULL_VERSION_BIT)),
+        key,
+    ))
 }
 
 pub(super) fn bucket_of_upload(row_key: &[u8]) -> Option<BucketId> {
@@ -388,12 +402,12 @@ pub(super) fn bucket_of_upload(row_key: &[u8]) -> Option<BucketId> {
         .map(BucketId)
 }
 
-/// Returns the first key above all keys with this prefix. (In practice the last byte is never 0xff:
-/// it is UTF-8 or a tag.)
+/// Returns the smallest key that sorts after all keys with this prefix. (In practice the prefix
+/// never ends in 0xff, because its last byte is UTF-8 or a tag.)
 pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
-    while let Some(last) = key.pop() {
-        if last < u8::MAX {
-            key.push(last + 1);
+    while let Some(last_byte) = key.pop() {
+        if last_byte < u8::MAX {
+            key.push(last_byte + 1);
             break;
         }
     }
@@ -401,25 +415,25 @@ pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
 }
 
 pub(super) fn upload(upload_tag: u8, bucket: BucketId, key: &str, upload: UploadId) -> Vec<u8> {
-    let mut out = uploads_of_key(upload_tag, bucket, key);
-    out.extend_from_slice(&command(upload.0));
-    out
+    let mut row_key = uploads_of_key(upload_tag, bucket, key);
+    row_key.extend_from_slice(&command(upload.0));
+    row_key
 }
 
 /// Prefix of the uploads of exactly this key.
 pub(super) fn uploads_of_key(upload_tag: u8, bucket: BucketId, key: &str) -> Vec<u8> {
-    let mut out = uploads_of_prefix(upload_tag, bucket, key);
-    out.extend_from_slice(&[0, 0]);
-    out
+    let mut row_key = uploads_of_prefix(upload_tag, bucket, key);
+    row_key.extend_from_slice(&[0, 0]);
+    row_key
 }
 
 /// Prefix of the uploads of all keys that start with `prefix`.
 pub(super) fn uploads_of_prefix(upload_tag: u8, bucket: BucketId, prefix: &str) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1 + 8 + prefix.len() + 18);
-    out.push(upload_tag);
-    out.extend_from_slice(&bucket.0.to_be_bytes());
-    escape(&mut out, prefix);
-    out
+    let mut row_key = Vec::with_capacity(1 + 8 + prefix.len() + 18);
+    row_key.push(upload_tag);
+    row_key.extend_from_slice(&bucket.0.to_be_bytes());
+    escape(&mut row_key, prefix);
+    row_key
 }
 
 fn escape(out: &mut Vec<u8>, text: &str) {
@@ -433,8 +447,8 @@ fn escape(out: &mut Vec<u8>, text: &str) {
 
 /// Extracts the object key and upload id from an upload's row key.
 pub(super) fn parse_upload(row_key: &[u8]) -> Option<(String, UploadId)> {
-    let (key, id) = unescape(row_key.get(9..)?)?;
-    Some((key, UploadId(parse_command(id)?)))
+    let (key, id_bytes) = unescape(row_key.get(9..)?)?;
+    Some((key, UploadId(parse_command(id_bytes)?)))
 }
 
 /// Decodes an escaped string, and returns it with the bytes after its terminator.
@@ -456,30 +470,30 @@ fn unescape(mut rest: &[u8]) -> Option<(String, &[u8])> {
     }
 }
 
-/// Key of a part. Number 0 sorts before all parts of the upload.
+/// Key of a part. Part number 0 gives a key that sorts before all parts of the upload.
 pub(super) fn part(upload: UploadId, number: u32) -> Vec<u8> {
-    let mut out = command(upload.0);
-    out.extend_from_slice(&number.to_be_bytes());
-    out
+    let mut row_key = command(upload.0);
+    row_key.extend_from_slice(&number.to_be_bytes());
+    row_key
 }
 
-/// Key of an item queued for release by command `id` at `log_index`. `ordinal` distinguishes
-/// several items of one command.
+/// Key of an item in the release queue, added by command `id` at `log_index`. `ordinal`
+/// distinguishes several items of one command.
 pub(super) fn released(log_index: u64, id: CommandId, ordinal: u8) -> Vec<u8> {
-    let mut out = Vec::with_capacity(25);
-    out.extend_from_slice(&log_index.to_be_bytes());
-    out.extend_from_slice(&command(id));
-    out.push(ordinal);
-    out
+    let mut row_key = Vec::with_capacity(25);
+    row_key.extend_from_slice(&log_index.to_be_bytes());
+    row_key.extend_from_slice(&command(id));
+    row_key.push(ordinal);
+    row_key
 }
 
 /// Extracts the log index from a [`released`] key.
-pub(super) fn released_index(key: &[u8]) -> Option<u64> {
+pub(super) fn parse_release_log_index(key: &[u8]) -> Option<u64> {
     key.first_chunk::<8>()
-        .map(|index| u64::from_be_bytes(*index))
+        .map(|index_bytes| u64::from_be_bytes(*index_bytes))
 }
 
-fn tagged(tag: u8, rest: &[u8]) -> Vec<u8> {
+fn tagged_key(tag: u8, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + rest.len());
     key.push(tag);
     key.extend_from_slice(rest);

@@ -1,10 +1,10 @@
 //! The metadata state machine: applies commands to the tables and executes queries on them.
 //!
-//! It is deterministic: no clock, no randomness, and no I/O except through the table. The same
-//! commands in the same order produce byte-identical rows on every replica. A command either takes
-//! full effect, or is rejected and leaves only its recorded reply. A
-//! [`TableError`](crate::table::TableError) means that the store is broken, and the overlay must be
-//! discarded.
+//! The state machine is deterministic: it uses no clock, no randomness, and no I/O except through
+//! the table. The same commands in the same order produce byte-identical rows on every replica. A
+//! command either takes full effect, or is rejected and leaves only its recorded reply. A
+//! [`TableError`](crate::table::TableError) means that the store is broken, and that the
+//! uncommitted changes (the overlay) must be discarded.
 
 mod cluster;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -16,15 +16,16 @@ mod rows;
 mod tests;
 
 pub use cluster::{
-    ClusterOverview, apply_cluster, backup_series, backups, cluster_config, cluster_config_after,
-    cluster_level, cluster_map, cluster_overview, config_page, config_slots, config_updates,
+    ClusterOverview, apply_cluster, backup_series, backups, cluster_config, cluster_level,
+    cluster_map, cluster_overview, config_page, config_slots, config_updates,
     last_backup_before_restore, locations, pending_fences, prepare_restored_state, rebalance_rate,
-    removed_ids, restore_series, resume_fences, splits, was_removed,
+    removed_ids, reset_series_after_restore, resume_fences, splits, update_cluster_config,
+    was_removed,
 };
 pub use index::{
-    apply_index, group_of_tables, init_index, is_garbage, is_leaving_counted,
+    apply_index, group_of_tables, init_index, is_garbage, is_moving_usage_counted,
     is_stripe_index_complete, is_trimmed, is_usage_counted, last_fence, may_hold_stripes_of,
-    object_count, query_index, relocate, split_log_index, split_off,
+    object_count, query_index, replace_overrides, split_log_index, split_off,
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub use index::{is_stripe_index_consistent, is_usage_consistent};

@@ -15,14 +15,15 @@ use tenfour_metadata_client::api::index::{STRIPES_MAX, Watermark};
 /// Format version of all rows; part of the on-disk format. `Manifest` and `StripeRow` rows are
 /// encoded exactly as by their own codecs.
 const ROW_VERSION: u8 = 1;
-/// Format version of a manifest row that is preceded by attributes; part of the on-disk format from
+/// Format version of a row that has attributes before its manifest. Part of the on-disk format from
 /// cluster feature level 3 on.
 const ATTRIBUTES_VERSION: u8 = 2;
-/// Number of zero bytes appended to attributes that were stored before their trailing fields
-/// existed, so that those fields decode as empty.
+/// Number of zero bytes appended to attributes that an older release stored without the newer
+/// trailing fields. The padding makes the missing fields decode as empty.
 const ATTRIBUTES_PADDING_MAX: usize = 64;
 
-/// The state of one of metadata groups 1..n. Every command reads it, so it is kept small.
+/// The header row of a metadata group other than group 0. Every command reads this row, so it is
+/// kept small.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct GroupHead {
     pub(super) group: MetaGroupId,
@@ -32,9 +33,9 @@ pub(super) struct GroupHead {
     pub(super) last_fence: u64,
     /// Map epoch as of the last fence.
     pub(super) epoch: Epoch,
-    /// The shard moves of all epochs after this one are still stored.
+    /// The slot moves of all epochs after this one are still stored.
     pub(super) moves_kept_after: Epoch,
-    /// The newest epoch with moves.
+    /// The newest epoch in which a slot moved.
     pub(super) last_move_epoch: Epoch,
     /// Data replaced at or below this log index has no readers left, and may be freed.
     pub(super) release_floor: u64,
@@ -42,15 +43,15 @@ pub(super) struct GroupHead {
     pub(super) freed_below: u64,
 }
 
-/// A lease as one of metadata groups 1..n sees it.
+/// The state of a lease in a metadata group other than group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct LeaseRow {
     /// The number of the fence that ended the lease.
     pub(super) ended_by_fence: Option<u64>,
     /// The progress last reported by the lease's gateway.
     pub(super) watermark: Watermark,
-    /// Replies below this sequence have been removed.
-    pub(super) pruned_below: u64,
+    /// The stored replies to commands with a lower sequence number have been removed.
+    pub(super) replies_pruned_below: u64,
 }
 
 /// Why a bucket rejects commits.
@@ -75,8 +76,8 @@ pub(super) struct CompletedRow {
     pub(super) etag: ETag,
 }
 
-/// The result of an upload that became a version with an id; written from cluster feature level 3
-/// on. Its encoding starts with a `CompletedRow`.
+/// The result of a completed upload, with the id of the object version that it created. Written
+/// from cluster feature level 3 on. Its encoding starts with a `CompletedRow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) struct CompletedVersionRow {
     pub(super) completed: CompletedRow,
@@ -102,20 +103,21 @@ pub(super) struct ReleaseQueueRow {
     pub(super) freed_count: u32,
 }
 
-/// An item queued for release.
+/// The data or rows that an entry of the release queue frees.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum ReleaseItem {
-    /// A version in `Space::Past`.
+    /// A version in `Space::ReplacedVersions`.
     Version(CommandId),
     /// The old extents of an overwritten part or a repacked object.
     Extents(Vec<Extent>),
     /// All parts of an aborted upload.
     Upload(UploadId),
-    /// Parts that Complete did not list.
+    /// Uploaded parts that CompleteMultipartUpload did not list.
     Parts { upload: UploadId, numbers: Vec<u32> },
-    /// The replies of a lease that ended long ago, and its row.
+    /// A lease that ended long ago: its row and its stored replies.
     Lease(LeaseId),
-    /// The moves of an epoch so old that commits based on earlier maps are rejected.
+    /// The slot moves of an old epoch. They are no longer needed, because commits based on earlier
+    /// maps are rejected.
     Moves(Epoch),
 }
 
@@ -172,14 +174,14 @@ impl VersionRow {
         if self.attributes == Attributes::default() {
             return encode(&self.manifest);
         }
-        let attributes = postcard::to_stdvec(&self.attributes).map_err(encode_error)?;
-        postcard::to_extend(&(attributes, &self.manifest), vec![ATTRIBUTES_VERSION])
+        let attribute_bytes = postcard::to_stdvec(&self.attributes).map_err(encode_error)?;
+        postcard::to_extend(&(attribute_bytes, &self.manifest), vec![ATTRIBUTES_VERSION])
             .map_err(encode_error)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, TableError> {
-        let (attributes, manifest) = split_version_row(bytes)?;
-        match postcard::take_from_bytes(manifest) {
+        let (attributes, manifest_bytes) = split_version_row(bytes)?;
+        match postcard::take_from_bytes(manifest_bytes) {
             Ok((manifest, [])) => Ok(Self {
                 attributes,
                 manifest,
@@ -190,8 +192,8 @@ impl VersionRow {
 
     /// Decodes the attributes and only the leading fields of the manifest.
     pub(super) fn decode_head(bytes: &[u8]) -> Result<(Attributes, ManifestHead), TableError> {
-        let (attributes, manifest) = split_version_row(bytes)?;
-        let head = postcard::take_from_bytes(manifest)
+        let (attributes, manifest_bytes) = split_version_row(bytes)?;
+        let head = postcard::take_from_bytes(manifest_bytes)
             .map_err(|_| decode_error::<ManifestHead>())?
             .0;
         Ok((attributes, head))
@@ -213,19 +215,19 @@ impl VersionRow {
 /// Splits a version row into its attributes and the encoded manifest.
 fn split_version_row(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
     match bytes.split_first() {
-        Some((&ROW_VERSION, manifest)) => Ok((Attributes::default(), manifest)),
+        Some((&ROW_VERSION, manifest_bytes)) => Ok((Attributes::default(), manifest_bytes)),
         Some((&ATTRIBUTES_VERSION, rest)) => {
-            let (attribute_bytes, manifest): (&[u8], _) =
+            let (attribute_bytes, manifest_bytes): (&[u8], _) =
                 postcard::take_from_bytes(rest).map_err(|_| decode_error::<Attributes>())?;
-            let decoded =
+            let decode_result =
                 postcard::take_from_bytes(attribute_bytes).map(|(attributes, _)| attributes);
-            let attributes = decoded.or_else(|_| {
-                let padded = [attribute_bytes, &[0; ATTRIBUTES_PADDING_MAX]].concat();
-                postcard::take_from_bytes(&padded).map(|(attributes, _)| attributes)
+            let attributes = decode_result.or_else(|_| {
+                let padded_bytes = [attribute_bytes, &[0; ATTRIBUTES_PADDING_MAX]].concat();
+                postcard::take_from_bytes(&padded_bytes).map(|(attributes, _)| attributes)
             });
             Ok((
                 attributes.map_err(|_| decode_error::<Attributes>())?,
-                manifest,
+                manifest_bytes,
             ))
         }
         _ => Err(decode_error::<VersionRow>()),
@@ -317,7 +319,7 @@ impl GroupHead {
     }
 }
 
-/// Returns all leases that a metadata group knows.
+/// Returns all lease rows of a metadata group.
 pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, TableError> {
     let prefix = keys::state(keys::tag::LEASE);
     let mut lease_rows = BTreeMap::new();
@@ -327,7 +329,10 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
             .and_then(|bytes| bytes.try_into().ok())
             .map(u64::from_be_bytes);
         lease_rows.insert(
-            LeaseId(lease_id.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
+            LeaseId(
+                lease_id
+                    .ok_or_else(|| TableError::Corrupt("a lease row has a malformed key".into()))?,
+            ),
             decode(value)?,
         );
         Ok(ScanControl::Continue)
@@ -335,14 +340,14 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
     Ok(lease_rows)
 }
 
-/// Returns up to `limit` stripe rows after `after`, in id order.
+/// Returns up to `limit` stripe rows after `start_after`, in id order.
 pub(super) fn stripes(
     table: &dyn Table,
-    after: Option<StripeId>,
+    start_after: Option<StripeId>,
     limit: u32,
 ) -> Result<Vec<StripeRow>, TableError> {
-    let mut start = after.map_or(Vec::new(), |id| id.to_bytes().to_vec());
-    if after.is_some() {
+    let mut start = start_after.map_or(Vec::new(), |id| id.to_bytes().to_vec());
+    if start_after.is_some() {
         start.push(0);
     }
     let limit = (limit as usize).min(STRIPES_MAX);

@@ -1,16 +1,16 @@
 //! The sled database, with the extra syncs and checks that make acknowledged writes durable.
 //!
-//! On-disk layout: tree `log` maps (group, index, chunk) to a chunk of an entry, and tree `notes`
-//! (the `records` field) maps (group, name) to a small record. Numbers in keys are big-endian. Each
-//! value starts with the CRC-32C of the key and the rest of the value. In an entry's first chunk,
-//! the chunk count follows the CRC.
+//! On-disk layout: the tree `log` maps (group, index, chunk number) to a chunk of an entry. The
+//! tree `notes` (the `records` field) maps (group, record name) to a small record. Numbers in keys
+//! are big-endian. Each value starts with a CRC-32C that covers the key and the rest of the value.
+//! In an entry's first chunk, the chunk count follows the CRC.
 
 use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
 use crate::store::archive::Segments;
 use crate::store::checksum::{CRC_BYTES, checksum};
 use crate::store::loaded::{Departure, LoadedLog};
-use crate::store::lock::wait_until_free;
+use crate::store::lock::wait_until_unlocked;
 use crate::store::mark::Marks;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -22,7 +22,8 @@ use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
 const SEGMENT_BYTES: usize = 16 << 20;
 const CACHE_BYTES: u64 = 16 << 20;
-/// Maximum entry bytes per value. Leaves space for the key, the CRC and sled's own headers.
+/// Maximum number of an entry's bytes stored in one sled value. Leaves space for the key, the CRC
+/// and sled's own headers.
 pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
 const KEY_BYTES: usize = 12;
 
@@ -47,18 +48,18 @@ pub(crate) struct Database {
 
 impl Database {
     /// Opens or creates the database in `dir`. A new database and its directory are durable on
-    /// return. Blocking; also waits for the previous owner to release the lock.
+    /// return. Blocks on I/O, and until the previous owner releases the file lock.
     pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
         let io_error = |reason: String| StoreError::Failed {
             dir: dir.to_owned(),
             reason,
         };
-        let damage_error = |reason: String| StoreError::Damaged {
+        let corruption_error = |reason: String| StoreError::Damaged {
             dir: dir.to_owned(),
             reason,
         };
         tenfour_metadata_client::dir::create(dir).map_err(|error| io_error(error.to_string()))?;
-        wait_until_free(&dir.join("db"));
+        wait_until_unlocked(&dir.join("db"));
         let config = sled::Config::default()
             .path(dir)
             .segment_size(SEGMENT_BYTES)
@@ -73,8 +74,12 @@ impl Database {
         let (db, (log, records)) = match open_result {
             Ok(Ok(handles)) => handles,
             Ok(Err(sled::Error::Io(error))) => return Err(io_error(error.to_string())),
-            Ok(Err(error)) => return Err(damage_error(error.to_string())),
-            Err(_) => return Err(damage_error("sled failed to read it".to_owned())),
+            Ok(Err(error)) => return Err(corruption_error(error.to_string())),
+            Err(_) => {
+                return Err(corruption_error(
+                    "sled panicked while opening the database".to_owned(),
+                ));
+            }
         };
         let file = File::open(dir.join("db")).map_err(|error| io_error(error.to_string()))?;
         let archive = Arc::new(Segments::open(dir));
@@ -99,7 +104,8 @@ impl Database {
         Ok(database)
     }
 
-    /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled omits.
+    /// Makes all writes durable: flushes sled, then calls `fdatasync`, which sled itself does not
+    /// call.
     pub(crate) fn persist(&self) -> Result<(), StoreError> {
         self.db.flush().map_err(|error| self.sled_error(&error))?;
         self.file
@@ -112,7 +118,7 @@ impl Database {
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => {
-                Err(self.io_error(&"its directory was removed"))
+                Err(self.io_error(&"the directory was removed while in use"))
             }
             Ok(_) => Ok(()),
             Err(error) => Err(self.io_error(&error)),
@@ -124,8 +130,8 @@ impl Database {
         Ok(stats.f_bavail.saturating_mul(stats.f_frsize))
     }
 
-    /// Returns the sled handle and a function that makes its flushes durable, for the tables of
-    /// group 0, which share this database.
+    /// Returns the sled handle for group 0's tables, which are stored in this database too. Also
+    /// returns a function that syncs the database file, to be called after a flush.
     pub(crate) fn shared_handle(
         self: &Arc<Self>,
     ) -> (sled::Db, Arc<dyn Fn() -> io::Result<()> + Send + Sync>) {
@@ -142,15 +148,15 @@ impl Database {
         Marks::open(&self.dir)
     }
 
-    /// Fails if `blobs/` is not empty, because values stored there are never synced.
+    /// Fails if `blobs/` is not empty, because sled never syncs the values that it stores there.
     pub(crate) fn check_blobs(&self) -> Result<(), StoreError> {
-        let blobs = self.dir.join("blobs");
-        match fs::read_dir(&blobs) {
+        let blob_dir = self.dir.join("blobs");
+        match fs::read_dir(&blob_dir) {
             Ok(mut files) => match files.next() {
                 None => Ok(()),
-                Some(_) => Err(self.damage_error(format!(
-                    "{} is not empty: sled stored a value outside its log",
-                    blobs.display()
+                Some(_) => Err(self.corruption_error(format!(
+                    "{} is not empty: sled stored a large value in a separate file, which is never synced",
+                    blob_dir.display()
                 ))),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -161,14 +167,14 @@ impl Database {
     /// Writes an entry. It is not durable until [`Database::persist`] returns.
     pub(crate) fn put_entry(&self, group: u16, index: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let chunk_count = bytes.len().div_ceil(CHUNK_BYTES).max(1);
-        let mut parts = bytes.chunks(CHUNK_BYTES);
+        let mut chunks = bytes.chunks(CHUNK_BYTES);
         for chunk_number in 0..chunk_count {
             let key = entry_key(group, index, chunk_number as u16);
             let mut payload = Vec::with_capacity(CHUNK_BYTES.min(bytes.len()) + 2);
             if chunk_number == 0 {
                 payload.extend_from_slice(&(chunk_count as u16).to_le_bytes());
             }
-            payload.extend_from_slice(parts.next().unwrap_or_default());
+            payload.extend_from_slice(chunks.next().unwrap_or_default());
             self.log
                 .insert(key, prepend_checksum(&key, &payload))
                 .map_err(|error| self.sled_error(&error))?;
@@ -176,12 +182,17 @@ impl Database {
         Ok(())
     }
 
-    /// Removes a group's entries `from..to` in one batch.
-    pub(crate) fn remove_entries(&self, group: u16, from: u64, to: u64) -> Result<(), StoreError> {
+    /// Removes a group's entries in `start_index..end_index`, in one batch.
+    pub(crate) fn remove_entries(
+        &self,
+        group: u16,
+        start_index: u64,
+        end_index: u64,
+    ) -> Result<(), StoreError> {
         let mut batch = sled::Batch::default();
         for item in self
             .log
-            .range(entry_key(group, from, 0)..entry_key(group, to, 0))
+            .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0))
             .rev()
         {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
@@ -192,21 +203,21 @@ impl Database {
             .map_err(|error| self.sled_error(&error))
     }
 
-    /// Removes at most `limit` chunks of the entries `from..to`, oldest first. Returns whether any
-    /// remain.
+    /// Removes at most `limit` chunks of the entries in `start_index..end_index`, oldest first.
+    /// Returns whether any chunks remain in that range.
     pub(crate) fn purge_batch(
         &self,
         group: u16,
-        from: u64,
-        to: u64,
+        start_index: u64,
+        end_index: u64,
         limit: usize,
     ) -> Result<bool, StoreError> {
         let chunks = self
             .log
-            .range(entry_key(group, from, 0)..entry_key(group, to, 0));
-        for (count, item) in chunks.enumerate() {
+            .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0));
+        for (removed_count, item) in chunks.enumerate() {
             let (key, _) = item.map_err(|error| self.sled_error(&error))?;
-            if count == limit {
+            if removed_count == limit {
                 return Ok(true);
             }
             self.log
@@ -216,15 +227,18 @@ impl Database {
         Ok(false)
     }
 
-    /// Reads the stored entries in `from..to`, omitting an incomplete final entry.
+    /// Reads the stored entries in `start_index..end_index`, with their encoded sizes. Omits an
+    /// incomplete final entry.
     pub(crate) fn read_entries(
         &self,
         group: u16,
-        from: u64,
-        to: u64,
+        start_index: u64,
+        end_index: u64,
     ) -> Result<Vec<(Entry, usize)>, StoreError> {
         let mut entries = Vec::new();
-        self.for_each_entry(group, from, to, |entry, bytes| entries.push((entry, bytes)))?;
+        self.for_each_entry(group, start_index, end_index, |entry, bytes| {
+            entries.push((entry, bytes));
+        })?;
         Ok(entries)
     }
 
@@ -232,25 +246,27 @@ impl Database {
     fn for_each_entry(
         &self,
         group: u16,
-        from: u64,
-        to: u64,
+        start_index: u64,
+        end_index: u64,
         mut visit: impl FnMut(Entry, usize),
     ) -> Result<(), StoreError> {
         let mut chunks = self
             .log
-            .range(entry_key(group, from, 0)..entry_key(group, to, 0));
+            .range(entry_key(group, start_index, 0)..entry_key(group, end_index, 0));
         let mut expected_index = None;
         while let Some(item) = chunks.next() {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let (_, index, chunk) = self.parse_key(&key)?;
             if chunk != 0 || expected_index.is_some_and(|expected_index| expected_index != index) {
-                return Err(self.damage_error(format!(
-                    "group {group}: a chunk of entry {index} is missing"
+                return Err(self.corruption_error(format!(
+                    "metadata group {group}: data is missing at or before log entry {index}"
                 )));
             }
             let payload = self.verify_checksum(&key, &value)?;
             let Some((chunk_count, first_chunk)) = payload.split_first_chunk::<2>() else {
-                return Err(self.damage_error(format!("group {group}: entry {index} is truncated")));
+                return Err(self.corruption_error(format!(
+                    "metadata group {group}: log entry {index} is truncated"
+                )));
             };
             let mut bytes = first_chunk.to_vec();
             for chunk_number in 1..u16::from_le_bytes(*chunk_count) {
@@ -259,18 +275,20 @@ impl Database {
                 };
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
                 if self.parse_key(&key)? != (group, index, chunk_number) {
-                    return Err(self.damage_error(format!(
-                        "group {group}: chunk {chunk_number} of entry {index} is missing"
+                    return Err(self.corruption_error(format!(
+                        "metadata group {group}: chunk {chunk_number} of log entry {index} is missing"
                     )));
                 }
                 bytes.extend_from_slice(self.verify_checksum(&key, &value)?);
             }
             let entry: Entry = postcard::from_bytes(&bytes).map_err(|_| {
-                self.damage_error(format!("group {group}: failed to decode entry {index}"))
+                self.corruption_error(format!(
+                    "metadata group {group}: failed to decode log entry {index}"
+                ))
             })?;
             if entry.log_id.index != index {
-                return Err(self.damage_error(format!(
-                    "group {group}: entry {index} has log index {}",
+                return Err(self.corruption_error(format!(
+                    "metadata group {group}: the entry stored at index {index} has log index {}",
                     entry.log_id.index
                 )));
             }
@@ -280,24 +298,29 @@ impl Database {
         Ok(())
     }
 
-    /// Loads and verifies all groups. Removes partial, unacknowledged entries left by a power
-    /// failure.
+    /// Loads and verifies the logs of all groups. Removes partial, unacknowledged entries left by a
+    /// power failure.
     pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
         let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
         for item in &self.records {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let payload = self.verify_checksum(&key, &value)?;
-            let Some((group, [name])) = key.split_first_chunk::<2>() else {
-                return Err(self.damage_error("record with an unknown name".to_owned()));
+            let Some((group, [record_name])) = key.split_first_chunk::<2>() else {
+                return Err(self.corruption_error(
+                    "the key of a vote, purge or departure record has an invalid length".to_owned(),
+                ));
             };
             let group = u16::from_be_bytes(*group);
             if group == PROCESS_GROUP_ID {
                 continue;
             }
-            let decode_error =
-                || self.damage_error(format!("group {group}: failed to decode a record"));
+            let decode_error = || {
+                self.corruption_error(format!(
+                    "metadata group {group}: failed to decode its vote, purge or departure record"
+                ))
+            };
             let log = groups.entry(group).or_default();
-            match *name {
+            match *record_name {
                 VOTE_RECORD => {
                     log.vote = Some(postcard::from_bytes(payload).map_err(|_| decode_error())?);
                 }
@@ -318,24 +341,24 @@ impl Database {
             previous_group = Some(group);
         }
         for (&group, log) in &mut groups {
-            let first_unpurged = log.last_purged.map_or(0, |purged| purged.index + 1);
-            self.remove_entries(group, 0, first_unpurged)?;
+            let first_unpurged_index = log.last_purged.map_or(0, |purged_id| purged_id.index + 1);
+            self.remove_entries(group, 0, first_unpurged_index)?;
             let (mut first_index, mut last_log_id) = (None, None);
-            self.for_each_entry(group, first_unpurged, u64::MAX, |entry, bytes| {
+            self.for_each_entry(group, first_unpurged_index, u64::MAX, |entry, bytes| {
                 first_index.get_or_insert(entry.log_id.index);
                 last_log_id = Some(entry.log_id);
                 log.recent_entries.push(entry, bytes);
                 log.recent_entries.shrink();
             })?;
             log.last_log_id = last_log_id;
-            if let (Some(purged), Some(first_index)) = (log.last_purged, first_index)
-                && first_index != purged.index + 1
+            if let (Some(purged_id), Some(first_index)) = (log.last_purged, first_index)
+                && first_index != purged_id.index + 1
             {
-                return Err(self.damage_error(format!(
-                    "group {group}: the entries after {purged} are missing"
+                return Err(self.corruption_error(format!(
+                    "metadata group {group}: log entries are missing after the last purged entry {purged_id}"
                 )));
             }
-            let end_index = last_log_id.map_or(first_unpurged, |last| last.index + 1);
+            let end_index = last_log_id.map_or(first_unpurged_index, |log_id| log_id.index + 1);
             self.remove_entries(group, end_index, u64::MAX)?;
         }
         Marks::open(&self.dir)
@@ -345,8 +368,8 @@ impl Database {
         Ok(groups)
     }
 
-    fn next_group(&self, after: Option<u16>) -> Result<Option<u16>, StoreError> {
-        let first_group = match after {
+    fn next_group(&self, previous_group: Option<u16>) -> Result<Option<u16>, StoreError> {
+        let first_group = match previous_group {
             None => 0,
             Some(u16::MAX) => return Ok(None),
             Some(group) => group + 1,
@@ -362,8 +385,12 @@ impl Database {
         self.put_record(group, VOTE_RECORD, vote)
     }
 
-    pub(crate) fn put_purged(&self, group: u16, purged: &LogId) -> Result<(), StoreError> {
-        self.put_record(group, PURGED_RECORD, purged)
+    pub(crate) fn put_last_purged(
+        &self,
+        group: u16,
+        last_purged: &LogId,
+    ) -> Result<(), StoreError> {
+        self.put_record(group, PURGED_RECORD, last_purged)
     }
 
     pub(crate) fn put_departure(
@@ -425,7 +452,7 @@ impl Database {
         let payload = self.verify_checksum(&key, &value)?;
         postcard::from_bytes(payload)
             .map(Some)
-            .map_err(|_| self.damage_error("failed to decode a record".to_owned()))
+            .map_err(|_| self.corruption_error("failed to decode a stored record".to_owned()))
     }
 
     /// Returns `true` if no group has a vote or an entry.
@@ -442,31 +469,39 @@ impl Database {
     }
 
     fn parse_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
-        let bytes: [u8; KEY_BYTES] = key
-            .try_into()
-            .map_err(|_| self.damage_error("invalid key length".to_owned()))?;
-        let [group_high, group_low, index @ .., chunk_high, chunk_low] = bytes;
+        let bytes: [u8; KEY_BYTES] = key.try_into().map_err(|_| {
+            self.corruption_error("a log entry's key has an invalid length".to_owned())
+        })?;
+        let [
+            group_high,
+            group_low,
+            index_bytes @ ..,
+            chunk_high,
+            chunk_low,
+        ] = bytes;
         Ok((
             u16::from_be_bytes([group_high, group_low]),
-            u64::from_be_bytes(index),
+            u64::from_be_bytes(index_bytes),
             u16::from_be_bytes([chunk_high, chunk_low]),
         ))
     }
 
     fn verify_checksum<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
-        let (crc, payload) = value
-            .split_first_chunk::<CRC_BYTES>()
-            .ok_or_else(|| self.damage_error("truncated value".to_owned()))?;
+        let (crc, payload) = value.split_first_chunk::<CRC_BYTES>().ok_or_else(|| {
+            self.corruption_error("a stored value is too short to hold its checksum".to_owned())
+        })?;
         if *crc == checksum(key, payload) {
             Ok(payload)
         } else {
-            Err(self.damage_error(format!("checksum mismatch (key {key:02x?})")))
+            Err(self.corruption_error(format!(
+                "checksum mismatch in a stored value (key {key:02x?})"
+            )))
         }
     }
 
     fn sled_error(&self, error: &sled::Error) -> StoreError {
         match error {
-            sled::Error::Corruption { .. } => self.damage_error(error.to_string()),
+            sled::Error::Corruption { .. } => self.corruption_error(error.to_string()),
             _ => self.io_error(error),
         }
     }
@@ -478,7 +513,7 @@ impl Database {
         }
     }
 
-    fn damage_error(&self, reason: String) -> StoreError {
+    fn corruption_error(&self, reason: String) -> StoreError {
         StoreError::Damaged {
             dir: self.dir.clone(),
             reason,
@@ -486,9 +521,10 @@ impl Database {
     }
 }
 
-fn entry_key(group: u16, index: u64, chunk: u16) -> [u8; KEY_BYTES] {
+fn entry_key(group: u16, index: u64, chunk_number: u16) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];
-    let packed_key = (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk);
+    let packed_key =
+        (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk_number);
     key.copy_from_slice(&packed_key.to_be_bytes()[16 - KEY_BYTES..]);
     key
 }

@@ -1,10 +1,10 @@
 //! A replica's permanent identity, stored in a small file next to its stores and duplicated in the
 //! log store.
 //!
-//! The file is written once, before the replica contacts any peer. The log store's copy of the
-//! incarnation detects a log that was removed or swapped for another replica's. A directory without
-//! the file is a new replica with a new incarnation; its peers must check that its id is not
-//! already in use.
+//! The file is written once, before the replica contacts any peer. The copy in the log store
+//! reveals whether the log was removed or swapped for another replica's. If a directory has no
+//! identity file, the replica is new and gets a new incarnation number. Its peers must then check
+//! that its replica id is not already in use.
 
 use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS_GROUP_ID};
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,8 @@ const RECORD_NAME: u8 = b'i';
 pub(crate) struct Identity {
     pub(crate) cluster: ClusterId,
     pub(crate) replica: u64,
-    /// Random value chosen each time the store is created.
+    /// Random value chosen each time the log store is created. It distinguishes a wiped replica
+    /// from its predecessor with the same id.
     pub(crate) incarnation: u128,
     /// Initial number of metadata groups, excluding group 0.
     pub(crate) index_groups: u16,
@@ -109,7 +110,8 @@ impl Identity {
                 cluster: expected.cluster,
             });
         }
-        // The stored count may be higher if the state was restored after splits.
+        // The stored count may exceed the configured one if the replica was restored from a backup
+        // taken after group splits.
         if stored_identity.index_groups < expected.index_groups {
             return Err(IdentityError::IndexGroups {
                 found: stored_identity.index_groups,
@@ -119,9 +121,10 @@ impl Identity {
         Ok(Some(stored_identity))
     }
 
-    /// Durably assigns a new directory to this replica. Writes the log store first, so that the
-    /// identity file never exists without it. Resumes if a crash came between the two writes.
-    /// Rejects a used log store that has no identity file.
+    /// Durably assigns a new directory to this replica. The identity is written to the log store
+    /// first, so that the identity file never exists without that copy. After a crash between the
+    /// two writes, the stored identity is reused. Fails if the log store holds data but the
+    /// identity file is missing.
     pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
         let io_error = |error| IdentityError::Io {
             dir: dir.to_owned(),
@@ -146,7 +149,7 @@ impl Identity {
         };
         database.put_record(PROCESS_GROUP_ID, RECORD_NAME, &identity)?;
         database.persist()?;
-        // Any leftover archive holds entries of a different log.
+        // Remove any leftover archive, because its entries belong to a different log.
         database.archive().set_limit(0);
         let temp_path = dir.join("identity.new");
         let mut file = File::create(&temp_path).map_err(io_error)?;

@@ -11,14 +11,14 @@ use tenfour_types::Scaled;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Waits for the file lock, which sled itself tries only once. If it is still held after the
-/// timeout, sled reports the error.
-pub(super) fn wait_until_free(file: &Path) {
+/// Waits until the file lock is free, because sled tries to take it only once. If the lock is still
+/// held after the timeout, returns anyway, and sled reports the error.
+pub(super) fn wait_until_unlocked(path: &Path) {
     let deadline = Instant::now() + RELEASE_TIMEOUT.scaled();
-    let is_held = || {
-        File::open(file).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    let is_locked = || {
+        File::open(path).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     };
-    while is_held() && Instant::now() < deadline {
+    while is_locked() && Instant::now() < deadline {
         sleep(POLL_INTERVAL);
     }
 }

@@ -1,7 +1,7 @@
 //! openraft's log storage for one group: a cache of the newest entries on top of the database.
 //!
-//! Invariant: appended entries are readable immediately, but only the writer acknowledges them,
-//! after the flush. The cache holds a contiguous tail of the log, so that a healthy group
+//! Invariant: appended entries are readable immediately, but are acknowledged only by the writer
+//! thread, after the flush. The cache holds a contiguous tail of the log, so that a healthy group
 //! replicates and applies entries without reading from sled.
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
@@ -21,17 +21,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::HistogramSnapshot;
 
-/// Byte limit for the entries in one message to a follower. The last entry may exceed it and still
-/// fit in the message.
+/// Byte limit for the entries in one message to a follower. The last entry may exceed this limit;
+/// the maximum message size allows for that.
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of entries per disk read.
 const READ_BATCH_ENTRIES: u64 = 64;
-/// Size of an entry excluding its batch.
+/// Estimated size of an entry, excluding its batch of commands.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
-/// A group's log and vote. A clone can read the log only until the next truncation. A leader never
-/// truncates its own log, but openraft keeps its replication readers running after leadership is
-/// lost, and they must not send the new leader's entries as if they followed those already sent.
+/// A group's log and vote. A clone can read the log only until the next truncation.
+///
+/// The reason is that openraft keeps a leader's replication readers running after the replica loses
+/// leadership. If the new leader then truncates and rewrites the log, those readers must not send
+/// the new entries as if they followed the ones already sent.
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: u16,
@@ -39,8 +41,8 @@ pub(crate) struct LogStore {
     writer: Writer,
     log: Arc<Mutex<Log>>,
     appended_bytes: Arc<AtomicU64>,
-    /// Number of truncations this handle has seen.
-    truncations: u64,
+    /// The log's truncation count as last seen by this handle.
+    truncation_count: u64,
     vote: Arc<Mutex<Option<Vote>>>,
     /// Last entry known to be committed. Not persisted: openraft rediscovers it after a restart.
     last_committed: Arc<Mutex<Option<LogId>>>,
@@ -57,15 +59,18 @@ struct Log {
     last_log_id: Option<LogId>,
     cache: RecentEntries,
     /// Number of times the log has been truncated.
-    truncations: u64,
+    truncation_count: u64,
 }
 
 impl Log {
-    /// Returns whether `index` is available to a reader that has seen `truncations` truncations.
-    fn is_available(&self, index: u64, truncations: u64) -> bool {
-        truncations == self.truncations
+    /// Returns whether `index` is available to a reader that has seen `truncation_count`
+    /// truncations.
+    fn is_available(&self, index: u64, truncation_count: u64) -> bool {
+        truncation_count == self.truncation_count
             && index >= self.first_index
-            && self.last_log_id.is_some_and(|last| index <= last.index)
+            && self
+                .last_log_id
+                .is_some_and(|last_id| index <= last_id.index)
     }
 
     fn push(&mut self, entry: Entry, bytes: usize) {
@@ -78,9 +83,10 @@ impl Log {
 }
 
 impl LogStore {
-    /// Keeps the vote but marks it uncommitted, so that a restarted leader does not resume
-    /// leadership. openraft would otherwise resume in the old term, treating only what its table
-    /// holds as committed, and linearizable reads would miss writes acknowledged after that.
+    /// Creates the store from a loaded log. The vote is kept but marked uncommitted, so that a
+    /// restarted leader does not resume leadership. Otherwise openraft would continue in the old
+    /// term, and would treat only the entries already applied to the tables as committed.
+    /// Linearizable reads would then miss acknowledged writes that are later in the log.
     pub(crate) fn new(
         group: u16,
         database: Arc<Database>,
@@ -89,22 +95,22 @@ impl LogStore {
     ) -> Self {
         let LoadedLog {
             vote,
-            last_purged: purged,
-            last_log_id: last,
+            last_purged,
+            last_log_id,
             departure,
-            recent_entries: recent,
+            recent_entries,
         } = loaded_log;
         let vote = vote.map(|vote| Vote {
             committed: false,
             ..vote
         });
         let log = Log {
-            first_index: purged.map_or(0, |purged| purged.index + 1),
-            last_purged: purged,
+            first_index: last_purged.map_or(0, |purged_id| purged_id.index + 1),
+            last_purged,
             unwritten_purge: None,
-            last_log_id: last.or(purged),
-            cache: recent,
-            truncations: 0,
+            last_log_id: last_log_id.or(last_purged),
+            cache: recent_entries,
+            truncation_count: 0,
         };
         Self {
             group,
@@ -112,7 +118,7 @@ impl LogStore {
             writer,
             log: Arc::new(Mutex::new(log)),
             appended_bytes: Arc::default(),
-            truncations: 0,
+            truncation_count: 0,
             vote: Arc::new(Mutex::new(vote)),
             last_committed: Arc::default(),
             stall_tracker: StallTracker::default(),
@@ -139,13 +145,13 @@ impl LogStore {
         {
             self.truncate(conflicting_id).await?;
         }
-        // openraft closes the gap between the log and `last_applied` only if the last entry's term
-        // is not later than the applied term.
+        // If the log ends before `last_applied`, purge up to that index. openraft would do so
+        // itself, but not when the log's last entry has a later term than `last_applied`.
         let ends_before_applied = self
             .log
             .lock()
             .last_log_id
-            .is_some_and(|last| last.index < last_applied.index);
+            .is_some_and(|last_id| last_id.index < last_applied.index);
         if ends_before_applied {
             self.purge(last_applied).await
         } else {
@@ -163,14 +169,14 @@ impl LogStore {
         self.departure.map(|departure| departure.left_at_index)
     }
 
-    /// Returns a shared handle that tracks the persisted vote.
+    /// Returns a shared handle that always holds the last persisted vote.
     pub(crate) fn vote(&self) -> Arc<Mutex<Option<Vote>>> {
         Arc::clone(&self.vote)
     }
 
     /// Returns the last entry known to be committed, or `None` if no commit has been observed since
     /// startup.
-    pub(crate) fn committed(&self) -> Option<LogId> {
+    pub(crate) fn last_committed(&self) -> Option<LogId> {
         *self.last_committed.lock()
     }
 
@@ -199,9 +205,9 @@ impl LogStore {
 
     /// Returns a reader that is valid until the next truncation.
     pub(crate) fn reader(&self) -> Self {
-        let truncations = self.log.lock().truncations;
+        let truncation_count = self.log.lock().truncation_count;
         Self {
-            truncations,
+            truncation_count,
             ..self.clone()
         }
     }
@@ -211,22 +217,34 @@ impl LogStore {
         self.database.free_disk_bytes().unwrap_or(u64::MAX)
     }
 
-    /// Reads the available entries in `from..to`. The result starts at `from` or is empty.
-    async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
-        let mut run = EntryRun::new(from, to, bytes_max);
+    /// Reads the available entries in `start_index..end_index`. The result starts at `start_index`
+    /// or is empty.
+    async fn read(
+        &self,
+        start_index: u64,
+        end_index: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, StorageError> {
+        let mut run = EntryRun::new(start_index, end_index, bytes_max);
         while let Some(uncached_range) = self.read_cached(&mut run) {
             // Read in batches, so that a long log need not fit in memory.
-            let (start, end) = (
+            let (batch_start, batch_end) = (
                 uncached_range.start,
                 uncached_range
                     .end
                     .min(uncached_range.start + READ_BATCH_ENTRIES),
             );
             let (database, group) = (Arc::clone(&self.database), self.group);
-            let batch =
-                tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
+            let batch = tokio::task::spawn_blocking(move || {
+                database.read_entries(group, batch_start, batch_end)
+            })
+            .await;
             // A concurrent purge or truncation may have caused a partial read.
-            if !self.log.lock().is_available(start, self.truncations) {
+            if !self
+                .log
+                .lock()
+                .is_available(batch_start, self.truncation_count)
+            {
                 break;
             }
             let batch =
@@ -234,53 +252,56 @@ impl LogStore {
             run.extend(
                 batch.map_err(|error| self.storage_error(ErrorVerb::Read, error.to_string()))?,
             );
-            if run.next_index == start {
+            if run.next_index == batch_start {
                 break;
             }
         }
         Ok(run.entries)
     }
 
-    /// Extends `run` from the cache and returns the range that must first be read from disk, if
-    /// any. Holds the lock throughout, because appends evict cached entries.
+    /// Extends `run` from the cache. If `run` first needs entries that are only on disk, returns
+    /// their range. Holds the lock throughout, because appends evict cached entries.
     fn read_cached(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.is_available(run.next_index, self.truncations) {
+        if run.is_complete() || !log.is_available(run.next_index, self.truncation_count) {
             None
         } else {
-            log.cache.add_to(run)
+            log.cache.extend_run(run)
         }
     }
 
-    /// Persists a pending purge. Must precede every other write. During snapshot installation
-    /// openraft purges early but issues no other write, so a crash then leaves the old tables with
-    /// their log. After a crash just after installation, the next start purges again.
+    /// Persists a pending purge. Must be called before every other write.
+    ///
+    /// openraft purges the log before a snapshot's installation has finished, so the purge is
+    /// deferred until the next write. openraft issues no write during the installation, so a crash
+    /// at that point leaves the old tables with their complete log. After a crash just after the
+    /// installation, the next start repeats the purge.
     async fn write_purge(&self) -> Result<(), StorageError> {
         let group = self.group;
         let Some(last_purged) = self.log.lock().unwritten_purge.take() else {
             return Ok(());
         };
-        self.write(|done| Request::Purge {
+        self.write(|completion| Request::Purge {
             group,
             last_purged,
-            completion: done,
+            completion,
         })
         .await
     }
 
     async fn write(
         &self,
-        request: impl FnOnce(CompletionSender) -> Request,
+        build_request: impl FnOnce(CompletionSender) -> Request,
     ) -> Result<(), StorageError> {
         let _stall_guard = self.stall_tracker.start_operation();
         self.writer
-            .write(request)
+            .write(build_request)
             .await
             .map_err(|error| self.write_error(&error))
     }
 
     fn storage_error(&self, verb: ErrorVerb, reason: String) -> StorageError {
-        let error = AnyError::error(format!("group {}: {reason}", self.group));
+        let error = AnyError::error(format!("metadata group {}: {reason}", self.group));
         StorageIOError::new(ErrorSubject::Store, verb, error).into()
     }
 
@@ -294,12 +315,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, StorageError> {
-        let from = match range.start_bound() {
+        let start_index = match range.start_bound() {
             Bound::Included(&index) => index,
             Bound::Excluded(&index) => index.saturating_add(1),
             Bound::Unbounded => 0,
         };
-        let to = match range.end_bound() {
+        let end_index = match range.end_bound() {
             Bound::Included(&index) => index.saturating_add(1),
             Bound::Excluded(&index) => index,
             Bound::Unbounded => u64::MAX,
@@ -308,7 +329,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
             self.log.lock().first_index,
             self.stall_tracker.start_operation(),
         );
-        self.read(from.max(first_index), to, usize::MAX).await
+        self.read(start_index.max(first_index), end_index, usize::MAX)
+            .await
     }
 
     async fn limited_get_log_entries(
@@ -338,10 +360,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         self.write_purge().await?;
         let (group, vote) = (self.group, *vote);
-        self.write(|done| Request::Vote {
+        self.write(|completion| Request::Vote {
             group,
             vote,
-            completion: done,
+            completion,
         })
         .await?;
         *self.vote.lock() = Some(vote);
@@ -371,8 +393,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut total_bytes = 0;
         {
             let mut log = self.log.lock();
-            // Evicted entries are already acknowledged: openraft waits for each append before
-            // issuing the next.
+            // Eviction is safe here: openraft waits for each append before it issues the next, so
+            // all cached entries are already on disk.
             log.cache.shrink();
             for entry in &entries {
                 let bytes = entry_bytes(entry);
@@ -397,23 +419,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.write_purge().await?;
-        let (group, from) = (self.group, log_id.index);
+        let (group, first_removed_index) = (self.group, log_id.index);
         {
             let mut log = self.log.lock();
-            log.cache.drop_from(from);
-            log.truncations += 1;
-            self.truncations = log.truncations;
+            log.cache.drop_from(first_removed_index);
+            log.truncation_count += 1;
+            self.truncation_count = log.truncation_count;
         }
-        self.write(|done| Request::Truncate {
+        self.write(|completion| Request::Truncate {
             group,
-            first_removed: from,
-            completion: done,
+            first_removed_index,
+            completion,
         })
         .await?;
-        let previous_index = from.checked_sub(1);
+        let previous_index = first_removed_index.checked_sub(1);
         let last_log_id = match previous_index {
             Some(previous_index) => self
-                .read(previous_index, from, usize::MAX)
+                .read(previous_index, first_removed_index, usize::MAX)
                 .await?
                 .pop()
                 .map(|entry| entry.log_id),
@@ -433,7 +455,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Compare by index, because a conflicting entry may have a later term.
         log.last_log_id = log
             .last_log_id
-            .filter(|last| last.index > last_purged.index)
+            .filter(|last_id| last_id.index > last_purged.index)
             .or(Some(last_purged));
         Ok(())
     }

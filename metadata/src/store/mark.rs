@@ -1,11 +1,13 @@
-//! Durability marks: a file next to the log store that records how far it was durable, so that data
-//! lost by sled is detected.
+//! Durability marks: a file next to the log store that records how far each log was durable, so
+//! that data lost by sled is detected.
 //!
 //! sled treats a message with a bad checksum as the end of its log, and silently drops everything
 //! after it. A voter that forgets what it acknowledged breaks Raft, so each group's last index and
-//! vote are recorded here after every flush. Invariant: the marks never claim more than the log
-//! store holds. They are written without a sync (a power cut may leave older, lower marks), except
-//! before a truncation, when they must be lowered durably first.
+//! vote are recorded here after every flush.
+//!
+//! Invariant: the marks never claim more than the log store holds. Marks are normally written
+//! without a sync, so a power cut may leave older, lower marks. Before a truncation, the marks must
+//! be lowered and synced.
 
 use crate::raft_types::Vote;
 use crate::store::StoreError;
@@ -19,13 +21,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const FILE: &str = "mark";
-/// Unit of writing. No mark spans two blocks.
+/// The file is written in blocks of this size. No mark spans two blocks.
 const BLOCK_BYTES: usize = 4096;
-/// Number of consecutive groups whose marks share a block. At worst they fill a little over half of
-/// it.
+/// Number of consecutive groups whose marks share a block. At worst, their marks fill a little over
+/// half of the block.
 const GROUPS_PER_BLOCK: u16 = 64;
 
-/// The minimum state that a group's log must have.
+/// The vote and last log index that a group's log had durably reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Mark {
     pub(crate) vote: Option<Vote>,
@@ -39,7 +41,8 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    /// Opens or creates the file. Unreadable blocks are ignored, which only loses their protection.
+    /// Opens or creates the file. Corrupt blocks are ignored, so data loss in their groups' logs
+    /// would go undetected.
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let file = File::options()
             .read(true)
@@ -56,8 +59,8 @@ impl Marks {
                 Err(error) => return Err(error),
             }
         }
-        // Earlier versions wrote all groups to the first block. If a group appears both there and
-        // in a later block, the first block is newer and takes precedence.
+        // Older releases write all groups to the first block. If a group appears both there and in
+        // a later block, an older release ran last, so the first block takes precedence.
         let groups = blocks
             .iter()
             .rev()
@@ -67,7 +70,8 @@ impl Marks {
         Ok(Self { file, groups })
     }
 
-    /// Writes `groups`, all of which must already be durable in the log store.
+    /// Writes all marks, without a sync. The state that they record must already be durable in the
+    /// log store.
     pub(super) fn write(&self) -> io::Result<()> {
         let last_block = self
             .groups
@@ -83,7 +87,9 @@ impl Marks {
             let mut block =
                 postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
             if block.len() > BLOCK_BYTES {
-                return Err(io::Error::other("the durability marks exceed a block"));
+                return Err(io::Error::other(
+                    "the log store's durability marks do not fit in one block of their file",
+                ));
             }
             block.resize(BLOCK_BYTES, 0);
             self.file.write_all_at(
@@ -94,10 +100,11 @@ impl Marks {
         Ok(())
     }
 
-    /// Durably lowers a group's mark. Must be called before entries from `from` on are truncated.
-    pub(super) fn lower(&mut self, group: u16, from: u64) -> io::Result<()> {
+    /// Durably lowers a group's mark. Must be called before the log is truncated from
+    /// `first_removed_index` on.
+    pub(super) fn lower_mark(&mut self, group: u16, first_removed_index: u64) -> io::Result<()> {
         let mark = self.groups.entry(group).or_default();
-        mark.last = mark.last.min(from.checked_sub(1));
+        mark.last = mark.last.min(first_removed_index.checked_sub(1));
         self.write()?;
         self.file.sync_data()
     }
@@ -109,16 +116,19 @@ impl Marks {
         loaded_logs: &BTreeMap<u16, LoadedLog>,
     ) -> Result<(), StoreError> {
         for (group, mark) in &self.groups {
-            let (vote, last_index) = loaded_logs.get(group).map_or((None, None), |loaded| {
-                let purged = loaded.last_purged.map(|purged| purged.index);
+            let (vote, last_index) = loaded_logs.get(group).map_or((None, None), |loaded_log| {
+                let purged_index = loaded_log.last_purged.map(|purged_id| purged_id.index);
                 (
-                    loaded.vote,
-                    loaded.last_log_id.map(|last| last.index).or(purged),
+                    loaded_log.vote,
+                    loaded_log
+                        .last_log_id
+                        .map(|last_id| last_id.index)
+                        .or(purged_index),
                 )
             });
             if last_index < mark.last || vote < mark.vote {
                 let reason = format!(
-                    "group {group} had entries up to {:?} and vote {:?}, but only entries up to \
+                    "metadata group {group} had log entries up to index {:?} and vote {:?}, but only entries up to \
                      {last_index:?} and vote {vote:?} remain",
                     mark.last, mark.vote
                 );
@@ -178,7 +188,7 @@ mod tests {
             written_marks.groups
         );
 
-        // Simulate an earlier version that rewrote the first block with all its groups.
+        // Simulate an older release that rewrote the first block with all its groups.
         let mut block = postcard::to_extend(&marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
         written_marks

@@ -2,14 +2,14 @@
 //!
 //! All groups share the database and its single writer thread, which writes, flushes and syncs all
 //! pending requests as one group commit. sled's flush does not reach the disk on Linux, so an
-//! acknowledgement waits for `flush` *and* for `fdatasync` on its file. No value exceeds
+//! acknowledgement waits for `flush` *and* for `fdatasync` on sled's file. No value exceeds
 //! `SLED_VALUE_BYTES_MAX`, because sled stores larger ones in separate files that are never synced.
 //! Every value has a CRC, and all are verified when the store is opened.
 //!
-//! Damage is never repaired: a replica that lost any of its log must not vote, so it rejoins as a
-//! learner under a new id. Because sled treats damage as the end of its log, [`mark`] separately
-//! records how far the log was durable. Applied entries stay in the [`archive`] for a while, for
-//! replicas that need to catch up.
+//! A corrupt store is never repaired. A replica that lost any of its log must not vote, so it
+//! rejoins as a learner under a new id. Because sled treats corruption as the end of its log,
+//! [`mark`] separately records how far the log was durable. Applied entries stay in the [`archive`]
+//! for a while, for replicas that need to catch up.
 
 mod archive;
 mod checksum;
@@ -54,7 +54,8 @@ pub enum StoreError {
     /// durable.
     #[error("the log store in {} failed: {reason}", dir.display())]
     Failed { dir: PathBuf, reason: String },
-    /// The writer thread failed outside the database, with the same consequences.
+    /// The writer thread failed outside the database. The consequences are the same as for
+    /// `Failed`.
     #[error("failed to write the Raft log: {reason}")]
     Writer { reason: String },
 }

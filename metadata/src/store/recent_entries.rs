@@ -10,7 +10,7 @@ use std::ops::Range;
 /// Cache size limit per group. The newest entry is always kept.
 const CACHE_BYTES_MAX: usize = 8 << 20;
 
-/// Entries with their sizes in bytes.
+/// The cached entries, each with its size in bytes.
 #[derive(Default)]
 pub(crate) struct RecentEntries {
     entries: VecDeque<(Entry, usize)>,
@@ -23,9 +23,9 @@ impl RecentEntries {
         self.entries.front().map(|(entry, _)| entry.log_id.index)
     }
 
-    /// Extends `run` from the cache. If it first needs entries that are only on disk, adds nothing
-    /// and returns their range.
-    pub(super) fn add_to(&self, run: &mut EntryRun) -> Option<Range<u64>> {
+    /// Extends `run` from the cache. If the next entries that `run` needs are only on disk, adds
+    /// nothing and returns their range.
+    pub(super) fn extend_run(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let first_cached_index = self.first_index().unwrap_or(u64::MAX);
         let Some(offset) = run.next_index.checked_sub(first_cached_index) else {
             return Some(run.next_index..run.end_index.min(first_cached_index));
@@ -70,22 +70,23 @@ pub(super) struct EntryRun {
     pub(super) entries: Vec<Entry>,
     pub(super) next_index: u64,
     end_index: u64,
-    bytes_left: usize,
+    remaining_bytes: usize,
 }
 
 impl EntryRun {
-    /// Starts a run for `from..to`. Its last entry may exceed `bytes_max`.
-    pub(super) fn new(from: u64, to: u64, bytes_max: usize) -> Self {
+    /// Starts a run for `start_index..end_index`. The last entry may take the total size over
+    /// `bytes_max`.
+    pub(super) fn new(start_index: u64, end_index: u64, bytes_max: usize) -> Self {
         Self {
             entries: Vec::new(),
-            next_index: from,
-            end_index: to,
-            bytes_left: bytes_max,
+            next_index: start_index,
+            end_index,
+            remaining_bytes: bytes_max,
         }
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.next_index >= self.end_index || self.bytes_left == 0
+        self.next_index >= self.end_index || self.remaining_bytes == 0
     }
 
     /// Adds entries, given with their sizes, until the run is complete or there is a gap.
@@ -95,7 +96,7 @@ impl EntryRun {
                 return;
             }
             self.next_index += 1;
-            self.bytes_left = self.bytes_left.saturating_sub(bytes);
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
             self.entries.push(entry);
         }
     }
@@ -125,12 +126,12 @@ mod tests {
             .map(entry)
             .for_each(|(entry, bytes)| cache.push(entry, bytes));
         let mut run = EntryRun::new(3, 9, usize::MAX);
-        assert_eq!(cache.add_to(&mut run), Some(3..5));
+        assert_eq!(cache.extend_run(&mut run), Some(3..5));
         assert!(run.entries.is_empty());
         run.extend([entry(4)]);
         assert!(run.entries.is_empty(), "an entry after a gap is ignored");
         run.extend([entry(3), entry(4), entry(6)]);
-        assert_eq!(cache.add_to(&mut run), None);
+        assert_eq!(cache.extend_run(&mut run), None);
         let indexes: Vec<u64> = run.entries.iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(indexes, [3, 4, 5, 6, 7, 8]);
     }

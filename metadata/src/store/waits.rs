@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Tracks one group. Clones share their state.
+/// Tracks the stalls of one group. Clones share their state.
 #[derive(Clone, Default)]
 pub(super) struct StallTracker(Arc<Mutex<StallState>>);
 
@@ -31,7 +31,7 @@ impl StallTracker {
         self.0
             .lock()
             .stalled_since
-            .map_or(Duration::ZERO, |since| since.elapsed())
+            .map_or(Duration::ZERO, |stall_start| stall_start.elapsed())
     }
 }
 
@@ -51,12 +51,12 @@ mod tests {
     fn stall_lasts_until_all_guards_drop() {
         let tracker = StallTracker::default();
         assert_eq!(tracker.duration(), Duration::ZERO);
-        let (first, second) = (tracker.start_operation(), tracker.start_operation());
+        let (first_guard, second_guard) = (tracker.start_operation(), tracker.start_operation());
         std::thread::sleep(Duration::from_millis(2));
         assert!(tracker.duration() >= Duration::from_millis(2));
-        drop(first);
+        drop(first_guard);
         assert!(tracker.0.lock().stalled_since.is_some());
-        drop(second);
+        drop(second_guard);
         assert_eq!(tracker.duration(), Duration::ZERO);
     }
 }

@@ -1,8 +1,9 @@
-//! The database's single writer thread, which does group commit for all groups of the process.
+//! The log database's single writer thread, which batches the writes of all metadata groups in the
+//! process (group commit).
 //!
-//! It writes all pending requests, flushes and syncs once, and only then acknowledges them. Purged
-//! entries are deleted in small batches in between. After an error or a panic in sled, it
-//! acknowledges nothing more: waiters get the error, and the process must exit.
+//! The thread writes all pending requests, flushes and syncs once, and only then acknowledges them.
+//! Between flushes, it deletes purged entries in small batches. After an error or a panic in sled,
+//! the thread acknowledges nothing more: waiters get the error, and the process must exit.
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::loaded::Departure;
@@ -24,8 +25,8 @@ const REQUESTS_PER_FLUSH_MAX: usize = 1024;
 const PURGE_BATCH_CHUNKS: usize = 128;
 /// Interval at which an idle writer continues a pending purge.
 const PURGE_INTERVAL: Duration = Duration::from_millis(2);
-/// Number of flushes between checks of `blobs/`.
-const FLUSHES_BETWEEN_CHECKS: u64 = 1024;
+/// Number of flushes between checks that sled's `blobs/` directory is empty.
+const FLUSHES_PER_BLOB_CHECK: u64 = 1024;
 
 pub(super) type CompletionSender = oneshot::Sender<Result<(), StoreError>>;
 
@@ -43,7 +44,7 @@ pub(crate) enum Request {
     },
     Truncate {
         group: u16,
-        first_removed: u64,
+        first_removed_index: u64,
         completion: CompletionSender,
     },
     Purge {
@@ -75,15 +76,15 @@ pub(crate) struct Writer {
 #[derive(Default)]
 pub(crate) struct WriterFailure {
     error: OnceLock<StoreError>,
-    on_failure: Notify,
+    failure_notify: Notify,
 }
 
 impl WriterFailure {
     pub(crate) async fn wait(&self) -> StoreError {
         loop {
-            let notification = self.on_failure.notified();
-            if let Some(reason) = self.error.get() {
-                return reason.clone();
+            let notification = self.failure_notify.notified();
+            if let Some(error) = self.error.get() {
+                return error.clone();
             }
             notification.await;
         }
@@ -128,10 +129,10 @@ impl Writer {
     /// Queues a request and waits until it is durable.
     pub(crate) async fn write(
         &self,
-        request: impl FnOnce(CompletionSender) -> Request,
+        build_request: impl FnOnce(CompletionSender) -> Request,
     ) -> Result<(), StoreError> {
         let (completion, receiver) = oneshot::channel();
-        self.queue(request(completion));
+        self.queue(build_request(completion));
         match receiver.await {
             Ok(result) => result,
             Err(_) => Err(self.error()),
@@ -176,7 +177,8 @@ struct WriterThread {
     database: Arc<Database>,
     marks: Marks,
     failure: Arc<WriterFailure>,
-    /// Pending purges: each group, and the index below which its entries are still to be deleted.
+    /// Pending purges, as pairs of a group id and the index below which that group's entries must
+    /// be deleted.
     pending_purges: VecDeque<(u16, u64)>,
     flush_count: u64,
     flush_latency: Arc<Histogram>,
@@ -201,25 +203,25 @@ impl WriterThread {
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             }
-            let started = Instant::now();
+            let start_time = Instant::now();
             let result = catch_unwind(AssertUnwindSafe(|| self.write(&batch)));
             if !batch.is_empty() {
-                self.flush_latency.record(started.elapsed());
+                self.flush_latency.record(start_time.elapsed());
             }
             let result = result.unwrap_or_else(|_| {
                 Err(StoreError::Writer {
-                    reason: "sled panicked".to_owned(),
+                    reason: "sled panicked during a write".to_owned(),
                 })
             });
             if let Err(error) = &result {
-                tracing::error!(%error, "the log store failed");
+                tracing::error!(%error, "failed to write to the Raft log store; this replica must stop");
                 let _ = self.failure.error.set(error.clone());
             }
             for request in batch.drain(..) {
                 acknowledge(request, &result);
             }
             if result.is_err() {
-                self.failure.on_failure.notify_waiters();
+                self.failure.failure_notify.notify_waiters();
                 return;
             }
         }
@@ -232,7 +234,7 @@ impl WriterThread {
                     for entry in entries {
                         let bytes =
                             postcard::to_stdvec(entry).map_err(|error| StoreError::Writer {
-                                reason: format!("failed to encode an entry: {error}"),
+                                reason: format!("failed to encode a log entry: {error}"),
                             })?;
                         self.database
                             .put_entry(*group, entry.log_id.index, &bytes)?;
@@ -241,16 +243,19 @@ impl WriterThread {
                 Request::Vote { group, vote, .. } => self.database.put_vote(*group, vote)?,
                 Request::Truncate {
                     group,
-                    first_removed: from,
+                    first_removed_index: first_removed,
                     ..
                 } => {
-                    self.marks.lower(*group, *from).map_err(io_to_store_error)?;
-                    self.database.remove_entries(*group, *from, u64::MAX)?;
+                    self.marks
+                        .lower_mark(*group, *first_removed)
+                        .map_err(io_to_store_error)?;
+                    self.database
+                        .remove_entries(*group, *first_removed, u64::MAX)?;
                 }
                 Request::Purge {
                     group, last_purged, ..
                 } => {
-                    self.database.put_purged(*group, last_purged)?;
+                    self.database.put_last_purged(*group, last_purged)?;
                     self.pending_purges
                         .push_back((*group, last_purged.index + 1));
                 }
@@ -258,8 +263,11 @@ impl WriterThread {
                     group, departure, ..
                 } => {
                     if departure.is_cleaned_up {
-                        self.marks.lower(*group, 0).map_err(io_to_store_error)?;
-                        // If the replica rejoins, its new log may start below the purged index.
+                        self.marks
+                            .lower_mark(*group, 0)
+                            .map_err(io_to_store_error)?;
+                        // Cancel the group's pending purges: if the replica rejoins, its new log
+                        // may start below the purged index.
                         self.pending_purges
                             .retain(|(purge_group, _)| purge_group != group);
                         self.database.remove_log(*group)?;
@@ -281,7 +289,7 @@ impl WriterThread {
         self.database.persist()?;
         self.update_marks(batch).map_err(io_to_store_error)?;
         self.flush_count += 1;
-        if self.flush_count.is_multiple_of(FLUSHES_BETWEEN_CHECKS) {
+        if self.flush_count.is_multiple_of(FLUSHES_PER_BLOB_CHECK) {
             self.database.check_blobs()?;
         }
         Ok(())
@@ -289,7 +297,7 @@ impl WriterThread {
 }
 
 impl WriterThread {
-    /// Updates the marks with what the flush made durable.
+    /// Records in the durability marks what the flush made durable.
     fn update_marks(&mut self, batch: &[Request]) -> std::io::Result<()> {
         for request in batch {
             match request {
@@ -303,11 +311,11 @@ impl WriterThread {
                 }
                 Request::Truncate {
                     group,
-                    first_removed: from,
+                    first_removed_index: first_removed,
                     ..
                 } => {
                     let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = mark.last.min(from.checked_sub(1));
+                    mark.last = mark.last.min(first_removed.checked_sub(1));
                 }
                 Request::Purge {
                     group, last_purged, ..
@@ -315,7 +323,8 @@ impl WriterThread {
                     let mark = self.marks.groups.entry(*group).or_default();
                     mark.last = mark.last.max(Some(last_purged.index));
                 }
-                // An append earlier in this batch has just raised the mark of the removed log.
+                // Reset the mark again, because an append earlier in this batch may have just
+                // raised it, and the log has been removed.
                 Request::Leave {
                     group, departure, ..
                 } if departure.is_cleaned_up => {

@@ -1,11 +1,11 @@
 //! Records which rows each Raft log entry changes, so that an incremental backup knows what to
 //! read.
 //!
-//! The change log is stored next to the tables, and a commit records its keys here first. Nothing
-//! is flushed, and a record that cannot be written is skipped. This is safe because each record
-//! names its entries, and [`ChangeLog::changed_since`] succeeds only if every entry is covered.
-//! After a crash, the Raft log replays entries, which are recorded again. The size is bounded by
-//! deleting the oldest files.
+//! The change log is stored next to the tables. A commit records its keys here before it changes
+//! the tables. The log is never synced, and a record that cannot be written is skipped. Losing
+//! records is safe: each record states which entries it covers, and [`ChangeLog::changed_since`]
+//! succeeds only if every requested entry is covered. After a crash, the entries replayed from the
+//! Raft log are recorded again. The oldest files are deleted to bound the size.
 //!
 //! ```text
 //! DIR/<first entry, 16 hexadecimal digits>
@@ -30,7 +30,8 @@ const HASH_BYTES: usize = 8;
 const KEY_HEADER_BYTES: usize = 5;
 /// Size at which a new file is started.
 const FILE_BYTES: usize = 16 << 20;
-/// Maximum number of files. If more has changed, the next backup reads everything.
+/// Maximum number of files. If the changes since the last backup need more, the next backup is a
+/// full one.
 const FILES_MAX: usize = 32;
 
 /// The change log of one group.
@@ -58,18 +59,18 @@ impl ChangeLog {
     }
 
     /// Records the keys that these Raft log entries are about to change.
-    pub(super) fn record(&self, entries: &RangeInclusive<u64>, changes: &Changes) {
-        let mut current = self.current_file.lock();
-        match self.append(&mut current, entries, changes) {
-            Ok(()) => current.has_failed = false,
+    pub(super) fn record(&self, log_indexes: &RangeInclusive<u64>, changes: &Changes) {
+        let mut current_file = self.current_file.lock();
+        match self.append(&mut current_file, log_indexes, changes) {
+            Ok(()) => current_file.has_failed = false,
             Err(error) => {
-                // Start a new file, since nothing after a torn record would be read.
-                current.file = None;
-                if !std::mem::replace(&mut current.has_failed, true) {
+                // Start a new file, because readers stop at a torn record.
+                current_file.file = None;
+                if !std::mem::replace(&mut current_file.has_failed, true) {
                     tracing::warn!(
                         folder = %self.dir.display(),
                         %error,
-                        "failed to record changed keys; the next metadata backup will be a full one"
+                        "failed to write the change log for incremental backups; the next metadata backup will be a full one"
                     );
                 }
             }
@@ -78,35 +79,38 @@ impl ChangeLog {
 
     fn append(
         &self,
-        current: &mut CurrentFile,
-        entries: &RangeInclusive<u64>,
+        current_file: &mut CurrentFile,
+        log_indexes: &RangeInclusive<u64>,
         changes: &Changes,
     ) -> io::Result<()> {
-        let record = encode(entries, changes)?;
-        if current
+        let record = encode(log_indexes, changes)?;
+        if current_file
             .file
             .as_ref()
             .is_some_and(|(_, file_len)| *file_len >= self.max_file_bytes)
         {
-            current.file = None;
+            current_file.file = None;
         }
-        let (file, file_len) = match &mut current.file {
+        let (file, file_len) = match &mut current_file.file {
             Some(file) => file,
-            empty_slot => empty_slot.insert((self.create_file(*entries.start())?, HEADER_BYTES)),
+            empty_slot => {
+                empty_slot.insert((self.create_file(*log_indexes.start())?, HEADER_BYTES))
+            }
         };
         file.write_all(&record)?;
         *file_len += record.len();
         Ok(())
     }
 
-    /// Creates a file whose first entry is `first_entry`.
-    fn create_file(&self, first_entry: u64) -> io::Result<File> {
+    /// Creates a file whose first record starts at log index `first_index`.
+    fn create_file(&self, first_index: u64) -> io::Result<File> {
         fs::create_dir_all(&self.dir)?;
         let files = self.list_files()?;
-        // Files for later entries predate a crash, and their contents will be recorded again.
+        // Files that start at or after `first_index` were written before a crash. Remove them,
+        // because their entries will be recorded again.
         let earlier_count = files
             .iter()
-            .take_while(|(file_first_entry, _)| *file_first_entry < first_entry)
+            .take_while(|(file_first_index, _)| *file_first_index < first_index)
             .count();
         let surplus_count = (earlier_count + 1).saturating_sub(FILES_MAX);
         files
@@ -114,29 +118,33 @@ impl ChangeLog {
             .take(surplus_count)
             .chain(files.iter().skip(earlier_count))
             .try_for_each(remove_if_exists)?;
-        let mut file = File::create(self.dir.join(format!("{first_entry:016x}")))?;
+        let mut file = File::create(self.dir.join(format!("{first_index:016x}")))?;
         file.write_all(&header())?;
         Ok(file)
     }
 
-    /// Returns the keys changed by the entries after `since`, up to `until` and possibly beyond.
-    /// Returns `None` unless all those entries were recorded.
-    pub(super) fn changed_since(&self, since: u64, until: u64) -> io::Result<Option<ChangedKeys>> {
-        if since > until {
+    /// Returns the keys changed by the entries in `(base_index, last_index]`, and possibly by
+    /// adjacent entries. Returns `None` unless all entries in that range were recorded.
+    pub(super) fn changed_since(
+        &self,
+        base_index: u64,
+        last_index: u64,
+    ) -> io::Result<Option<ChangedKeys>> {
+        if base_index > last_index {
             return Ok(None);
         }
         let files = self.list_files()?;
-        let first_file = files
+        let first_file_position = files
             .iter()
-            .rposition(|(first_entry, _)| *first_entry <= since.saturating_add(1))
+            .rposition(|(first_index, _)| *first_index <= base_index.saturating_add(1))
             .unwrap_or(0);
-        let (mut last_covered_entry, mut open_files) = (since, Vec::new());
-        for (_, path) in files.iter().skip(first_file) {
-            if last_covered_entry >= until {
+        let (mut last_covered_entry, mut open_files) = (base_index, Vec::new());
+        for (_, path) in files.iter().skip(first_file_position) {
+            if last_covered_entry >= last_index {
                 break;
             }
             let file = match File::open(path) {
-                // The file was just evicted as one of the oldest.
+                // The file was just deleted to keep the log within its size limit.
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 file => file?,
             };
@@ -148,20 +156,20 @@ impl ChangeLog {
             }
             open_files.push(file);
         }
-        Ok((last_covered_entry >= until).then_some(ChangedKeys {
+        Ok((last_covered_entry >= last_index).then_some(ChangedKeys {
             files: open_files,
-            since,
-            until,
+            since: base_index,
+            until: last_index,
         }))
     }
 
-    /// Deletes files that cover only entries up to `last_entry`.
+    /// Deletes the files that cover only entries up to `last_index`.
     pub(super) fn trim(&self, last_entry: u64) -> io::Result<()> {
         let files = self.list_files()?;
         let successor_files = files
             .iter()
             .skip(1)
-            .take_while(|(first_entry, _)| *first_entry <= last_entry.saturating_add(1));
+            .take_while(|(first_index, _)| *first_index <= last_entry.saturating_add(1));
         let unneeded_count = successor_files.count();
         files
             .iter()
@@ -188,7 +196,8 @@ impl ChangeLog {
     }
 }
 
-/// Removes a file if it still exists: trimming runs concurrently with file creation.
+/// Removes a file, and ignores its absence: `trim` and `create_file` may remove the same file
+/// concurrently.
 fn remove_if_exists((_, path): &(u64, PathBuf)) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -203,7 +212,7 @@ fn header() -> [u8; HEADER_BYTES] {
     bytes
 }
 
-fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
+fn encode(log_indexes: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
     let mut record = vec![0; RECORD_HEADER_BYTES];
     let mut previous_key: &[u8] = &[];
     for (space, key, _) in changes.iter() {
@@ -225,8 +234,8 @@ fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8
     let keys_len = u32::try_from(record.len() - RECORD_HEADER_BYTES)
         .map_err(|_| io::Error::from(ErrorKind::InvalidInput))?;
     record[..4].copy_from_slice(&keys_len.to_le_bytes());
-    record[4..12].copy_from_slice(&entries.start().to_le_bytes());
-    record[12..20].copy_from_slice(&entries.end().to_le_bytes());
+    record[4..12].copy_from_slice(&log_indexes.start().to_le_bytes());
+    record[12..20].copy_from_slice(&log_indexes.end().to_le_bytes());
     let hash = record_hash(&record[..20], &record[RECORD_HEADER_BYTES..]);
     record[20..RECORD_HEADER_BYTES].copy_from_slice(&hash);
     Ok(record)
@@ -248,8 +257,8 @@ struct Record {
 }
 
 impl Record {
-    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which after the
-    /// hash check means a bug.
+    /// Passes each key to `visitor`. Returns `None` if the record is malformed, which can only be a
+    /// bug, because the record's hash has already been verified.
     fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.keys, Vec::new());
         while !rest.is_empty() {
@@ -312,12 +321,12 @@ impl<R: Read> RecordReader<R> {
         }
         let read_u64 =
             |offset: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[offset + byte]));
-        let length = u64::from(read_u64(0) as u32);
+        let keys_len = u64::from(read_u64(0) as u32);
         // Allocate only as data arrives, because the length is not verified yet.
         let mut keys = Vec::new();
-        input.take(length).read_to_end(&mut keys)?;
+        input.take(keys_len).read_to_end(&mut keys)?;
         let is_intact =
-            keys.len() as u64 == length && record_hash(&header[..20], &keys)[..] == header[20..];
+            keys.len() as u64 == keys_len && record_hash(&header[..20], &keys)[..] == header[20..];
         Ok(is_intact.then_some(Record {
             entries: read_u64(4)..=read_u64(12),
             keys,
@@ -353,7 +362,7 @@ impl ChangedKeys {
                 if *record.entries.end() > self.since && *record.entries.start() <= self.until {
                     let corruption_error = || {
                         Err(TableError::Corrupt(
-                            "invalid record in the change log".to_owned(),
+                            "invalid record in the change log for incremental backups".to_owned(),
                         ))
                     };
                     record.visit(visitor).unwrap_or_else(corruption_error)?;
@@ -367,18 +376,18 @@ impl ChangedKeys {
 /// Parses arbitrary bytes as a change log file, and returns the number of records and keys.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
-    let (mut records, mut keys) = (0, 0);
+    let (mut record_count, mut key_count) = (0, 0);
     let Ok(mut reader) = RecordReader::new(bytes) else {
         return (0, 0);
     };
     while let Ok(Some(record)) = reader.next() {
-        records += 1;
+        record_count += 1;
         let _ = record.visit(&mut |_, _| {
-            keys += 1;
+            key_count += 1;
             Ok(())
         });
     }
-    (records, keys)
+    (record_count, key_count)
 }
 
 #[cfg(test)]
@@ -394,8 +403,8 @@ mod tests {
         changes
     }
 
-    fn keys_since(log: &ChangeLog, since: u64, until: u64) -> Option<BTreeSet<String>> {
-        let changed_keys = log.changed_since(since, until).unwrap()?;
+    fn keys_since(log: &ChangeLog, base_index: u64, last_index: u64) -> Option<BTreeSet<String>> {
+        let changed_keys = log.changed_since(base_index, last_index).unwrap()?;
         let mut keys = BTreeSet::new();
         let visitor = &mut |_: Space, key: &[u8]| {
             keys.insert(String::from_utf8_lossy(key).into_owned());
@@ -419,7 +428,7 @@ mod tests {
         assert_eq!(
             keys_since(&log, 4, 4),
             key_set(&[]),
-            "nothing was committed"
+            "an empty range of entries should have no changed keys"
         );
         assert_eq!(keys_since(&log, 4, 5), None);
         log.record(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
@@ -433,7 +442,7 @@ mod tests {
         assert_eq!(keys_since(&log, 6, 7), key_set(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), key_set(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);
-        // Tables copied from another replica are ahead of the recorded entries.
+        // After the tables are copied from another replica, the recorded entries have a gap.
         log.record(&(20..=20), &changes(&["d"]));
         assert_eq!(keys_since(&log, 12, 20), None);
         assert_eq!(keys_since(&log, 19, 20), key_set(&["d"]));
@@ -450,25 +459,32 @@ mod tests {
         let log = ChangeLog::new(dir.path().to_owned());
         log.record(&(1..=3), &changes(&["a"]));
         log.record(&(4..=6), &changes(&["b"]));
-        let file = dir.path().join(format!("{:016x}", 1));
-        let intact_bytes = fs::read(&file).unwrap();
-        // A power cut tore the second record, and left the tables at entry 3, 5 or 6.
-        fs::write(&file, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
-        for (applied, is_covered) in [(3, true), (5, false), (6, false)] {
+        let file_path = dir.path().join(format!("{:016x}", 1));
+        let intact_bytes = fs::read(&file_path).unwrap();
+        // A power cut tore the second record, and left the tables with entry 3, 5 or 6 as the last
+        // one applied.
+        fs::write(&file_path, &intact_bytes[..intact_bytes.len() - 1]).unwrap();
+        for (applied_index, is_covered) in [(3, true), (5, false), (6, false)] {
             let log = ChangeLog::new(dir.path().to_owned());
-            log.record(&(applied + 1..=applied + 1), &changes(&["c"]));
-            let keys = keys_since(&log, 2, applied + 1);
+            log.record(&(applied_index + 1..=applied_index + 1), &changes(&["c"]));
+            let keys = keys_since(&log, 2, applied_index + 1);
             assert_eq!(
                 keys,
                 key_set(&["a", "c"]).filter(|_| is_covered),
-                "the tables were at {applied}"
+                "with the tables at entry {applied_index}"
             );
-            assert_eq!(keys_since(&log, applied, applied + 1), key_set(&["c"]));
+            assert_eq!(
+                keys_since(&log, applied_index, applied_index + 1),
+                key_set(&["c"])
+            );
         }
         for offset in 0..intact_bytes.len() {
             let mut damaged_bytes = intact_bytes.clone();
             damaged_bytes[offset] ^= 4;
-            assert!(read_records(&damaged_bytes).0 < 2, "at {offset}");
+            assert!(
+                read_records(&damaged_bytes).0 < 2,
+                "corruption at offset {offset} was not detected"
+            );
         }
         assert_eq!(read_records(&intact_bytes), (2, 2));
     }
@@ -480,17 +496,17 @@ mod tests {
             max_file_bytes: 1,
             ..ChangeLog::new(dir.path().to_owned())
         };
-        let last_entry = 3 * FILES_MAX as u64;
-        for entry in 1..=last_entry {
-            log.record(&(entry..=entry), &changes(&["a"]));
+        let last_index = 3 * FILES_MAX as u64;
+        for log_index in 1..=last_index {
+            log.record(&(log_index..=log_index), &changes(&["a"]));
         }
         assert_eq!(log.list_files().unwrap().len(), FILES_MAX);
         assert_eq!(
-            keys_since(&log, last_entry - FILES_MAX as u64, last_entry),
+            keys_since(&log, last_index - FILES_MAX as u64, last_index),
             key_set(&["a"])
         );
         assert_eq!(
-            keys_since(&log, last_entry - FILES_MAX as u64 - 1, last_entry),
+            keys_since(&log, last_index - FILES_MAX as u64 - 1, last_index),
             None
         );
     }

@@ -1,8 +1,8 @@
 //! Detects corrupt tables on any read, and records the damage in marker files for the next start.
 //!
-//! fjall verifies every block that it reads. If a compaction hits a bad block, its worker exits,
-//! and every later commit fails without reporting the cause. The next start then reads the tables
-//! in full before trusting them.
+//! fjall verifies every block that it reads. If a compaction hits a bad block, fjall's worker
+//! exits, and every later commit fails without reporting the cause. The tables are then marked as
+//! suspect, and the next start reads them in full before using them.
 
 use super::TableError;
 use fjall::LsmError;
@@ -23,10 +23,10 @@ pub(super) struct DamageTracker {
 
 impl DamageTracker {
     /// Loads the markers next to a generation's directory.
-    pub(super) fn for_generation(generation: &Path) -> Self {
+    pub(super) fn for_generation(generation_dir: &Path) -> Self {
         let tracker = Self {
-            damage_marker: generation.with_extension("damaged"),
-            suspect_marker: generation.with_extension("doubted"),
+            damage_marker: generation_dir.with_extension("damaged"),
+            suspect_marker: generation_dir.with_extension("doubted"),
             reason: OnceLock::new(),
         };
         if let Ok(reason) = fs::read_to_string(&tracker.damage_marker) {
@@ -35,7 +35,7 @@ impl DamageTracker {
         tracker
     }
 
-    /// Returns the first damage that was found.
+    /// Returns a description of the first damage that was found.
     pub(super) fn reason(&self) -> Option<&str> {
         self.reason.get().map(String::as_str)
     }
@@ -64,8 +64,8 @@ impl DamageTracker {
         });
     }
 
-    /// Handles a write error. A poisoned database hides the original cause, so the tables are
-    /// marked suspect.
+    /// Handles a write error. Marks the tables as suspect on fjall's `Poisoned` error, which hides
+    /// the original cause and may therefore mean corruption.
     pub(super) fn on_write_error(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
             write_marker(&self.suspect_marker, "");
@@ -91,7 +91,7 @@ impl DamageTracker {
         remove_marker(&self.suspect_marker);
     }
 
-    /// Removes the markers, when the tables are removed.
+    /// Removes both marker files. Called when the tables are removed.
     pub(super) fn clear(&self) {
         remove_marker(&self.suspect_marker);
         remove_marker(&self.damage_marker);
@@ -103,8 +103,8 @@ pub(super) fn store_error(error: fjall::Error) -> TableError {
     TableError::Store(error.to_string())
 }
 
-/// Whether an error means that stored data is lost or corrupt, so that a retry cannot help but
-/// another copy can.
+/// Whether an error means that stored data is lost or corrupt. A retry cannot help then, but a copy
+/// from another replica can.
 pub(super) fn is_damage(error: &fjall::Error) -> bool {
     use fjall::Error;
     let is_io_damage = |error: &io::Error| {
@@ -123,13 +123,14 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
     }
 }
 
-/// Best effort: if the marker cannot be written, the damage is detected again after the next start.
+/// Writes a marker file. Best effort: if the write fails, the damage is detected again after the
+/// next start.
 fn write_marker(path: &Path, text: &str) {
     if let Err(error) = fs::write(path, text) {
         tracing::warn!(
             path = %path.display(),
             %error,
-            "failed to write the marker for damaged tables"
+            "failed to write the marker file for damaged metadata tables"
         );
     }
 }
@@ -141,7 +142,7 @@ fn remove_marker(path: &Path) {
         tracing::warn!(
             path = %path.display(),
             %error,
-            "failed to remove the marker for damaged tables"
+            "failed to remove the marker file for damaged metadata tables"
         );
     }
 }

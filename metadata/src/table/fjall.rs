@@ -1,17 +1,19 @@
-//! The store of a metadata group other than group 0: one fjall database, with a keyspace per space.
+//! The store of a metadata group other than group 0: one fjall database, with a keyspace for each
+//! `Space`.
 //!
-//! Each commit is one batch in fjall's journal, without a flush. After a crash, the tables reflect
-//! some commit no older than the last checkpoint, and the Raft log replays the rest. The journal is
-//! synced by a checkpoint, and before a memtable is flushed. If a keyspace's tables are newer than
-//! the end of the journal, the journal is therefore damaged, and rows of other keyspaces are
-//! missing.
+//! Each commit is one batch in fjall's journal, without a sync. After a crash, the tables reflect
+//! some commit no older than the last checkpoint, and the rest is replayed from the Raft log.
 //!
-//! The database is in a generation directory, `gen-<n>`, named by the file `CURRENT`. A snapshot is
-//! installed into the next generation and synced, and then `CURRENT` is replaced by a rename, so a
-//! crash leaves either the old state or the new one. The old directory is removed when its last
-//! reader has finished, or at the next start.
+//! The journal is synced by a checkpoint, and before a memtable is flushed. Flushed data is
+//! therefore never newer than the end of an intact journal. Newer flushed data means that the
+//! journal is damaged, and that other keyspaces are missing rows.
 //!
-//! Next to a generation's directory there may be `gen-<n>.damaged` and `gen-<n>.doubted`
+//! The database is in a generation directory, `gen-<n>`, and the file `CURRENT` holds the current
+//! `n`. A snapshot is installed into the next generation and synced, and then `CURRENT` is replaced
+//! by a rename. A crash therefore leaves either the old state or the new one. The old directory is
+//! removed when its last reader has finished, or at the next start.
+//!
+//! The store's directory may also hold the marker files `gen-<n>.damaged` and `gen-<n>.doubted`
 //! ([`DamageTracker`]), and `changed/`, which records the keys changed by each Raft log entry
 //! ([`ChangeLog`]).
 
@@ -44,17 +46,21 @@ const CACHE_BYTES: u64 = 32 << 20;
 /// Size at which a memtable is flushed.
 const MEMTABLE_BYTES: u64 = 8 << 20;
 /// Total journal size per group; the minimum that fjall allows.
-const JOURNALS_BYTES: u64 = 64 << 20;
+const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Number of flush and compaction threads per group.
 ///
-/// fjall 3 requests a memtable rotation through a queue of 1,000 messages, and repeats the request
-/// on every commit while the memtable is too large. A rotating worker sends to the same queue and
-/// blocks while it is full, which deadlocks if no other worker drains it. A compaction, or a flush
-/// of another keyspace, that lasts 1,000 commits is enough to cause this. More workers only make it
-/// rarer, since all of them can be rotating, and with two or more, one spins while another
-/// compacts. The committing thread therefore rotates memtables itself
-/// ([`Generation::rotate_full_memtables`]). That sends one message per memtable, of which at most
-/// four wait, so the queue never fills and one worker is enough.
+/// fjall 3 can deadlock with any number of workers. While a memtable is too large, every commit
+/// requests a rotation through a queue that holds 1,000 messages. A worker that rotates a memtable
+/// sends to the same queue, and blocks while the queue is full. If no other worker drains the
+/// queue, fjall deadlocks. It takes only a compaction, or a flush of another keyspace, that lasts
+/// for 1,000 commits.
+///
+/// More workers only make the deadlock rarer, since all of them can be rotating at once. With two
+/// or more, one worker also spins while another compacts.
+///
+/// The committing thread therefore rotates memtables itself
+/// ([`Generation::rotate_full_memtables`]). Each rotation sends one message, and at most four
+/// memtables wait for a flush. The queue thus never fills, and one worker is enough.
 const WORKERS: usize = 1;
 
 /// The on-disk tables of one metadata group.
@@ -72,8 +78,8 @@ impl FjallStore {
     /// Opens the store in `dir`, or creates an empty one.
     pub fn open(dir: &Path) -> Result<Self, TableError> {
         tenfour_metadata_client::dir::create(dir)?;
-        let number = match generations::read_current(dir)? {
-            Some(number) => number,
+        let generation_number = match generations::read_current(dir)? {
+            Some(generation_number) => generation_number,
             None => {
                 generations::remove_all_except(dir, None)?;
                 drop(Generation::open(dir, 1)?);
@@ -81,8 +87,8 @@ impl FjallStore {
                 1
             }
         };
-        generations::remove_all_except(dir, Some(number))?;
-        let generation = Generation::open(dir, number)?;
+        generations::remove_all_except(dir, Some(generation_number))?;
+        let generation = Generation::open(dir, generation_number)?;
         generation.verify_if_suspect()?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -97,26 +103,26 @@ impl FjallStore {
     /// Commits the changes of these Raft log entries, and records their keys in the change log.
     pub(crate) fn commit_entries(
         &self,
-        entries: &RangeInclusive<u64>,
+        log_indexes: &RangeInclusive<u64>,
         changes: Changes,
     ) -> Result<(), TableError> {
-        self.change_log.record(entries, &changes);
+        self.change_log.record(log_indexes, &changes);
         self.commit(changes)
     }
 
-    /// Returns the keys changed by the entries after `since`, up to `until`, or `None` unless this
+    /// Returns the keys changed by the entries in `(base_index, last_index]`, or `None` unless this
     /// replica recorded all those entries.
     pub(crate) fn changed_keys(
         &self,
-        since: u64,
-        until: u64,
+        base_index: u64,
+        last_index: u64,
     ) -> Result<Option<ChangedKeys>, TableError> {
-        Ok(self.change_log.changed_since(since, until)?)
+        Ok(self.change_log.changed_since(base_index, last_index)?)
     }
 
-    /// Discards the change log up to `last_entry`.
-    pub(crate) fn trim_change_log(&self, last_entry: u64) -> Result<(), TableError> {
-        Ok(self.change_log.trim(last_entry)?)
+    /// Discards the change log up to log index `last_index`.
+    pub(crate) fn trim_change_log(&self, last_index: u64) -> Result<(), TableError> {
+        Ok(self.change_log.trim(last_index)?)
     }
 
     /// Replaces the tables in `dir`, which may be unreadable, with a snapshot. The old tables stay
@@ -142,7 +148,7 @@ impl FjallStore {
     pub fn damage(&self) -> Option<String> {
         self.current_generation
             .load()
-            .damage
+            .damage_tracker
             .reason()
             .map(str::to_owned)
     }
@@ -160,42 +166,42 @@ impl FjallStore {
         stall_durations.into_iter().max().unwrap_or_default()
     }
 
-    /// Reclaims some of the disk space of deleted rows, if worthwhile. Returns whether there may be
-    /// more to do. Blocks.
+    /// Reclaims some of the disk space of deleted rows, if `thresholds` are exceeded. Returns
+    /// whether there may be more to reclaim. Blocks during the compaction.
     pub(crate) fn compact_deleted(
         &self,
         thresholds: &CompactionThresholds,
     ) -> Result<bool, TableError> {
-        let (generation, mut compactor, mut has_merged) = (
+        let (generation, mut compactor, mut has_compacted) = (
             self.current_generation.load_full(),
             self.tombstone_compactor.lock(),
             false,
         );
         for space in Space::ALL {
-            let merge_result = compactor.compact(
+            let compaction_result = compactor.compact(
                 &generation.database,
                 space,
                 generation.keyspace(space),
                 thresholds,
             );
-            has_merged |=
-                merge_result.map_err(|error| generation.damage.on_compaction_error(error))?;
+            has_compacted |= compaction_result
+                .map_err(|error| generation.damage_tracker.on_compaction_error(error))?;
         }
-        if !has_merged && compactor.take_has_old_files() {
-            // fjall deletes old files only when it starts a memtable, which an idle group never
-            // does: see `rotate_full_memtables`.
+        if !has_compacted && compactor.take_has_obsolete_files() {
+            // fjall deletes obsolete files only when a memtable is rotated. An idle group never
+            // rotates one (see `rotate_full_memtables`), so force a rotation.
             let _write_guard = self.write_lock.lock();
             let persist_result = generation.database.persist(PersistMode::SyncAll);
             let rotate_result =
                 persist_result.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
-            rotate_result.map_err(|error| generation.damage.on_write_error(error))?;
+            rotate_result.map_err(|error| generation.damage_tracker.on_write_error(error))?;
         }
-        Ok(has_merged)
+        Ok(has_compacted)
     }
 
     /// Whether any view of the store is still in use.
     pub(crate) fn has_readers(&self) -> bool {
-        // One reference is the store's, and one is this call's.
+        // The store holds one reference, and this call holds another.
         Arc::strong_count(&self.current_generation.load_full()) > 2
     }
 
@@ -207,12 +213,12 @@ impl FjallStore {
 
     fn view(&self) -> View {
         let generation = self.current_generation.load_full();
-        // The order matters: if a commit ends between the two loads, the newest snapshot has all of
-        // it.
+        // Take the snapshot before loading `pre_commit_snapshot`, which hides a commit in progress.
+        // If a commit ends between the two loads, the newest snapshot has all of its changes.
         let newest_snapshot = generation.database.snapshot();
-        let pre_commit = generation.pre_commit.load_full();
+        let pre_commit_snapshot = generation.pre_commit_snapshot.load_full();
         View {
-            snapshot: pre_commit.map_or(newest_snapshot, Arc::unwrap_or_clone),
+            snapshot: pre_commit_snapshot.map_or(newest_snapshot, Arc::unwrap_or_clone),
             generation,
         }
     }
@@ -239,18 +245,18 @@ impl Store for FjallStore {
             }
         }
         generation
-            .pre_commit
+            .pre_commit_snapshot
             .store(Some(Arc::new(generation.database.snapshot())));
         let commit_result = batch.commit();
-        generation.pre_commit.store(None);
+        generation.pre_commit_snapshot.store(None);
         let result = commit_result.and_then(|()| generation.rotate_full_memtables());
-        result.map_err(|error| generation.damage.on_write_error(error))
+        result.map_err(|error| generation.damage_tracker.on_write_error(error))
     }
 
     fn checkpoint(&self) -> Result<(), TableError> {
         let generation = self.current_generation.load();
         let persist_result = generation.database.persist(PersistMode::SyncAll);
-        persist_result.map_err(|error| generation.damage.on_write_error(error))
+        persist_result.map_err(|error| generation.damage_tracker.on_write_error(error))
     }
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
@@ -262,13 +268,13 @@ impl Store for FjallStore {
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let _write_guard = self.write_lock.lock();
         let old_generation = self.current_generation.load_full();
-        let number = old_generation.number + 1;
-        // Remove leftovers of a failed attempt. Earlier generations may still be in use, and are
-        // removed after their last reader.
-        generations::remove(&self.dir, number)?;
-        let new_generation = Generation::open(&self.dir, number)?;
+        let generation_number = old_generation.number + 1;
+        // Remove what a failed earlier install left in this generation. Older generations may still
+        // have readers, and are removed once those finish.
+        generations::remove(&self.dir, generation_number)?;
+        let new_generation = Generation::open(&self.dir, generation_number)?;
         let load_result = new_generation.load_snapshot(snapshot).and_then(|summary| {
-            generations::set_current(&self.dir, number)?;
+            generations::set_current(&self.dir, generation_number)?;
             Ok(summary)
         });
         match &load_result {
@@ -286,10 +292,10 @@ impl Store for FjallStore {
 struct Generation {
     number: u64,
     is_obsolete: AtomicBool,
-    damage: Arc<DamageTracker>,
-    /// The state before a commit in progress, which readers use until it ends. A concurrent flush
-    /// or compaction would otherwise expose part of the commit.
-    pre_commit: ArcSwapOption<Snapshot>,
+    damage_tracker: Arc<DamageTracker>,
+    /// The state before the commit in progress. Readers use it until the commit ends, because a
+    /// concurrent flush or compaction could otherwise expose part of the commit.
+    pre_commit_snapshot: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,
     // Must be the last field, so that it is dropped after the database is closed.
@@ -297,24 +303,29 @@ struct Generation {
 }
 
 impl Generation {
-    /// Catches panics, which damaged tables can cause in fjall.
-    fn open(dir: &Path, number: u64) -> Result<Self, TableError> {
-        catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number))).unwrap_or_else(|_| {
+    /// Opens or creates the generation. Damaged tables can make fjall panic, so a panic is reported
+    /// as damage.
+    fn open(dir: &Path, generation_number: u64) -> Result<Self, TableError> {
+        catch_unwind(AssertUnwindSafe(|| {
+            Self::open_and_verify(dir, generation_number)
+        }))
+        .unwrap_or_else(|_| {
             Err(TableError::Damaged(
                 "fjall panicked while opening the database".to_owned(),
             ))
         })
     }
 
-    fn open_checked(dir: &Path, number: u64) -> Result<Self, TableError> {
+    fn open_and_verify(dir: &Path, generation_number: u64) -> Result<Self, TableError> {
         let open_error = |error: fjall::Error| match is_damage(&error) {
             true => TableError::Damaged(error.to_string()),
             false => store_error(error),
         };
-        let path = generations::generation_path(dir, number);
+        let path = generations::generation_path(dir, generation_number);
         let mut first_missing_seqno = None;
         if path.try_exists()? {
-            // Check first, because fjall deletes the tables that a damaged table list omits.
+            // Check the table files before opening the database. If fjall's list of table files is
+            // damaged, fjall deletes every file that the list omits.
             check_tables(&path).map_err(|error| open_error(error.into()))?;
             first_missing_seqno = journal::first_missing_sequence(&path)?;
         }
@@ -324,7 +335,7 @@ impl Generation {
                 tracing::warn!(
                     path = %path.display(),
                     torn_bytes,
-                    "truncated a torn journal tail; the Raft log will replay it"
+                    "truncated an incomplete write at the end of the metadata journal; its changes will be replayed from the Raft log"
                 );
                 open_database(&path)
             }
@@ -341,7 +352,7 @@ impl Generation {
             .map(open_keyspace)
             .collect::<Result<Vec<_>, _>>()?;
         tenfour_metadata_client::dir::sync_keyspaces(&path)?;
-        let damage = Arc::new(DamageTracker::for_generation(&path));
+        let damage_tracker = Arc::new(DamageTracker::for_generation(&path));
         let highest_flushed_seqno = keyspaces
             .iter()
             .filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno())
@@ -349,42 +360,42 @@ impl Generation {
         if first_missing_seqno
             .is_some_and(|missing_seqno| highest_flushed_seqno >= Some(missing_seqno))
         {
-            damage.record_damage(
-                "the journal ends before data that was flushed from it, so rows are missing",
+            damage_tracker.record_damage(
+                "the journal is older than the flushed table files, so rows are missing",
             );
         }
-        let remover = DirRemover {
+        let dir_remover = DirRemover {
             path,
-            damage: Arc::clone(&damage),
+            damage_tracker: Arc::clone(&damage_tracker),
             should_remove: AtomicBool::new(false),
         };
-        let (is_obsolete, pre_commit) = (AtomicBool::new(false), ArcSwapOption::empty());
+        let (is_obsolete, pre_commit_snapshot) = (AtomicBool::new(false), ArcSwapOption::empty());
         Ok(Self {
-            number,
+            number: generation_number,
             is_obsolete,
-            damage,
-            pre_commit,
+            damage_tracker,
+            pre_commit_snapshot,
             keyspaces,
             database,
-            dir_remover: remover,
+            dir_remover,
         })
     }
 
     /// Reads all rows if fjall stopped earlier for an unknown reason, so that any damage is
     /// detected and recorded.
     fn verify_if_suspect(&self) -> Result<(), TableError> {
-        if !self.damage.is_suspect() {
+        if !self.damage_tracker.is_suspect() {
             return Ok(());
         }
         tracing::warn!(
             path = %self.dir_remover.path.display(),
-            "an earlier write to the tables failed; verifying them in full before use"
+            "an earlier write to the metadata tables failed; verifying them in full before use"
         );
         for space in Space::ALL {
             let mut rows = self.keyspace(space).iter();
             loop {
                 match self
-                    .damage
+                    .damage_tracker
                     .guard_read(|| rows.next().map(Guard::into_inner).transpose())
                 {
                     Ok(Some(_)) => {}
@@ -393,7 +404,7 @@ impl Generation {
                 }
             }
         }
-        self.damage.clear_suspect();
+        self.damage_tracker.clear_suspect();
         Ok(())
     }
 
@@ -452,7 +463,7 @@ fn open_database(path: &Path) -> fjall::Result<Database> {
     Database::builder(path)
         .cache_size(CACHE_BYTES)
         .manual_journal_persist(true)
-        .max_journaling_size(JOURNALS_BYTES)
+        .max_journaling_size(JOURNAL_BYTES_MAX)
         .worker_threads(WORKERS)
         .open()
 }
@@ -479,7 +490,7 @@ impl Table for View {
         let keyspace = self.generation.keyspace(space);
         let stored_value = self
             .generation
-            .damage
+            .damage_tracker
             .guard_read(|| self.snapshot.get(keyspace, key))?;
         Ok(stored_value.map(|value| value.to_vec()))
     }
@@ -495,7 +506,7 @@ impl Table for View {
             .range(self.generation.keyspace(space), start..);
         let mut next_row = || {
             self.generation
-                .damage
+                .damage_tracker
                 .guard_read(|| rows.next().map(Guard::into_inner).transpose())
         };
         while let Some((key, value)) = next_row()? {

@@ -6,8 +6,8 @@ use fjall::SeqNo;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// For each keyspace with waiting memtables: its flushed sequence number, and when that was first
-/// seen.
+/// For each keyspace with memtables waiting to be flushed, holds its highest flushed sequence
+/// number and the time when that number was first observed.
 #[derive(Default)]
 pub(super) struct FlushStallMonitor(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 
@@ -25,11 +25,11 @@ impl FlushStallMonitor {
             self.0.remove(&space);
             return Duration::ZERO;
         };
-        let last_seen = self.0.entry(space).or_insert((flushed_seqno, now));
-        if last_seen.0 != flushed_seqno {
-            *last_seen = (flushed_seqno, now);
+        let last_observation = self.0.entry(space).or_insert((flushed_seqno, now));
+        if last_observation.0 != flushed_seqno {
+            *last_observation = (flushed_seqno, now);
         }
-        now.saturating_duration_since(last_seen.1)
+        now.saturating_duration_since(last_observation.1)
     }
 }
 
@@ -38,24 +38,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_unflushed_memtable_counts_as_waiting() {
+    fn stall_duration_grows_only_while_no_memtable_is_flushed() {
         let (mut monitor, start) = (FlushStallMonitor::default(), Instant::now());
-        let mut wait_secs = |flushed_seqno, elapsed_secs| {
+        let mut stall_secs = |flushed_seqno, elapsed_secs| {
             let now = start + Duration::from_secs(elapsed_secs);
             monitor
                 .observe(Space::Objects, flushed_seqno, now)
                 .as_secs()
         };
-        assert_eq!(wait_secs(None, 0), 0);
-        assert_eq!(wait_secs(Some(None), 10), 0);
-        assert_eq!(wait_secs(Some(None), 70), 60);
+        assert_eq!(stall_secs(None, 0), 0);
+        assert_eq!(stall_secs(Some(None), 10), 0);
+        assert_eq!(stall_secs(Some(None), 70), 60);
         assert_eq!(
-            wait_secs(Some(Some(7)), 80),
+            stall_secs(Some(Some(7)), 80),
             0,
-            "one was flushed, and another is waiting"
+            "flushing a memtable should reset the stall duration"
         );
-        assert_eq!(wait_secs(Some(Some(7)), 380), 300);
-        assert_eq!(wait_secs(None, 381), 0);
-        assert_eq!(wait_secs(Some(Some(7)), 400), 0);
+        assert_eq!(stall_secs(Some(Some(7)), 380), 300);
+        assert_eq!(stall_secs(None, 381), 0);
+        assert_eq!(stall_secs(Some(Some(7)), 400), 0);
     }
 }

@@ -19,11 +19,11 @@ pub(super) fn generation_path(dir: &Path, number: u64) -> PathBuf {
 /// Returns the current generation, or `None` for a new store.
 pub(super) fn read_current(dir: &Path) -> Result<Option<u64>, TableError> {
     match fs::read_to_string(dir.join(CURRENT_FILE)) {
-        Ok(text) => text
-            .trim()
-            .parse()
-            .map(Some)
-            .map_err(|_| TableError::Corrupt(format!("{CURRENT_FILE}: {text:?}"))),
+        Ok(text) => text.trim().parse().map(Some).map_err(|_| {
+            TableError::Corrupt(format!(
+                "the file {CURRENT_FILE} holds {text:?}, which is not a generation number"
+            ))
+        }),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -36,7 +36,8 @@ pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
     writeln!(file, "{number}")?;
     file.sync_all()?;
     fs::rename(&temp_path, dir.join(CURRENT_FILE))?;
-    // The same directory holds the generation's entry, so one sync covers both.
+    // The generation's directory is also in `dir`, so this sync makes both it and the rename
+    // durable.
     File::open(dir)?.sync_all()?;
     Ok(())
 }
@@ -74,7 +75,7 @@ pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
 /// Removes a directory on drop, if `should_remove` is set.
 pub(super) struct DirRemover {
     pub(super) path: PathBuf,
-    pub(super) damage: Arc<DamageTracker>,
+    pub(super) damage_tracker: Arc<DamageTracker>,
     pub(super) should_remove: AtomicBool,
 }
 
@@ -83,12 +84,12 @@ impl Drop for DirRemover {
         if !self.should_remove.load(Ordering::Acquire) {
             return;
         }
-        self.damage.clear();
+        self.damage_tracker.clear();
         if let Err(error) = fs::remove_dir_all(&self.path) {
             tracing::warn!(
                 path = %self.path.display(),
                 %error,
-                "failed to remove an old table generation; it stays until the next start"
+                "failed to remove an obsolete copy of the metadata tables; it stays on disk until the next restart"
             );
         }
     }

@@ -2,9 +2,9 @@
 //! and the keys of deleted rows.
 //!
 //! The stream is framed and hashed like a snapshot (`snapshot.rs`), but starts with `10-4incr`. A
-//! deleted row has no value, and the length 0xffffffff. Keys come in sorted runs. A key that
-//! changed several times may appear in several runs, always with the same value, since all are read
-//! from one frozen view. Only one run's keys are held in memory.
+//! deleted row has the value length 0xffffffff and no value. Keys come in sorted runs, and only one
+//! run's keys are held in memory. A key that changed several times may appear in several runs. Its
+//! value is the same in each, because all rows are read from one frozen view.
 
 use super::change_log::ChangedKeys;
 use super::snapshot::{Row, SnapshotError, SnapshotSummary, Writer, read_chunks, split_row};
@@ -18,7 +18,8 @@ const RUN_BYTES: usize = 32 << 20;
 /// Approximate memory overhead per key.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Writes the rows of `changed_keys` as they are in `table`, which must include all those changes.
+/// Writes the current rows of `changed_keys` from `table`. The table must already include all those
+/// changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
     changed_keys: &ChangedKeys,
@@ -31,10 +32,10 @@ fn write_runs(
     table: &(impl Table + ?Sized),
     changed_keys: &ChangedKeys,
     out: &mut dyn Write,
-    run_bytes: usize,
+    run_bytes_max: usize,
 ) -> Result<SnapshotSummary, TableError> {
     let mut writer = Writer::new(out, MAGIC)?;
-    let (mut run, mut bytes) = (BTreeSet::new(), 0);
+    let (mut run, mut run_bytes) = (BTreeSet::new(), 0);
     let mut write_run = |run: &mut BTreeSet<(Space, Vec<u8>)>| {
         std::mem::take(run)
             .into_iter()
@@ -45,12 +46,12 @@ fn write_runs(
     };
     changed_keys.visit(&mut |space, key| {
         if run.insert((space, key.to_vec())) {
-            bytes += key.len() + KEY_OVERHEAD_BYTES;
+            run_bytes += key.len() + KEY_OVERHEAD_BYTES;
         }
-        if bytes < run_bytes {
+        if run_bytes < run_bytes_max {
             return Ok(());
         }
-        bytes = 0;
+        run_bytes = 0;
         write_run(&mut run)
     })?;
     write_run(&mut run)?;
@@ -64,16 +65,16 @@ pub fn read_increment(
     visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,
 ) -> Result<SnapshotSummary, TableError> {
     read_chunks(input, MAGIC, &mut |mut chunk| {
-        let (mut changes, mut rows) = (Changes::default(), 0);
+        let (mut changes, mut row_count) = (Changes::default(), 0);
         while !chunk.is_empty() {
             let (Row { space, key, value }, rest) =
                 split_row(chunk).ok_or(SnapshotError::Corrupt)?;
             changes.set(space, key.to_vec(), value.map(<[u8]>::to_vec));
-            rows += 1;
+            row_count += 1;
             chunk = rest;
         }
         visit(changes)?;
-        Ok(rows)
+        Ok(row_count)
     })
 }
 
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_altered_or_wrong_kind_increment_is_rejected() {
+    fn increment_is_rejected_if_truncated_altered_or_of_wrong_format() {
         let dir = tempfile::tempdir().unwrap();
         let store = FjallStore::open(dir.path()).unwrap();
         let mut changes = Changes::default();
@@ -162,12 +163,15 @@ mod tests {
         };
         assert_eq!(read_changes(&stream).unwrap(), Some(changes));
         for offset in 0..stream.len() {
-            assert!(read_changes(&stream[..offset]).is_err(), "cut at {offset}");
+            assert!(
+                read_changes(&stream[..offset]).is_err(),
+                "a stream truncated at offset {offset} was accepted"
+            );
             let mut altered_stream = stream.clone();
             altered_stream[offset] ^= 0x10;
             assert!(
                 read_changes(&altered_stream).is_err(),
-                "altered at {offset}"
+                "a stream altered at offset {offset} was accepted"
             );
         }
         assert!(matches!(

@@ -1,9 +1,10 @@
 //! Ordered byte tables, which the state machine reads and writes and the stores persist.
 //!
 //! A [`Table`] is a read-only view, and a [`TableMut`] is writable. The state machine writes into
-//! an [`Overlay`], whose [`Changes`] a [`Store`] commits atomically with their log id, so a command
-//! that fails halfway leaves nothing. There are three equivalent stores: `MemoryStore` (the
-//! reference, for tests), [`SledStore`] (group 0) and [`FjallStore`] (the other metadata groups).
+//! an [`Overlay`]. A [`Store`] then commits the overlay's [`Changes`] atomically with their log id,
+//! so a command that fails halfway changes nothing. There are three equivalent stores:
+//! `MemoryStore` (the reference, for tests), [`SledStore`] (group 0) and [`FjallStore`] (the other
+//! metadata groups).
 //!
 //! This module does not interpret rows or read clocks.
 
@@ -36,7 +37,8 @@ pub(crate) use tombstones::CompactionThresholds;
 use std::io::Read;
 use thiserror::Error;
 
-/// A separate, ordered map of keys to values. The discriminant is stored on disk.
+/// A key space: one of a table's separate, ordered maps of keys to values. The discriminant is
+/// stored on disk.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Space {
@@ -46,9 +48,11 @@ pub enum Space {
     /// Small rows: identity, versions, leases, fences, closed buckets and stripe locations. Also
     /// all of group 0's state.
     State = 1,
-    /// Cached command replies, kept until their lease's watermark passes them.
+    /// Stored replies, for deduplicating retried commands. Each is kept until its lease's watermark
+    /// passes the command's sequence number.
     Replies = 2,
-    /// The newest version of every object.
+    /// Object versions. Noncurrent versions and delete markers are in a separate key range from
+    /// current versions.
     Objects = 3,
     /// Uploads in progress and completed ones.
     Uploads = 4,
@@ -56,10 +60,10 @@ pub enum Space {
     Parts = 5,
     /// The stripe table.
     Stripes = 6,
-    /// Versions that were replaced or deleted and may still be read.
-    Past = 7,
+    /// Versions that were replaced or deleted, but that reads in progress may still need.
+    ReplacedVersions = 7,
     /// Data waiting to be released, in log order.
-    Released = 8,
+    ReleaseQueue = 8,
 }
 
 impl Space {
@@ -72,10 +76,10 @@ impl Space {
         Self::Uploads,
         Self::Parts,
         Self::Stripes,
-        Self::Past,
-        Self::Released,
+        Self::ReplacedVersions,
+        Self::ReleaseQueue,
     ];
-    /// A short name, for files.
+    /// Returns a short name, used in file names.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Raft => "raft",
@@ -85,8 +89,8 @@ impl Space {
             Self::Uploads => "uploads",
             Self::Parts => "parts",
             Self::Stripes => "stripes",
-            Self::Past => "past",
-            Self::Released => "released",
+            Self::ReplacedVersions => "past",
+            Self::ReleaseQueue => "released",
         }
     }
 }
@@ -95,15 +99,15 @@ impl Space {
 /// replica.
 #[derive(Debug, Error)]
 pub enum TableError {
-    #[error("the store failed: {0}")]
+    #[error("the metadata storage engine failed: {0}")]
     Store(String),
     #[error("I/O error: {0}")]
     Io(#[from] std::io::Error),
     /// The data on disk is damaged. Another replica's copy can replace it.
-    #[error("the tables are damaged: {0}")]
+    #[error("the metadata tables are damaged on disk: {0}")]
     Damaged(String),
-    /// A row that does not decode, or one that is missing where another refers to it.
-    #[error("the table is corrupt: {0}")]
+    /// A row cannot be decoded, or a row that another row references is missing.
+    #[error("a metadata table is corrupt: {0}")]
     Corrupt(String),
     /// An invalid snapshot.
     #[error(transparent)]
@@ -166,8 +170,8 @@ impl<T: Table + ?Sized> Table for &T {
 /// Stores the tables of one Raft group. Methods may be called from any thread, but commits must not
 /// be concurrent.
 pub trait Store: Send + Sync + 'static {
-    /// Runs `read` on the consistent state after some commit. `read` must not call this method
-    /// again, or commit.
+    /// Runs the closure `read` on a consistent view, which holds only whole commits. The closure
+    /// must neither call this method again nor commit.
     fn read<R>(
         &self,
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,

@@ -1,4 +1,4 @@
-//! Uncommitted changes on top of a table, to which a batch of commands is applied.
+//! An overlay holds uncommitted changes on top of a table, while a batch of commands is applied.
 //!
 //! Reads see the changes. Dropping the overlay discards them.
 
@@ -50,12 +50,12 @@ impl IntoIterator for Changes {
     }
 }
 
-/// A table and changes to it.
+/// A table with uncommitted changes on top.
 pub struct Overlay<'a, T: Table + ?Sized> {
     base: &'a T,
     changes: Changes,
     /// Cache of the base table's [`Space::State`] rows, since every command of a batch reads the
-    /// same few.
+    /// same few rows.
     state_cache: RefCell<Rows>,
 }
 

@@ -1,4 +1,4 @@
-//! An in-memory store, used as the reference for the others.
+//! An in-memory store, which tests use as the reference for the other stores.
 
 use super::snapshot::{self, SnapshotSummary};
 use super::{Changes, MemoryTable, Store, Table, TableError, TableMut};

@@ -1,11 +1,11 @@
 //! The store of group 0: one sled tree, mirrored in memory.
 //!
-//! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk, and
-//! a view is consistent because it holds a lock. A row's key in the tree is its space's number, its
-//! key and a chunk number. Values above `SLED_VALUE_BYTES_MAX` are split into chunks, because sled
-//! would store them in files that are never synced.
+//! The cluster's state (map, buckets and users) fits in memory, so reads never touch the disk. A
+//! view is consistent because it holds a lock on the mirror. A key in the tree consists of the key
+//! space's number, the row key and a chunk number. Values above `SLED_VALUE_BYTES_MAX` are split
+//! into chunks, because sled would store them in files that are never synced.
 //!
-//! sled's own flush does not reach the disk, so the caller supplies a `sync` function that does.
+//! sled's own flush does not reach the disk, so the caller supplies a `sync_fn` that does.
 
 use super::snapshot::{self, SnapshotSummary};
 use super::{Changes, MemoryTable, RowVisitor, Space, Store, Table, TableError, TableMut};
@@ -15,7 +15,7 @@ use std::io::Read;
 use std::sync::Arc;
 use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
-/// Maximum chunk size. With its key and sled's header, it stays below `SLED_VALUE_BYTES_MAX`.
+/// Maximum chunk size. A chunk with its key and sled's header stays below `SLED_VALUE_BYTES_MAX`.
 const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
 /// Size of the chunk number at the end of each key, and of the chunk count at the start of each
 /// chunk.
@@ -35,7 +35,8 @@ pub struct SledStore {
     mirror: RwLock<Arc<MemoryTable>>,
 }
 
-/// The tree in use. Two trees alternate, so that a snapshot is installed next to the old state.
+/// The tree in use. Two trees alternate, so that a snapshot can be installed while the old state
+/// stays intact.
 struct CurrentTree {
     number: u8,
     tree: sled::Tree,
@@ -43,14 +44,14 @@ struct CurrentTree {
 
 impl SledStore {
     /// Opens the tables called `name` in the database, or creates empty ones.
-    pub fn open(database: sled::Db, name: &str, sync: SyncFn) -> Result<Self, TableError> {
-        // On a process's first batch, sled spins until no other operation is running. Do that now,
-        // while there is none.
+    pub fn open(database: sled::Db, name: &str, sync_fn: SyncFn) -> Result<Self, TableError> {
+        // The first batch in a process makes sled spin until no other sled operation is running.
+        // Apply an empty batch now, while nothing else runs.
         database
             .apply_batch(sled::Batch::default())
             .map_err(store_error)?;
-        let number = match database
-            .get(current_key(name))
+        let tree_number = match database
+            .get(current_tree_key(name))
             .map_err(store_error)?
             .as_deref()
         {
@@ -58,22 +59,25 @@ impl SledStore {
             Some(&[number @ 0..=1]) => number,
             Some(_) => {
                 return Err(TableError::Corrupt(format!(
-                    "{name}: invalid current tree number"
+                    "the id of the active sled tree of table {name} is invalid"
                 )));
             }
         };
         let tree = database
-            .open_tree(tree_name(name, number))
+            .open_tree(tree_name(name, tree_number))
             .map_err(store_error)?;
         database
-            .drop_tree(tree_name(name, 1 - number))
+            .drop_tree(tree_name(name, 1 - tree_number))
             .map_err(store_error)?;
         let mirror = RwLock::new(Arc::new(load(&tree)?));
         Ok(Self {
             database,
             name: name.to_owned(),
-            sync_fn: sync,
-            current_tree: Mutex::new(CurrentTree { number, tree }),
+            sync_fn,
+            current_tree: Mutex::new(CurrentTree {
+                number: tree_number,
+                tree,
+            }),
             mirror,
         })
     }
@@ -98,15 +102,15 @@ impl Store for SledStore {
         let mut batch = sled::Batch::default();
         let old_rows = self.mirror.read();
         for (space, key, value) in changes.iter() {
-            let old_chunks = old_rows
+            let old_chunk_count = old_rows
                 .get(space, key)?
                 .map_or(0, |old_value| chunk_count(old_value.len()));
-            let new_chunks = value.map_or(0, |value| chunk_count(value.len()));
-            for number in new_chunks..old_chunks {
-                batch.remove(chunk_key(space, key, number));
+            let new_chunk_count = value.map_or(0, |value| chunk_count(value.len()));
+            for chunk_number in new_chunk_count..old_chunk_count {
+                batch.remove(chunk_key(space, key, chunk_number));
             }
-            for (number, chunk) in value.into_iter().flat_map(split_into_chunks).enumerate() {
-                batch.insert(chunk_key(space, key, number), chunk);
+            for (chunk_number, chunk) in value.into_iter().flat_map(split_into_chunks).enumerate() {
+                batch.insert(chunk_key(space, key, chunk_number), chunk);
             }
         }
         drop(old_rows);
@@ -125,19 +129,19 @@ impl Store for SledStore {
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let mut current_tree = self.current_tree.lock();
-        let number = 1 - current_tree.number;
+        let tree_number = 1 - current_tree.number;
         self.database
-            .drop_tree(tree_name(&self.name, number))
+            .drop_tree(tree_name(&self.name, tree_number))
             .map_err(store_error)?;
         let tree = self
             .database
-            .open_tree(tree_name(&self.name, number))
+            .open_tree(tree_name(&self.name, tree_number))
             .map_err(store_error)?;
         let mut mirror = MemoryTable::default();
         let (mut batch, mut batched_chunks) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
-            for (number, chunk) in split_into_chunks(value).enumerate() {
-                batch.insert(chunk_key(space, key, number), chunk);
+            for (chunk_number, chunk) in split_into_chunks(value).enumerate() {
+                batch.insert(chunk_key(space, key, chunk_number), chunk);
                 batched_chunks += 1;
             }
             if batched_chunks >= INSTALL_BATCH_CHUNKS {
@@ -151,13 +155,16 @@ impl Store for SledStore {
         tree.apply_batch(batch).map_err(store_error)?;
         self.flush()?;
         self.database
-            .insert(current_key(&self.name), &[number])
+            .insert(current_tree_key(&self.name), &[tree_number])
             .map_err(store_error)?;
         self.flush()?;
         *self.mirror.write() = Arc::new(mirror);
-        *current_tree = CurrentTree { number, tree };
+        *current_tree = CurrentTree {
+            number: tree_number,
+            tree,
+        };
         self.database
-            .drop_tree(tree_name(&self.name, 1 - number))
+            .drop_tree(tree_name(&self.name, 1 - tree_number))
             .map_err(store_error)?;
         Ok(summary)
     }
@@ -177,7 +184,7 @@ impl Table for Arc<MemoryTable> {
     }
 }
 
-fn current_key(name: &str) -> String {
+fn current_tree_key(name: &str) -> String {
     format!("{name}.current")
 }
 
@@ -189,19 +196,19 @@ fn chunk_count(value_bytes: usize) -> usize {
     value_bytes.div_ceil(CHUNK_BYTES).max(1)
 }
 
-fn chunk_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1 + key.len() + CHUNK_NUMBER_BYTES);
-    out.push(space as u8);
-    out.extend_from_slice(key);
-    out.extend_from_slice(&(number as u16).to_be_bytes());
-    out
+fn chunk_key(space: Space, key: &[u8], chunk_number: usize) -> Vec<u8> {
+    let mut tree_key = Vec::with_capacity(1 + key.len() + CHUNK_NUMBER_BYTES);
+    tree_key.push(space as u8);
+    tree_key.extend_from_slice(key);
+    tree_key.extend_from_slice(&(chunk_number as u16).to_be_bytes());
+    tree_key
 }
 
 /// Splits a value into chunks, each prefixed with the chunk count.
 fn split_into_chunks(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     let count = chunk_count(value.len());
-    (0..count).map(move |number| {
-        let start = number * CHUNK_BYTES;
+    (0..count).map(move |chunk_number| {
+        let start = chunk_number * CHUNK_BYTES;
         let end = value.len().min(start + CHUNK_BYTES);
         let mut chunk = (count as u16).to_be_bytes().to_vec();
         chunk.extend_from_slice(value.get(start..end).unwrap_or_default());
@@ -225,17 +232,20 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let space = *Space::ALL
             .get(usize::from(space))
             .ok_or_else(corruption_error)?;
-        let (key, &number) = rest
+        let (key, &chunk_number) = rest
             .split_last_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
-        let (&count, chunk) = chunk
+        let (&chunk_count_bytes, chunk) = chunk
             .split_first_chunk::<CHUNK_NUMBER_BYTES>()
             .ok_or_else(corruption_error)?;
         let row_key = (space, key.to_vec());
-        chunk_counts.insert(row_key.clone(), usize::from(u16::from_be_bytes(count)));
+        chunk_counts.insert(
+            row_key.clone(),
+            usize::from(u16::from_be_bytes(chunk_count_bytes)),
+        );
         rows.entry(row_key)
             .or_default()
-            .insert(u16::from_be_bytes(number), chunk.to_vec());
+            .insert(u16::from_be_bytes(chunk_number), chunk.to_vec());
     }
     let mut table = MemoryTable::default();
     for ((space, key), chunks) in rows {
@@ -243,7 +253,7 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let row_key = (space, key);
         if !is_complete || chunk_counts.get(&row_key) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!(
-                "chunks of a row are missing in {}",
+                "a row in key space {} is missing some of its chunks",
                 space.name()
             )));
         }

@@ -26,17 +26,20 @@ const TOMBSTONE: u32 = u32::MAX;
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// A chunk is closed when it reaches this size.
 const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum chunk size accepted. A large row can push a chunk beyond `CHUNK_BYTES`, by at most a
-/// multiple of a Raft entry's size.
+/// Maximum chunk size that the reader accepts. A large row can push a chunk beyond `CHUNK_BYTES`,
+/// but a row is at most a few times the size of a Raft entry.
 const CHUNK_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SnapshotError {
-    /// The header is not a snapshot's, or is from a newer version.
-    #[error("not a snapshot, or written in a format that this version does not support")]
+    /// The stream does not start with a snapshot header, or its format version is newer than this
+    /// release supports.
+    #[error(
+        "the data is not a metadata snapshot, or has a format that this release does not support"
+    )]
     UnknownFormat,
     /// A hash does not match, the rows are out of order, or the stream is truncated.
-    #[error("the snapshot is corrupt or truncated")]
+    #[error("the metadata snapshot is corrupt or truncated")]
     Corrupt,
 }
 
@@ -172,8 +175,9 @@ fn running_hash(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
 /// Callback for each row of a snapshot: space, key and value.
 pub(super) type RowVisitor<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
 
-/// Reads a snapshot, visiting each chunk's rows once the chunk is verified. The whole stream is
-/// intact only if this returns `Ok`, so the caller must be able to discard everything.
+/// Reads a snapshot, and visits each chunk's rows once the chunk is verified. The whole stream is
+/// intact only if this returns `Ok`, so the caller must be able to discard the rows already
+/// visited.
 pub(super) fn read_snapshot(
     input: &mut dyn Read,
     visit: &mut RowVisitor<'_>,
@@ -184,8 +188,8 @@ pub(super) fn read_snapshot(
     })
 }
 
-/// Reads a stream with this magic number, passing each verified chunk to `visit`, which returns its
-/// row count.
+/// Reads a stream with this magic number, and passes each verified chunk to `visit`. `visit`
+/// returns the number of rows in the chunk.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
@@ -201,7 +205,7 @@ pub(super) fn read_chunks(
     if actual_header[..10] != header(magic)[..10] {
         return Err(SnapshotError::UnknownFormat.into());
     }
-    let (mut chunk, mut rows) = (Vec::new(), 0);
+    let (mut chunk, mut row_count) = (Vec::new(), 0);
     loop {
         let mut length = [0; 4];
         reader.read_hashed(&mut length)?;
@@ -214,16 +218,16 @@ pub(super) fn read_chunks(
         }
         reader.read_chunk(length, &mut chunk)?;
         reader.check_hash()?;
-        rows += visit(&chunk)?;
+        row_count += visit(&chunk)?;
     }
     let mut stored_row_count = [0; 8];
     reader.read_hashed(&mut stored_row_count)?;
     let digest = reader.check_hash()?;
-    if u64::from_le_bytes(stored_row_count) != rows {
+    if u64::from_le_bytes(stored_row_count) != row_count {
         return Err(SnapshotError::Corrupt.into());
     }
     Ok(SnapshotSummary {
-        rows,
+        rows: row_count,
         bytes: reader.bytes,
         digest,
     })
@@ -276,13 +280,14 @@ impl Reader<'_> {
     }
 }
 
-/// Visits the rows of a chunk, which must be in ascending order, also across chunks.
+/// Visits the rows of a chunk and returns their count. Row keys must be strictly ascending,
+/// starting after `last_row_key`, the last key of the previous chunk.
 fn visit_chunk(
     mut chunk: &[u8],
     last_row_key: &mut Option<(Space, Vec<u8>)>,
     visit: &mut RowVisitor<'_>,
 ) -> Result<u64, TableError> {
-    let mut rows = 0;
+    let mut row_count = 0;
     while !chunk.is_empty() {
         let (Row { space, key, value }, rest) = split_row(chunk).ok_or(SnapshotError::Corrupt)?;
         let value = value.ok_or(SnapshotError::Corrupt)?;
@@ -296,10 +301,10 @@ fn visit_chunk(
         previous_row_key.1.clear();
         previous_row_key.1.extend_from_slice(key);
         visit(space, key, value)?;
-        rows += 1;
+        row_count += 1;
         chunk = rest;
     }
-    Ok(rows)
+    Ok(row_count)
 }
 
 /// Splits a chunk into its first row and the remaining bytes.

@@ -65,13 +65,17 @@ proptest! {
 
 fn sample_table() -> MemoryTable {
     let mut table = MemoryTable::default();
-    for (number, space) in (0u32..).zip(Space::ALL) {
-        for row in 0..200u32 {
-            let key = [number.to_be_bytes(), row.to_be_bytes()].concat();
-            table.put(space, key, vec![row as u8; (row * 37 % 900) as usize]);
+    for (space_number, space) in (0u32..).zip(Space::ALL) {
+        for row_number in 0..200u32 {
+            let key = [space_number.to_be_bytes(), row_number.to_be_bytes()].concat();
+            table.put(
+                space,
+                key,
+                vec![row_number as u8; (row_number * 37 % 900) as usize],
+            );
         }
     }
-    table.put(Space::Past, vec![0xff; 40], vec![9; 700_000]);
+    table.put(Space::ReplacedVersions, vec![0xff; 40], vec![9; 700_000]);
     table.put(Space::Raft, vec![0], Vec::new());
     table
 }
@@ -93,7 +97,7 @@ fn truncated_or_altered_snapshot_is_rejected_without_changes() {
     {
         assert!(
             is_rejected_without_changes(&bytes[..length]),
-            "cut at {length}"
+            "a snapshot truncated to {length} bytes changed the store"
         );
     }
     let mut altered_bytes = bytes.clone();
@@ -105,7 +109,7 @@ fn truncated_or_altered_snapshot_is_rejected_without_changes() {
         altered_bytes[offset] ^= 0x10;
         assert!(
             is_rejected_without_changes(&altered_bytes),
-            "altered at {offset}"
+            "a snapshot altered at offset {offset} changed the store"
         );
         altered_bytes[offset] ^= 0x10;
     }
@@ -123,7 +127,7 @@ proptest! {
         let store = MemoryStore::new();
         let mut bytes = snapshot_bytes(&MemoryTable::default());
         bytes.extend_from_slice(&tail);
-        // Bytes after the end belong to another stream.
+        // The reader ignores bytes after the end marker, which may belong to another stream.
         prop_assert!(store.install(&mut bytes.as_slice()).is_ok());
         let mut bytes = snapshot_bytes(&sample_table())[..3000].to_vec();
         bytes.splice(offset.., tail);
@@ -154,8 +158,11 @@ fn rejected_snapshot_leaves_fjall_unchanged() {
             .unwrap()
     );
     drop(old_view);
-    let generations = std::fs::read_dir(dir.path()).unwrap().count();
-    assert_eq!(generations, 2, "CURRENT and one generation");
+    let dir_entry_count = std::fs::read_dir(dir.path()).unwrap().count();
+    assert_eq!(
+        dir_entry_count, 2,
+        "only the file CURRENT and one generation should remain"
+    );
 }
 
 #[test]
@@ -178,32 +185,35 @@ fn view_stays_readable_across_snapshot_installs() {
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
         2,
-        "CURRENT and one generation"
+        "only the file CURRENT and one generation should remain"
     );
 }
 
-fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
+fn copy_dir(source_dir: &Path, destination_dir: &Path) {
+    std::fs::create_dir_all(destination_dir).unwrap();
+    for entry in std::fs::read_dir(source_dir).unwrap() {
         let entry = entry.unwrap();
-        let to = to.join(entry.file_name());
+        let destination_path = destination_dir.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &to);
+            copy_dir(&entry.path(), &destination_path);
         } else {
-            std::fs::copy(entry.path(), to).unwrap();
+            std::fs::copy(entry.path(), destination_path).unwrap();
         }
     }
 }
 
-/// Builds commit `number`, which inserts, replaces and removes rows in several spaces, and records
-/// its own number.
-fn commit_changes(number: u64) -> Changes {
+/// Builds the changes of commit `number`, which inserts, replaces and removes rows in several
+/// spaces, and records its own number.
+fn changes_of_commit(number: u64) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
     let key = |number: u64| number.to_be_bytes().to_vec();
-    for (position, space) in
-        (0u64..).zip([Space::Objects, Space::Stripes, Space::Replies, Space::Past])
-    {
+    for (position, space) in (0u64..).zip([
+        Space::Objects,
+        Space::Stripes,
+        Space::Replies,
+        Space::ReplacedVersions,
+    ]) {
         overlay.put(space, key(number), vec![position as u8; 300]);
         overlay.put(space, key(number % 7), key(number));
         if let Some(old_number) = number.checked_sub(9) {
@@ -215,7 +225,7 @@ fn commit_changes(number: u64) -> Changes {
 }
 
 #[test]
-fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
+fn killed_fjall_store_recovers_to_checkpoint_or_later_commit() {
     let dir = tempfile::tempdir().unwrap();
     let live_dir = dir.path().join("live");
     let store = FjallStore::open(&live_dir).unwrap();
@@ -223,48 +233,49 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
         (MemoryTable::default(), BTreeMap::new(), 0);
     snapshot_by_commit.insert(0, snapshot_bytes(&model));
     let mut lost_commit_counts = Vec::new();
-    for number in 1..=240u64 {
-        store.commit(commit_changes(number)).unwrap();
-        model.apply(commit_changes(number));
-        snapshot_by_commit.insert(number, snapshot_bytes(&model));
-        if number % 50 == 0 {
+    for commit_number in 1..=240u64 {
+        store.commit(changes_of_commit(commit_number)).unwrap();
+        model.apply(changes_of_commit(commit_number));
+        snapshot_by_commit.insert(commit_number, snapshot_bytes(&model));
+        if commit_number % 50 == 0 {
             store.checkpoint().unwrap();
-            checkpointed_commit = number;
+            checkpointed_commit = commit_number;
         }
-        if number % 30 == 17 {
+        if commit_number % 30 == 17 {
             // Simulate a killed process: copy its files, without anything that is still in memory.
-            let image = dir.path().join(format!("image-{number}"));
-            copy_dir(&live_dir, &image);
-            let reopened_store = FjallStore::open(&image).unwrap();
+            let image_dir = dir.path().join(format!("image-{commit_number}"));
+            copy_dir(&live_dir, &image_dir);
+            let reopened_store = FjallStore::open(&image_dir).unwrap();
             let last_applied = reopened_store
                 .read(|table| table.get(Space::Raft, b"applied"))
                 .unwrap();
             let last_applied =
                 last_applied.map_or(0, |bytes| u64::from_be_bytes(bytes.try_into().unwrap()));
             assert!(
-                (checkpointed_commit..=number).contains(&last_applied),
-                "{last_applied} after {checkpointed_commit}"
+                (checkpointed_commit..=commit_number).contains(&last_applied),
+                "recovered to commit {last_applied}, with a checkpoint at commit {checkpointed_commit}"
             );
             assert!(
                 reopened_store
                     .read(|table| Ok(snapshot_bytes(table)))
                     .unwrap()
                     == snapshot_by_commit[&last_applied],
-                "the state is exactly that of commit {last_applied}"
+                "the recovered state should be exactly that of commit {last_applied}"
             );
-            // Replaying the log from there gives the same state as without the crash.
-            for commit_number in last_applied + 1..=number {
+            // Replaying the log from the recovered commit gives the same state as without the
+            // crash.
+            for replayed_commit in last_applied + 1..=commit_number {
                 reopened_store
-                    .commit(commit_changes(commit_number))
+                    .commit(changes_of_commit(replayed_commit))
                     .unwrap();
             }
             assert!(
                 reopened_store
                     .read(|table| Ok(snapshot_bytes(table)))
                     .unwrap()
-                    == snapshot_by_commit[&number]
+                    == snapshot_by_commit[&commit_number]
             );
-            lost_commit_counts.push(number - last_applied);
+            lost_commit_counts.push(commit_number - last_applied);
         }
     }
     assert_eq!(lost_commit_counts.len(), 8);
@@ -277,18 +288,18 @@ fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
 }
 
 #[test]
-fn lost_pages_lose_only_commits_since_checkpoint() {
+fn hole_in_unsynced_journal_loses_only_commits_since_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let live_dir = dir.path().join("live");
     let (mut model, mut snapshot_by_commit) = (MemoryTable::default(), Vec::new());
     snapshot_by_commit.push(snapshot_bytes(&model));
     let store = FjallStore::open(&live_dir).unwrap();
     let mut synced_bytes = 0;
-    for number in 1..=60u64 {
-        store.commit(commit_changes(number)).unwrap();
-        model.apply(commit_changes(number));
+    for commit_number in 1..=60u64 {
+        store.commit(changes_of_commit(commit_number)).unwrap();
+        model.apply(changes_of_commit(commit_number));
         snapshot_by_commit.push(snapshot_bytes(&model));
-        if number == 40 {
+        if commit_number == 40 {
             store.checkpoint().unwrap();
             let journal = std::fs::read(live_dir.join("gen-1/0.jnl")).unwrap();
             synced_bytes = journal.iter().rposition(|&byte| byte != 0).unwrap();
@@ -296,15 +307,15 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
     }
     drop(store);
     let intact_journal = std::fs::read(live_dir.join("gen-1/0.jnl")).unwrap();
-    let end = intact_journal.iter().rposition(|&byte| byte != 0).unwrap();
+    let journal_end = intact_journal.iter().rposition(|&byte| byte != 0).unwrap();
     let mut recovered_commits = Vec::new();
-    for hole_offset in (synced_bytes + 1..end).step_by(1777) {
-        let image = dir.path().join(format!("image-{hole_offset}"));
-        copy_dir(&live_dir, &image);
+    for hole_offset in (synced_bytes + 1..journal_end).step_by(1777) {
+        let image_dir = dir.path().join(format!("image-{hole_offset}"));
+        copy_dir(&live_dir, &image_dir);
         let mut torn_journal = intact_journal.clone();
-        torn_journal[hole_offset..end.min(hole_offset + 700)].fill(0);
-        std::fs::write(image.join("gen-1/0.jnl"), torn_journal).unwrap();
-        let reopened_store = FjallStore::open(&image).unwrap();
+        torn_journal[hole_offset..journal_end.min(hole_offset + 700)].fill(0);
+        std::fs::write(image_dir.join("gen-1/0.jnl"), torn_journal).unwrap();
+        let reopened_store = FjallStore::open(&image_dir).unwrap();
         let last_applied = reopened_store
             .read(|table| table.get(Space::Raft, b"applied"))
             .unwrap()
@@ -318,17 +329,17 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
                 == snapshot_by_commit[last_applied as usize]
         );
         reopened_store
-            .commit(commit_changes(last_applied + 1))
+            .commit(changes_of_commit(last_applied + 1))
             .unwrap();
         drop(reopened_store);
-        let restarted_store = FjallStore::open(&image).unwrap();
+        let restarted_store = FjallStore::open(&image_dir).unwrap();
         assert!(
             restarted_store
                 .read(|table| Ok(snapshot_bytes(table)))
                 .unwrap()
                 == snapshot_by_commit[last_applied as usize + 1]
         );
-        std::fs::remove_dir_all(&image).unwrap();
+        std::fs::remove_dir_all(&image_dir).unwrap();
         recovered_commits.push(last_applied);
     }
     assert!(
@@ -338,7 +349,7 @@ fn lost_pages_lose_only_commits_since_checkpoint() {
 }
 
 #[test]
-fn large_values_survive_sled_and_shrink_again() {
+fn sled_store_round_trips_large_values_that_grow_and_shrink() {
     let dir = tempfile::tempdir().unwrap();
     let open = || {
         let database = ::sled::Config::default()
@@ -375,7 +386,7 @@ fn large_values_survive_sled_and_shrink_again() {
 }
 
 /// Builds changes that write one row to each of these spaces.
-fn row_in_each(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
+fn changes_with_row_in_each(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
     let base = MemoryTable::default();
     let mut overlay = Overlay::new(&base);
     for space in spaces {
@@ -392,34 +403,38 @@ fn memtables_are_flushed_despite_busy_worker() {
     let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
     let (first_space, other_spaces) = (&Space::ALL[..1], &Space::ALL[1..]);
     // Commit on another thread, since a blocked worker would make commits hang.
-    let (done, done_receiver) = std::sync::mpsc::channel();
+    let (done_sender, done_receiver) = std::sync::mpsc::channel();
     let writer = std::thread::spawn({
         let store = std::sync::Arc::clone(&store);
         move || {
             store
-                .commit(row_in_each(other_spaces, 0, 7_900_000))
+                .commit(changes_with_row_in_each(other_spaces, 0, 7_900_000))
                 .unwrap();
-            // While this memtable is flushed, all others are full, and each small commit finds them
-            // full.
+            // While the first space's memtable is being flushed, fill all the others, so that each
+            // small commit finds them full.
             store
-                .commit(row_in_each(first_space, 0, 9_000_000))
+                .commit(changes_with_row_in_each(first_space, 0, 9_000_000))
                 .unwrap();
-            store.commit(row_in_each(other_spaces, 1, 600_000)).unwrap();
+            store
+                .commit(changes_with_row_in_each(other_spaces, 1, 600_000))
+                .unwrap();
             for number in 2..5_000 {
-                store.commit(row_in_each(other_spaces, number, 1)).unwrap();
+                store
+                    .commit(changes_with_row_in_each(other_spaces, number, 1))
+                    .unwrap();
             }
-            let _ = done.send(());
+            let _ = done_sender.send(());
         }
     });
     done_receiver
         .recv_timeout(Duration::from_secs(100))
         .expect("the commits should not block");
     writer.join().unwrap();
-    let (started, mut flush_stall) = (Instant::now(), Duration::MAX);
+    let (start_time, mut flush_stall) = (Instant::now(), Duration::MAX);
     while flush_stall > Duration::ZERO || store.memtable_bytes() > 9 << 20 {
         assert!(
-            started.elapsed() < Duration::from_secs(100),
-            "not flushed for {flush_stall:?}"
+            start_time.elapsed() < Duration::from_secs(100),
+            "the memtables have not been flushed for {flush_stall:?}"
         );
         flush_stall = store.flush_stall_duration(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
@@ -430,17 +445,17 @@ fn memtables_are_flushed_despite_busy_worker() {
 fn commits_are_atomic_to_readers_during_flush() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
-    let (first_space, last_space) = (Space::Raft, Space::Released);
-    let write = || {
+    let (first_space, last_space) = (Space::Raft, Space::ReleaseQueue);
+    let write_commits = || {
         for number in 0..25u8 {
             let base = MemoryTable::default();
             let mut overlay = Overlay::new(&base);
             overlay.put(first_space, vec![0], vec![number]);
-            // More than a memtable holds, so it is flushed during the next commits.
-            for row in 0..10_000u64 {
+            // Write more than a memtable holds, so that a flush overlaps the next commits.
+            for row_number in 0..10_000u64 {
                 overlay.put(
                     Space::Objects,
-                    row.to_be_bytes().to_vec(),
+                    row_number.to_be_bytes().to_vec(),
                     vec![number; 1000],
                 );
             }
@@ -449,7 +464,7 @@ fn commits_are_atomic_to_readers_during_flush() {
         }
     };
     std::thread::scope(|scope| {
-        let writer = scope.spawn(write);
+        let writer = scope.spawn(write_commits);
         while !writer.is_finished() {
             let result = store
                 .read(|table| Ok((table.get(first_space, &[0])?, table.get(last_space, &[0])?)));
@@ -459,19 +474,19 @@ fn commits_are_atomic_to_readers_during_flush() {
     });
 }
 
-/// Flips eight bytes of every table file of a space, in its first block.
+/// Flips eight bytes in the first block of each of a key space's table files.
 fn corrupt_table_files(store_dir: &Path, space: Space) {
     // fjall numbers keyspaces from 1, in order of creation.
     let tables_dir = store_dir.join(format!("gen-2/keyspaces/{}/tables", space as usize + 1));
-    let mut damaged_files = 0;
+    let mut damaged_file_count = 0;
     for table in std::fs::read_dir(tables_dir).unwrap() {
         let path = table.unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
         std::fs::write(path, bytes).unwrap();
-        damaged_files += 1;
+        damaged_file_count += 1;
     }
-    assert!(damaged_files > 0);
+    assert!(damaged_file_count > 0);
 }
 
 #[test]
@@ -486,7 +501,7 @@ fn damaged_table_is_detected_recorded_and_replaced() {
     assert_eq!(
         store.damage(),
         None,
-        "the damaged table has not been read yet"
+        "no damage should be reported before the damaged table is read"
     );
     assert_eq!(
         store
@@ -512,7 +527,7 @@ fn damaged_table_is_detected_recorded_and_replaced() {
     FjallStore::replace(dir.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
     assert!(
         FjallStore::open(dir.path()).unwrap().damage().is_some(),
-        "a truncated snapshot changes nothing"
+        "a truncated snapshot should not replace the damaged tables"
     );
     FjallStore::replace(dir.path(), &mut bytes.as_slice()).unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
@@ -521,24 +536,28 @@ fn damaged_table_is_detected_recorded_and_replaced() {
     assert_eq!(
         std::fs::read_dir(dir.path()).unwrap().count(),
         2,
-        "CURRENT and one generation"
+        "only the file CURRENT and one generation should remain"
     );
 }
 
 #[test]
-fn damaged_table_list_deletes_no_tables() {
+fn damaged_table_file_list_does_not_cause_table_files_to_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let bytes = snapshot_bytes(&sample_table());
     FjallStore::open(dir.path())
         .unwrap()
         .install(&mut bytes.as_slice())
         .unwrap();
-    let keyspace = dir
+    let keyspace_dir = dir
         .path()
         .join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
-    let table_count = || std::fs::read_dir(keyspace.join("tables")).unwrap().count();
-    let current_file_bytes = std::fs::read(keyspace.join("current")).unwrap();
-    let list_path = keyspace.join(format!("v{}", current_file_bytes[0]));
+    let table_count = || {
+        std::fs::read_dir(keyspace_dir.join("tables"))
+            .unwrap()
+            .count()
+    };
+    let current_file_bytes = std::fs::read(keyspace_dir.join("current")).unwrap();
+    let list_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
     let (intact_list, original_table_count) = (std::fs::read(&list_path).unwrap(), table_count());
     for offset in (0..intact_list.len()).step_by(41) {
         let mut corrupted_list = intact_list.clone();
@@ -562,19 +581,21 @@ fn damaged_table_list_deletes_no_tables() {
 }
 
 #[test]
-fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
+fn journal_damage_older_than_flushed_data_is_not_mistaken_for_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     for number in 0..9 {
-        store.commit(row_in_each(&Space::ALL, number, 100)).unwrap();
+        store
+            .commit(changes_with_row_in_each(&Space::ALL, number, 100))
+            .unwrap();
     }
     store
-        .commit(row_in_each(&[Space::State], 9, 9_000_000))
+        .commit(changes_with_row_in_each(&[Space::State], 9, 9_000_000))
         .unwrap();
-    let started = Instant::now();
+    let start_time = Instant::now();
     while store.memtable_bytes() > 1 << 20 {
         assert!(
-            started.elapsed() < Duration::from_secs(100),
+            start_time.elapsed() < Duration::from_secs(100),
             "the memtable was not flushed"
         );
         std::thread::sleep(Duration::from_millis(10));
@@ -583,24 +604,24 @@ fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
     let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None);
     drop(store);
-    let journal = dir.path().join("gen-1/0.jnl");
-    let intact_journal = std::fs::read(&journal).unwrap();
+    let journal_path = dir.path().join("gen-1/0.jnl");
+    let intact_journal = std::fs::read(&journal_path).unwrap();
     // Corrupt the first batch, a later batch, and an item's tag.
     for offset in [60, 3_000, 13] {
-        let image = dir.path().join(format!("image-{offset}"));
-        std::fs::create_dir(&image).unwrap();
-        copy_dir(&dir.path().join("gen-1"), &image.join("gen-1"));
-        std::fs::copy(dir.path().join("CURRENT"), image.join("CURRENT")).unwrap();
+        let image_dir = dir.path().join(format!("image-{offset}"));
+        std::fs::create_dir(&image_dir).unwrap();
+        copy_dir(&dir.path().join("gen-1"), &image_dir.join("gen-1"));
+        std::fs::copy(dir.path().join("CURRENT"), image_dir.join("CURRENT")).unwrap();
         let mut corrupted_journal = intact_journal.clone();
         corrupted_journal[offset] ^= 0x40;
-        std::fs::write(image.join("gen-1/0.jnl"), corrupted_journal).unwrap();
-        let reason = FjallStore::open(&image).unwrap().damage();
+        std::fs::write(image_dir.join("gen-1/0.jnl"), corrupted_journal).unwrap();
+        let reason = FjallStore::open(&image_dir).unwrap().damage();
         assert!(
             reason.is_some_and(|reason| reason.contains("rows are missing")),
-            "at {offset}"
+            "journal corruption at offset {offset} was not detected"
         );
         assert!(
-            FjallStore::open(&image).unwrap().damage().is_some(),
+            FjallStore::open(&image_dir).unwrap().damage().is_some(),
             "the damage is remembered after a restart"
         );
     }
@@ -618,27 +639,27 @@ fn tables_are_verified_after_worker_failure() {
     std::fs::write(&suspect_marker, "").unwrap();
     assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), None);
     assert!(!suspect_marker.exists());
-    corrupt_table_files(dir.path(), Space::Released);
+    corrupt_table_files(dir.path(), Space::ReleaseQueue);
     std::fs::write(&suspect_marker, "").unwrap();
     assert!(FjallStore::open(dir.path()).unwrap().damage().is_some());
     assert!(!suspect_marker.exists());
 }
 
 #[test]
-fn table_shrinks_after_half_is_deleted() {
+fn table_shrinks_after_half_its_rows_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = FjallStore::open(dir.path()).unwrap();
     let wait_for_flush = || {
-        let started = Instant::now();
+        let start_time = Instant::now();
         while store.memtable_bytes() > 1 << 20 {
             assert!(
-                started.elapsed() < Duration::from_secs(100),
+                start_time.elapsed() < Duration::from_secs(100),
                 "the memtable was not flushed"
             );
             std::thread::sleep(Duration::from_millis(10));
         }
     };
-    // A large row under the last key fills the memtable, and forces a flush.
+    // Writing a large row at `last_key` fills the memtable and forces a flush.
     let (rows_per_commit, last_key) = (1000_u64, u64::MAX);
     let is_removed = |key: u64| key.is_multiple_of(2);
     for is_removal_pass in [false, true] {
@@ -657,7 +678,11 @@ fn table_shrinks_after_half_is_deleted() {
             store.commit(overlay.into_changes()).unwrap();
         }
         store
-            .commit(row_in_each(&[Space::Objects], last_key, 9_000_000))
+            .commit(changes_with_row_in_each(
+                &[Space::Objects],
+                last_key,
+                9_000_000,
+            ))
             .unwrap();
         wait_for_flush();
     }
@@ -667,7 +692,7 @@ fn table_shrinks_after_half_is_deleted() {
     drop(view);
     let thresholds = CompactionThresholds {
         min_tombstones: 1000,
-        level_bytes: 1 << 20,
+        level_bytes_max: 1 << 20,
         free_bytes: 1 << 30,
     };
     let low_space_thresholds = CompactionThresholds {
@@ -676,10 +701,11 @@ fn table_shrinks_after_half_is_deleted() {
     };
     assert!(
         !store.compact_deleted(&low_space_thresholds).unwrap(),
-        "not enough free space for the merge"
+        "compaction should be skipped when free space is low"
     );
-    let (started, mut merge_count, mut idle_rounds) = (Instant::now(), 0, 0);
-    // Keep trying for a while, since nothing is merged during fjall's own compactions.
+    let (start_time, mut merge_count, mut idle_rounds) = (Instant::now(), 0, 0);
+    // Keep trying for a while, since `compact_deleted` merges nothing while fjall's own compactions
+    // run.
     while idle_rounds < 20 {
         if store.compact_deleted(&thresholds).unwrap() {
             (merge_count, idle_rounds) = (merge_count + 1, 0);
@@ -688,8 +714,8 @@ fn table_shrinks_after_half_is_deleted() {
             std::thread::sleep(Duration::from_millis(20));
         }
         assert!(
-            started.elapsed() < Duration::from_secs(100),
-            "compaction does not finish"
+            start_time.elapsed() < Duration::from_secs(100),
+            "timed out waiting for compaction to finish"
         );
     }
     assert!(merge_count > 0);

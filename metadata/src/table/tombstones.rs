@@ -1,10 +1,10 @@
 //! Compacts keyspaces to reclaim the disk space of deleted rows.
 //!
-//! fjall records a deletion as a small tombstone, and merges it with the row only when a level
-//! grows too large. If half of a large table is deleted, as after a split, the tombstones are too
-//! small to trigger a compaction: the table would never shrink, and every listing would have to
-//! skip the deleted rows and their tombstones. This module forces compaction incrementally, using
-//! fjall's own strategy with small levels.
+//! fjall records a deletion as a small tombstone, and merges the tombstone with its row only when
+//! an LSM level grows too large. Tombstones take so little space that deleting half of a large
+//! table, as after a split, triggers no compaction. The table would never shrink, and every listing
+//! would have to skip the deleted rows and their tombstones. This module forces compaction
+//! incrementally, using fjall's own leveled strategy with small levels.
 
 use super::Space;
 use fjall::compaction::Leveled;
@@ -16,18 +16,20 @@ use std::sync::Arc;
 const TOMBSTONE_RATIO_DIVISOR: u64 = 8;
 /// Maximum number of a level's tables that fjall merges at once.
 const MERGE_TABLES_MAX: u64 = 50;
-/// Size ratio for the levels below the first; so small that all data moves on to the last level.
+/// Size ratio between LSM levels. The ratio is so small that all data moves down to the last level.
 const LEVEL_RATIO: f32 = 0.01;
 
 /// Limits that decide when a keyspace is compacted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CompactionThresholds {
-    /// Minimum number of tombstones, beyond those that could not be compacted before.
+    /// Minimum number of tombstones that triggers a compaction, not counting those that earlier
+    /// compactions could not remove.
     pub(super) min_tombstones: u64,
-    /// Maximum size of each level above the last. It is kept small because up to
-    /// [`MERGE_TABLES_MAX`] times this is merged at once. Flushed tables pile up in the first level
-    /// during a merge, and commits stall when that level has 20 tables.
-    pub(super) level_bytes: u64,
+    /// Maximum size of each LSM level above the last. One merge processes up to
+    /// [`MERGE_TABLES_MAX`] times this size, so a small value keeps merges short. During a long
+    /// merge, flushed tables would pile up in the first level, and commits stall once that level
+    /// has 20 tables.
+    pub(super) level_bytes_max: u64,
     /// Free disk space. A merge temporarily needs space for both its input and its output.
     pub(super) free_bytes: u64,
 }
@@ -37,7 +39,7 @@ impl CompactionThresholds {
     pub(crate) fn with_free_space(free_bytes: u64) -> Self {
         Self {
             min_tombstones: 1_000_000,
-            level_bytes: 8 << 20,
+            level_bytes_max: 8 << 20,
             free_bytes,
         }
     }
@@ -49,18 +51,18 @@ pub(super) struct TombstoneCompactor {
     /// For each keyspace, the tombstones left when compaction last made no progress.
     remaining_tombstones: [u64; Space::COUNT],
     /// Whether a merge has left obsolete files.
-    has_old_files: bool,
+    has_obsolete_files: bool,
 }
 
 impl TombstoneCompactor {
-    /// Returns whether merges since the last call left files that can be deleted once the open
-    /// views are dropped, and resets the flag.
-    pub(super) fn take_has_old_files(&mut self) -> bool {
-        std::mem::take(&mut self.has_old_files)
+    /// Returns whether merges since the last call have left obsolete files, and resets the flag.
+    /// The files can be deleted once the open views are dropped.
+    pub(super) fn take_has_obsolete_files(&mut self) -> bool {
+        std::mem::take(&mut self.has_obsolete_files)
     }
 
-    /// Compacts part of a keyspace that has many tombstones. Returns whether there may be more to
-    /// do. Blocks.
+    /// Compacts part of a keyspace, if it has many tombstones. Returns whether anything was merged,
+    /// in which case there may be more to do. Blocks during the merge.
     pub(super) fn compact(
         &mut self,
         database: &Database,
@@ -81,13 +83,13 @@ impl TombstoneCompactor {
         if thresholds.free_bytes
             < tree
                 .disk_space()
-                .min(MERGE_TABLES_MAX * thresholds.level_bytes)
+                .min(MERGE_TABLES_MAX * thresholds.level_bytes_max)
         {
             return Ok(false);
         }
         let strategy = Leveled::default()
             .with_l0_threshold(1)
-            .with_table_target_size(thresholds.level_bytes)
+            .with_table_target_size(thresholds.level_bytes_max)
             .with_level_ratio_policy(vec![LEVEL_RATIO]);
         // Keep the rows that open views can still see.
         let gc_seqno = database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
@@ -97,14 +99,15 @@ impl TombstoneCompactor {
         );
         let result = tree.compact(Arc::new(strategy), gc_seqno);
         let has_merged = result.is_ok() && tree.current_version().id() != version_before;
-        // fjall's own compactions lock their tables, so a lack of progress while they run does not
-        // mean that the work is done. Do not retry after an error: the compaction would fail again,
-        // and leave its partial output on disk until the next start.
+        // Give up on the remaining tombstones after an error, or if there was no progress. A retry
+        // after an error would fail again, and leave its partial output on disk until the next
+        // start. A lack of progress does not count while fjall's own compactions run, because those
+        // lock their tables.
         let is_busy = was_busy || database.active_compactions() > 0;
         if result.is_err() || (!has_merged && !is_busy) {
             *remaining_tombstones = tombstone_count;
         }
-        self.has_old_files |= has_merged;
+        self.has_obsolete_files |= has_merged;
         result?;
         Ok(has_merged)
     }

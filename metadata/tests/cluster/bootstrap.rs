@@ -1,6 +1,6 @@
-//! Tests when a replica may bootstrap a cluster, and when it may not rejoin.
+//! Tests of when a replica may bootstrap a cluster, and of when it must not rejoin one.
 
-use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, free_address};
+use crate::harness::{CLUSTER, Cluster, ObjectWriter, ROOT, TIMEOUT, free_address};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
@@ -8,13 +8,13 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_with_lost_store_cannot_reuse_its_id() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;
     cluster.stop(3).await;
 
     // If only the log is lost, the replica detects the loss from its own directory.
-    let (log, moved_log) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
-    std::fs::rename(&log, &moved_log).unwrap();
+    let (log_dir, moved_log_dir) = (cluster.dir(3).join("log"), cluster.dir(3).join("aside"));
+    std::fs::rename(&log_dir, &moved_log_dir).unwrap();
     let error = cluster.start_replica(3).await.unwrap_err();
     assert!(matches!(error, StartError::Identity(_)), "{error}");
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
@@ -89,7 +89,7 @@ async fn bootstrap_rejects_existing_cluster_and_foreign_directory() {
 async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let (markers, started) = (
+    let (markers, start_time) = (
         [1, 2, 3].map(|id| cluster.bootstrap_markers(id)),
         Instant::now(),
     );
@@ -97,13 +97,13 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         |marker| std::fs::read_to_string(marker).is_ok_and(|text| text.ends_with('\n'));
     while !markers.iter().flatten().all(is_complete) {
         assert!(
-            started.elapsed() < TIMEOUT,
+            start_time.elapsed() < TIMEOUT,
             "not all bootstrap markers were written"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop_all().await;
-    // Simulate unmounted disks.
+    // Simulate unmounted data disks by removing the replicas' directories.
     for id in 1..=3 {
         std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
@@ -126,7 +126,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         ..cluster.config(2)
     };
     let markers = cluster.bootstrap_markers(2);
-    let assert_rejected = async |expected: &[PathBuf]| {
+    let assert_rejected = async |expected_markers: &[PathBuf]| {
         let error = MetadataServer::start(config.clone()).await.err().unwrap();
         assert!(
             !error.is_retryable() && error.to_string().contains("restore-metadata"),
@@ -135,7 +135,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
         let StartError::AlreadyBootstrapped { markers } = error else {
             panic!("{error}")
         };
-        assert_eq!(markers, expected);
+        assert_eq!(markers, expected_markers);
     };
     assert_rejected(&markers).await;
     std::fs::remove_file(&markers[0]).unwrap();
@@ -153,7 +153,7 @@ async fn lost_cluster_is_not_bootstrapped_again_automatically() {
     cluster.connect().await;
 }
 
-/// Restarts a replica as its supervisor would.
+/// Starts a replica and retries on `AlreadyBootstrapped`, as a process supervisor would.
 async fn start_with_retries(config: MetadataServerConfig) -> MetadataServer {
     loop {
         match MetadataServer::start(config.clone()).await {
@@ -183,8 +183,8 @@ async fn only_bootstrap_requires_root_user() {
         .unwrap();
     assert!(matches!(error, StartError::NoRootUser), "{error}");
 
-    // Interrupt the bootstrap, usually before it completes. Resuming it also requires the root
-    // user.
+    // Start the bootstrap and stop it, usually before it completes. Resuming an interrupted
+    // bootstrap also requires the root user.
     cluster.start_replica(1).await.unwrap();
     cluster.stop(1).await;
     match MetadataServer::start(config_without_root.clone()).await {
@@ -194,16 +194,16 @@ async fn only_bootstrap_requires_root_user() {
     }
     assert!(cluster.connect().await.config().users.contains_key(ROOT));
 
-    let started = Instant::now();
+    let start_time = Instant::now();
     while std::fs::read_to_string(marker).unwrap() != format!("{CLUSTER}\n") {
         assert!(
-            started.elapsed() < TIMEOUT,
-            "replica 1 does not know of the cluster"
+            start_time.elapsed() < TIMEOUT,
+            "replica 1 did not write the cluster id to its bootstrap marker"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(1).await;
-    // Without markers, the store is enough to show that the cluster exists.
+    // Without bootstrap markers, the replica's store is enough to show that the cluster exists.
     let config_without_markers = MetadataServerConfig {
         bootstrap_markers: Vec::new(),
         ..config_without_root
@@ -217,19 +217,19 @@ async fn only_bootstrap_requires_root_user() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flipped_bit_in_log_is_detected() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..50 {
         writer.write(&format!("key-{number}"), number).await;
     }
     cluster.stop(2).await;
-    let file = cluster.dir(2).join("log/db");
-    let mut bytes = std::fs::read(&file).unwrap();
+    let db_path = cluster.dir(2).join("log/db");
+    let mut bytes = std::fs::read(&db_path).unwrap();
     let offset = bytes
         .windows(6)
         .position(|window| window == b"key-20")
-        .expect("the entry is in the log");
+        .expect("the log file should contain the entry");
     bytes[offset + 4] ^= 1;
-    std::fs::write(&file, bytes).unwrap();
+    std::fs::write(&db_path, bytes).unwrap();
     let error = cluster.start_replica(2).await.unwrap_err();
     assert!(error.to_string().contains("replace_lost = true"), "{error}");
     writer.write("key-20", 99).await;

@@ -1,4 +1,4 @@
-//! Tests a configuration of buckets and users that exceeds one message.
+//! Tests of a cluster configuration (buckets and users) that is too large for one message.
 
 use crate::harness::Cluster;
 use crate::members::wait_until_caught_up;
@@ -27,7 +27,7 @@ async fn set_documents(metadata: &Metadata, documents: &[(&str, &str)]) -> Clust
     .await
 }
 
-/// Writes 5 MiB, which takes several pages.
+/// Writes 5 MiB of IAM documents, so that the configuration takes several pages.
 async fn write_large_config(metadata: &Metadata) {
     for number in 0..25 {
         set_documents(
@@ -70,12 +70,12 @@ async fn paged_config_load_is_consistent_under_changes() {
     };
     let loader_loop = async {
         while last_acknowledged.get() < 10 {
-            let min_expected = last_acknowledged.get();
+            let min_expected_number = last_acknowledged.get();
             let config = cluster.connect().await.config();
             let documents = &config.identities.documents;
             assert_eq!((documents.len(), &documents["a"]), (27, &documents["z"]));
             assert!(
-                documents["a"].parse::<u32>().unwrap() >= min_expected,
+                documents["a"].parse::<u32>().unwrap() >= min_expected_number,
                 "an acknowledged change is missing"
             );
         }
@@ -84,16 +84,16 @@ async fn paged_config_load_is_consistent_under_changes() {
     tokio::join!(writer_loop, loader_loop);
 
     let full_config = retry_until_decided(async || metadata.refresh_config().await).await;
-    let slots_config = retry_until_decided(async || {
-        Metadata::connect_with(cluster.client_config(), ConfigScope::RoutingOnly).await
+    let routing_config = retry_until_decided(async || {
+        Metadata::connect_with_scope(cluster.client_config(), ConfigScope::RoutingOnly).await
     })
     .await
     .config();
     assert_eq!(
-        (slots_config.version, &slots_config.slots),
+        (routing_config.version, &routing_config.slots),
         (full_config.version, &full_config.slots)
     );
-    assert!(slots_config.users.is_empty() && slots_config.identities.documents.is_empty());
+    assert!(routing_config.users.is_empty() && routing_config.identities.documents.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,6 @@
-//! Tests recovery of a replica whose tables are damaged on disk.
+//! Tests of recovering a replica whose tables are damaged on disk.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status, wait_for_leader};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::{purge_logs, wait_until_caught_up};
 use crate::splits::{fetch_splits, start_split, wait_for_split};
 use std::path::{Path, PathBuf};
@@ -11,9 +11,9 @@ use tenfour_types::MetaGroupId;
 /// Directory of the objects keyspace. Keyspaces are numbered in order of creation.
 const OBJECTS_KEYSPACE: &str = "4";
 
-/// Returns a cluster and the writer of its data. The third replica is stopped, and has its rows in
-/// table files because it installed snapshots.
-async fn cluster_with_table_files() -> (Cluster, Writer) {
+/// Returns a cluster with data, and the client that wrote it. Replica 3 is stopped. Its rows are in
+/// table files rather than in the journal, because it installed snapshots.
+async fn cluster_with_table_files() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
@@ -21,7 +21,7 @@ async fn cluster_with_table_files() -> (Cluster, Writer) {
         timeout: TIMEOUT,
         ..cluster.client_config()
     };
-    let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
+    let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
     cluster.stop(3).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
@@ -42,19 +42,19 @@ fn corrupt_table_files(replica_dir: &Path, group: MetaGroupId, keyspace: Option<
             .map(|entry| entry.unwrap().path())
     };
     let store_dir = replica_dir.join(format!("group-{}", group.0));
-    let generation = list_dir(store_dir)
+    let generation_dir = list_dir(store_dir)
         .find(|path| path.join("keyspaces").is_dir())
         .unwrap();
-    let keyspaces = list_dir(generation.join("keyspaces"))
+    let keyspaces = list_dir(generation_dir.join("keyspaces"))
         .filter(|path| keyspace.is_none_or(|name| path.ends_with(name)) && !path.ends_with("0"));
-    let mut damaged_files = 0;
-    for table in keyspaces.flat_map(|keyspace| list_dir(keyspace.join("tables"))) {
-        let mut bytes = std::fs::read(&table).unwrap();
+    let mut damaged_file_count = 0;
+    for table_path in keyspaces.flat_map(|keyspace| list_dir(keyspace.join("tables"))) {
+        let mut bytes = std::fs::read(&table_path).unwrap();
         bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
-        std::fs::write(table, bytes).unwrap();
-        damaged_files += 1;
+        std::fs::write(table_path, bytes).unwrap();
+        damaged_file_count += 1;
     }
-    assert!(damaged_files > 0);
+    assert!(damaged_file_count > 0);
 }
 
 /// Waits until all replicas hold the same rows, and checks that they kept their ids.
@@ -63,7 +63,8 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
     for group in metadata.index_groups() {
         loop {
             cluster.supervise().await;
-            // Select by address, since each replica also responds at its peers' proxy addresses.
+            // Select the digests by address, because each replica appears a second time under the
+            // proxy addresses that its peers use.
             let digests = metadata.digests(group).await;
             let digest_at = |address: &std::net::SocketAddr| {
                 let host_port = tenfour_types::HostPort::from(*address);
@@ -79,7 +80,10 @@ async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
             {
                 break;
             }
-            assert!(Instant::now() < deadline, "{group}: {digests:?}");
+            assert!(
+                Instant::now() < deadline,
+                "the replicas of group {group} still differ: {digests:?}"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
@@ -151,21 +155,22 @@ async fn leader_with_damaged_table_steps_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replica_with_damaged_split_copy_still_gets_new_group() {
+async fn replica_joins_child_group_even_if_its_copy_for_the_split_is_damaged() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
     let config = MetadataConfig {
         timeout: TIMEOUT,
         ..cluster.client_config()
     };
-    let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
+    let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
-    // The split cannot finish until this replica has a copy too.
+    // Stop replica 3 to keep the split pending: it cannot finish until every replica has a copy of
+    // the tables.
     cluster.stop(3).await;
     let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
-    let child = start_split(metadata, writer.group("key-7")).await;
+    let child_group = start_split(metadata, writer.group("key-7")).await;
     while fetch_splits(metadata)
         .await
         .current
@@ -173,17 +178,20 @@ async fn replica_with_damaged_split_copy_still_gets_new_group() {
         .replicas_with_copy
         != [1, 2].into()
     {
-        assert!(Instant::now() < deadline, "the group is not copied");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for replicas 1 and 2 to copy the group"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop(1).await;
-    corrupt_table_files(&cluster.dir(1), child, Some(OBJECTS_KEYSPACE));
+    corrupt_table_files(&cluster.dir(1), child_group, Some(OBJECTS_KEYSPACE));
     cluster.start_replica(1).await.unwrap();
-    // The damaged copy cannot apply this write.
+    // Replica 1 cannot apply this write to its damaged copy.
     writer.write("key-7", 99).await;
     cluster.start_replica(3).await.unwrap();
     wait_for_split(&mut cluster, metadata).await;
-    // A majority now requires the first replica.
+    // With replica 2 stopped, a majority requires replica 1.
     cluster.stop(2).await;
     for number in 0..60u8 {
         let tag = if number == 7 { 99 } else { number };

@@ -1,8 +1,9 @@
-//! Tests leader loss, partitions and full restarts: no acknowledged write is lost or applied twice,
-//! and no read is stale.
+//! Tests of leader loss, partitions and full restarts: no acknowledged write is lost or applied
+//! twice, and no read is stale.
 
 use crate::harness::{
-    Cluster, TIMEOUT, Writer, fetch_status, group_sharing_leader_with_group_0, wait_for_leader,
+    Cluster, ObjectWriter, TIMEOUT, fetch_status, group_sharing_leader_with_group_0,
+    wait_for_leader,
 };
 use crate::members::wait_until_caught_up;
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError, MetadataS
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let mut cluster = Cluster::start().await;
-    let writer = Arc::new(Writer::new(cluster.connect().await).await);
+    let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
     let group = writer.group("0/0");
     let should_stop = Arc::new(AtomicBool::new(false));
-    // Each task's write count, and the longest write in milliseconds.
+    // Each task's write count, and the highest write latency in milliseconds.
     let (write_counts, max_latency_ms) = (
         Arc::<[AtomicU64; 4]>::default(),
         Arc::new(AtomicU64::new(0)),
     );
     let tasks: Vec<_> = (0..4u8)
-        .map(|task| {
+        .map(|task_index| {
             let (writer, should_stop, write_counts) = (
                 Arc::clone(&writer),
                 Arc::clone(&should_stop),
@@ -34,17 +35,19 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             let max_latency_ms = Arc::clone(&max_latency_ms);
             tokio::spawn(async move {
                 while !should_stop.load(Ordering::Relaxed) {
-                    let started = Instant::now();
-                    let count = write_counts[usize::from(task)].load(Ordering::Relaxed);
-                    writer.write(&format!("{task}/0"), count as u8).await;
+                    let start_time = Instant::now();
+                    let write_count = write_counts[usize::from(task_index)].load(Ordering::Relaxed);
+                    writer
+                        .write(&format!("{task_index}/0"), write_count as u8)
+                        .await;
                     max_latency_ms
-                        .fetch_max(started.elapsed().as_millis() as u64, Ordering::Relaxed);
-                    write_counts[usize::from(task)].fetch_add(1, Ordering::Relaxed);
+                        .fetch_max(start_time.elapsed().as_millis() as u64, Ordering::Relaxed);
+                    write_counts[usize::from(task_index)].fetch_add(1, Ordering::Relaxed);
                 }
             })
         })
         .collect();
-    // Commit a command before the leader is lost, to resend it afterwards.
+    // Commit a command before the leader is stopped, so that it can be resent after the failover.
     let ticket = writer.lease.allocate_command();
     let envelope = writer.put_command(ticket.id(), "twice", 1, Precondition::Absent);
     let resend_group = writer.group("twice");
@@ -58,10 +61,10 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
     );
     writer.write("twice", 2).await;
 
-    // Require two fast failovers in a row, since one election must not delay the next. A busy
-    // machine may miss the bound, so allow retries.
-    let mut fast_failovers = 0;
-    for round in 1.. {
+    // Require two fast failovers in a row, to show that one election does not delay the next. A
+    // busy machine may miss the time limit, so allow retries.
+    let mut fast_failover_count = 0;
+    for attempt in 1.. {
         max_latency_ms.store(0, Ordering::Relaxed);
         let stopped_leader = wait_for_leader(&writer.metadata, group).await;
         cluster.stop(stopped_leader).await;
@@ -79,31 +82,31 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let elapsed_ms = max_latency_ms.load(Ordering::Relaxed);
-        fast_failovers = if elapsed_ms < 3000 {
-            fast_failovers + 1
+        fast_failover_count = if elapsed_ms < 3000 {
+            fast_failover_count + 1
         } else {
             0
         };
-        if fast_failovers == 2 {
+        if fast_failover_count == 2 {
             break;
         }
         assert!(
-            round < 20,
+            attempt < 20,
             "failover is repeatedly slow: a write took {elapsed_ms} ms"
         );
         cluster.start_replica(stopped_leader).await.unwrap();
     }
     should_stop.store(true, Ordering::Relaxed);
-    for (task, result) in futures::future::join_all(tasks)
+    for (task_index, result) in futures::future::join_all(tasks)
         .await
         .into_iter()
         .enumerate()
     {
         result.unwrap();
-        let last_tag = write_counts[task].load(Ordering::Relaxed) - 1;
+        let last_etag_byte = write_counts[task_index].load(Ordering::Relaxed) - 1;
         assert_eq!(
-            writer.read_tag(&format!("{task}/0")).await,
-            Some(last_tag as u8)
+            writer.read_tag(&format!("{task_index}/0")).await,
+            Some(last_etag_byte as u8)
         );
     }
     assert_eq!(
@@ -125,12 +128,13 @@ async fn failover_takes_under_3_seconds_and_loses_nothing() {
 async fn partitioned_leader_serves_no_reads_or_writes() {
     let (cluster, writer, group, old_leader) = loop {
         let mut cluster = Cluster::start().await;
-        let writer = Writer::new(cluster.connect().await).await;
+        let writer = ObjectWriter::new(cluster.connect().await).await;
         if let Some((group, old_leader)) = group_sharing_leader_with_group_0(&writer.metadata).await
         {
             break (cluster, writer, group, old_leader);
         }
-        // Leaders have moved on a busy machine, so start again.
+        // On a busy machine, leadership may have moved so that no group shares group 0's leader.
+        // Start a new cluster.
         cluster.stop_all().await;
     };
     let key = (0..)
@@ -175,7 +179,7 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
     };
-    let majority_writer = Writer {
+    let majority_writer = ObjectWriter {
         metadata: majority_client,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
@@ -193,7 +197,8 @@ async fn partitioned_leader_serves_no_reads_or_writes() {
     let write_result = commit_task.await.unwrap();
     assert_eq!(write_result, Err(MetadataError::OutcomeUnknown));
 
-    // The old leader must stop accepting heartbeats, or the new leader would mark those nodes down.
+    // The old leader must stop accepting heartbeats. Otherwise the new leader would miss them and
+    // mark the sending nodes down.
     while old_leader_client
         .heartbeat(Heartbeat::default())
         .await
@@ -229,19 +234,20 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
         timeout: TIMEOUT,
         ..cluster.client_config()
     };
-    let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
+    let writer = ObjectWriter::new(Metadata::connect(config).await.unwrap()).await;
     let group = writer.group("0");
     let mut keys = (0..)
         .map(|number: u32| number.to_string())
         .filter(|key| writer.group(key) == group);
-    let mut write = async |tag| writer.write(&keys.next().unwrap(), tag).await;
-    write(1).await;
+    let mut write_next_key = async |etag_byte| writer.write(&keys.next().unwrap(), etag_byte).await;
+    write_next_key(1).await;
     let old_leader = wait_for_leader(&writer.metadata, group).await;
 
-    // The first write is in flight at the old leader when the others elect a new one.
+    // The first of these writes is still in flight at the old leader when the other replicas elect
+    // a new leader.
     cluster.set_partitioned(old_leader, true);
     for _ in 0..40 {
-        write(2).await;
+        write_next_key(2).await;
     }
     for (_, server) in cluster.servers.iter().filter(|(id, _)| **id != old_leader) {
         server.checkpoint().await;
@@ -284,11 +290,11 @@ async fn partitioned_leader_can_lead_again_after_its_peers_purge_their_logs() {
         // when the new one stops.
         let third_replica = 6 - old_leader - new_leader;
         cluster.set_partitioned(third_replica, true);
-        write(3).await;
+        write_next_key(3).await;
         cluster.stop(new_leader).await;
         cluster.set_partitioned(third_replica, false);
     }
-    write(4).await;
+    write_next_key(4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -296,7 +302,7 @@ async fn returning_replica_catches_up_from_log_archive() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.log_archive_bytes = 1 << 30;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let key = |number: u32| number.to_string();
     for number in 0..30 {
         writer.write(&key(number), 1).await;
@@ -306,7 +312,7 @@ async fn returning_replica_catches_up_from_log_archive() {
     for number in 0..90 {
         writer.write(&key(number), 2).await;
     }
-    // Purge the logs beyond the third replica's position, so that they cannot bring it up to date.
+    // Purge the logs beyond replica 3's position, so that it can catch up only from the archive.
     let last_log_indexes = |status: &MetadataStatus| -> Vec<u64> {
         let groups = status.groups().filter(|view| view.group.0 > 0);
         groups.map(|view| view.last_log_index).collect()
@@ -339,11 +345,11 @@ async fn returning_replica_catches_up_from_log_archive() {
     assert_eq!(
         *cluster.snapshot_gate.started_count.borrow(),
         0,
-        "no table was copied"
+        "replica 3 should catch up without a snapshot"
     );
 
-    // Replica 3 has caught up. With another replica stopped, it is needed for every write, and may
-    // become leader.
+    // Replica 3 has caught up. Once replica 1 is stopped, every write needs replica 3, which may
+    // also become the leader.
     cluster.stop(1).await;
     for number in 0..90 {
         assert_eq!(writer.read_tag(&key(number)).await, Some(2));
@@ -354,7 +360,7 @@ async fn returning_replica_catches_up_from_log_archive() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_survives_full_restart() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..100u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
@@ -362,7 +368,7 @@ async fn data_survives_full_restart() {
     cluster.servers[&1].checkpoint().await;
     cluster.stop_all().await;
     cluster.start_all(false).await;
-    let restarted_writer = Writer {
+    let restarted_writer = ObjectWriter {
         metadata: cluster.connect().await,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
@@ -374,7 +380,7 @@ async fn data_survives_full_restart() {
             Some(number)
         );
     }
-    // The earlier client and its lease still work.
+    // The client and lease from before the restart still work.
     writer.write("key-0", 200).await;
     assert_eq!(restarted_writer.read_tag("key-0").await, Some(200));
 }
@@ -382,7 +388,7 @@ async fn data_survives_full_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removing_log_directory_is_fatal() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;
     while std::fs::remove_dir_all(cluster.dir(3).join("log")).is_err() {}
     writer.write("key", 2).await;

@@ -38,8 +38,8 @@ pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 
 static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
-/// Returns an address that stays free while nothing listens on it: a loopback IP unique to this
-/// process, with a port not handed out before.
+/// Returns an address that no other test will take, even while nothing listens on it. The loopback
+/// IP is unique to this process, and the port has not been returned before.
 pub fn free_address() -> SocketAddr {
     let [.., high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, 1 + high % 250, middle, low.max(1));
@@ -57,7 +57,7 @@ pub fn free_address() -> SocketAddr {
 pub struct Cluster {
     dir: TempDir,
     pub addresses: BTreeMap<u64, SocketAddr>,
-    /// Keyed by `(from, to)`: the proxy through which `from` reaches `to`.
+    /// The proxy through which one replica reaches another, keyed by their ids: `(from, to)`.
     proxies: BTreeMap<(u64, u64), Proxy>,
     pub servers: BTreeMap<u64, MetadataServer>,
     /// Controls snapshot transfers between replicas.
@@ -75,8 +75,8 @@ impl Cluster {
         cluster
     }
 
-    /// Prepares three replicas without starting them. A small `log_retained_entries` also disables
-    /// the log archive, so that snapshots are sent.
+    /// Prepares three replicas without starting them. A `log_retained_entries` below 2,000 also
+    /// disables the log archive, so that lagging replicas need snapshots.
     pub async fn prepare(log_retained_entries: u64) -> Self {
         Self::prepare_replicas(3, log_retained_entries).await
     }
@@ -85,11 +85,11 @@ impl Cluster {
         let addresses: BTreeMap<u64, SocketAddr> =
             (1..=replica_count).map(|id| (id, free_address())).collect();
         let (mut proxies, snapshot_gate) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
-        for from in 1..=replica_count {
-            for to in (1..=replica_count).filter(|to| *to != from) {
+        for from_id in 1..=replica_count {
+            for to_id in (1..=replica_count).filter(|to| *to != from_id) {
                 proxies.insert(
-                    (from, to),
-                    Proxy::start(addresses[&to], Arc::clone(&snapshot_gate)).await,
+                    (from_id, to_id),
+                    Proxy::start(addresses[&to_id], Arc::clone(&snapshot_gate)).await,
                 );
             }
         }
@@ -188,8 +188,8 @@ impl Cluster {
         self.servers.remove(&id).unwrap().shutdown().await;
     }
 
-    /// Restarts replicas that have reported a fatal error, as a supervisor would. Call it while
-    /// waiting.
+    /// Restarts replicas that have reported a fatal error, as a supervisor would. Tests call this
+    /// in their polling loops.
     pub async fn supervise(&mut self) {
         let has_failed =
             |server: &MetadataServer| server.wait_for_fatal_error().now_or_never().is_some();
@@ -213,26 +213,27 @@ impl Cluster {
         }
     }
 
-    /// Partitions a replica from its peers, or heals the partition, which delivers the held data.
-    /// Clients can still reach it.
+    /// Partitions a replica from its peers, or heals the partition. Data sent during the partition
+    /// is buffered, and delivered when the partition heals. Clients can always reach the replica.
     pub fn set_partitioned(&self, id: u64, is_partitioned: bool) {
-        for ((from, to), proxy) in &self.proxies {
-            if *from == id || *to == id {
+        for ((from_id, to_id), proxy) in &self.proxies {
+            if *from_id == id || *to_id == id {
                 proxy.partition_flag.send_replace(is_partitioned);
             }
         }
     }
 
-    /// Resets a replica's connections with its peers, dropping any held data.
+    /// Resets a replica's connections with its peers, and drops any buffered data.
     pub fn break_connections(&self, id: u64) {
         let proxies = self
             .proxies
             .iter()
-            .filter(|((from, to), _)| *from == id || *to == id);
+            .filter(|((from_id, to_id), _)| *from_id == id || *to_id == id);
         proxies.for_each(|(_, proxy)| proxy.reset_signal.notify_waiters());
     }
 
-    /// Limits what each peer sends to a replica, over all its connections together.
+    /// Limits the rate at which each peer sends to replica `id`. All connections of one peer share
+    /// the limit.
     pub fn throttle(&self, id: u64, bytes_per_second: u64) {
         self.links_to(id).for_each(|link| {
             link.bytes_per_second
@@ -240,7 +241,7 @@ impl Cluster {
         });
     }
 
-    /// Bytes that its peers have sent to a replica.
+    /// Returns the total bytes that the peers have sent to replica `id`.
     pub fn bytes_sent_to(&self, id: u64) -> u64 {
         self.links_to(id)
             .map(|link| link.bytes_sent.load(Ordering::Relaxed))
@@ -250,11 +251,12 @@ impl Cluster {
     fn links_to(&self, id: u64) -> impl Iterator<Item = &Link> {
         self.proxies
             .iter()
-            .filter(move |((_, to), _)| *to == id)
+            .filter(move |((_, to_id), _)| *to_id == id)
             .map(|(_, proxy)| &*proxy.link)
     }
 
-    /// Starts a proxy for a replica that was added later, so that its snapshots can be held back.
+    /// Starts a proxy for a replica that was added later, so that snapshots sent to it can be held
+    /// back.
     pub async fn start_proxy_for(&self, address: SocketAddr) -> SocketAddr {
         Proxy::start(address, Arc::clone(&self.snapshot_gate))
             .await
@@ -315,11 +317,11 @@ pub async fn wait_for_leader(metadata: &Metadata, group: MetaGroupId) -> u64 {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("{group} has no leader");
+    panic!("timed out waiting for a leader of metadata group {group}");
 }
 
 /// The client, lease and bucket that a test needs to write objects.
-pub struct Writer {
+pub struct ObjectWriter {
     pub metadata: Metadata,
     pub lease: Lease,
     pub bucket: Bucket,
@@ -327,7 +329,7 @@ pub struct Writer {
 
 static NEXT_BUCKET_NUMBER: AtomicU64 = AtomicU64::new(0);
 
-impl Writer {
+impl ObjectWriter {
     pub async fn new(metadata: Metadata) -> Self {
         let name = format!(
             "bucket-{}",
@@ -360,19 +362,20 @@ impl Writer {
             .group_of(self.bucket.id, &ObjectKey::new(key).unwrap())
     }
 
-    /// Builds a command that makes `key` an empty object with `tag` as its ETag bytes.
+    /// Builds a command that stores an empty object under `key`. Every byte of its ETag is
+    /// `etag_byte`, which tests use as the object's value.
     pub fn put_command(
         &self,
         id: CommandId,
         key: &str,
-        tag: u8,
+        etag_byte: u8,
         precondition: Precondition,
     ) -> Envelope<IndexCommand> {
         let manifest = Manifest {
             version: id,
             size: 0,
             etag: ETag {
-                md5: [tag; 16],
+                md5: [etag_byte; 16],
                 parts: None,
             },
             modified_ms: 1,
@@ -395,9 +398,9 @@ impl Writer {
         }
     }
 
-    pub async fn write(&self, key: &str, tag: u8) {
+    pub async fn write(&self, key: &str, etag_byte: u8) {
         let ticket = self.lease.allocate_command();
-        let envelope = self.put_command(ticket.id(), key, tag, Precondition::None);
+        let envelope = self.put_command(ticket.id(), key, etag_byte, Precondition::None);
         self.metadata
             .commit(self.group(key), envelope)
             .await
@@ -466,7 +469,7 @@ impl SnapshotGate {
 /// One direction of a link.
 #[derive(Default)]
 struct Link {
-    /// 0: unlimited.
+    /// Rate limit; 0 means unlimited.
     bytes_per_second: AtomicU64,
     bytes_sent: AtomicU64,
     transmit_lock: tokio::sync::Mutex<()>,
@@ -482,12 +485,12 @@ impl Link {
     }
 }
 
-/// Forwards connections, and holds their data while partitioned.
+/// Forwards connections, and buffers their data during a partition.
 struct Proxy {
     address: SocketAddr,
     partition_flag: Arc<watch::Sender<bool>>,
     reset_signal: Arc<Notify>,
-    /// The direction towards the replica.
+    /// The direction from the client to the upstream replica.
     link: Arc<Link>,
 }
 
@@ -495,12 +498,12 @@ impl Proxy {
     async fn start(upstream_address: SocketAddr, snapshot_gate: Arc<SnapshotGate>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let partitioned = Arc::new(watch::Sender::new(false));
-        let reset = Arc::new(Notify::new());
+        let shared_partition_flag = Arc::new(watch::Sender::new(false));
+        let shared_reset_signal = Arc::new(Notify::new());
         let link = Arc::<Link>::default();
         let (partition_flag, reset_signal, outbound) = (
-            Arc::clone(&partitioned),
-            Arc::clone(&reset),
+            Arc::clone(&shared_partition_flag),
+            Arc::clone(&shared_reset_signal),
             Arc::clone(&link),
         );
         tokio::spawn(async move {
@@ -527,8 +530,8 @@ impl Proxy {
         });
         Self {
             address,
-            partition_flag: partitioned,
-            reset_signal: reset,
+            partition_flag: shared_partition_flag,
+            reset_signal: shared_reset_signal,
             link,
         }
     }
@@ -542,10 +545,10 @@ async fn forward(
     link: &Link,
 ) {
     let mut buffer = vec![0; 64 << 10];
-    while let Ok(count @ 1..) = reader.read(&mut buffer).await {
-        snapshot_gate.wait_for_turn(&buffer[..count]).await;
-        // Send small packets, so that connections share a slow link.
-        for packet in buffer[..count].chunks(8 << 10) {
+    while let Ok(read_bytes @ 1..) = reader.read(&mut buffer).await {
+        snapshot_gate.wait_for_turn(&buffer[..read_bytes]).await;
+        // Send small packets, so that the connections on a slow link share it fairly.
+        for packet in buffer[..read_bytes].chunks(8 << 10) {
             link.transmit(packet.len()).await;
             if partition_flag
                 .wait_for(|is_partitioned| !is_partitioned)

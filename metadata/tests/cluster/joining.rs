@@ -1,4 +1,4 @@
-//! Tests joining by machines that have a token but not the cluster key.
+//! Tests of how a machine that has a join token, but not the cluster key, joins the cluster.
 
 use crate::harness::{Cluster, cluster_key};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ async fn valid_token_receives_join_handler_payload() {
     let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
     // A payload larger than a socket buffer.
     let payload = vec![7; 3 << 20];
-    let expected = payload.clone();
+    let expected_payload = payload.clone();
     let handler: JoinHandler = Arc::new(move |join_request: &JoinRequest| {
         match (join_request.token_id, &join_request.body[..]) {
             (7, b"node") if !join_request.config.users.is_empty() => Ok(payload.clone()),
@@ -30,13 +30,13 @@ async fn valid_token_receives_join_handler_payload() {
     cluster.connect().await;
 
     let address = HostPort::from(cluster.addresses[&1]);
-    let join = async |key: ClusterKey, token| {
-        request_join(&address, &JoinToken::new(&key, token), b"node").await
+    let join = async |key: ClusterKey, token_id| {
+        request_join(&address, &JoinToken::new(&key, token_id), b"node").await
     };
     let join_response = join(cluster_key(), 7)
         .await
         .expect("joining should be allowed");
-    assert!(join_response.payload == expected && join_response.local_address.is_loopback());
+    assert!(join_response.payload == expected_payload && join_response.local_address.is_loopback());
     assert_eq!(
         join(cluster_key(), 8).await.err(),
         Some(JoinError::Rejected("it was revoked".to_owned()))

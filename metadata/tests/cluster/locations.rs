@@ -1,6 +1,7 @@
-//! Tests moving groups between replicas under client load, and while their leaders restart.
+//! Tests of moving metadata groups between replicas, under client load and while their leaders
+//! restart.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status, wait_for_leader};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, wait_for_leader};
 use crate::members::{purge_logs, start_new_replica};
 use crate::splits::{WriteLoad, fetch_splits, list_keys, start_split, wait_for_split};
 use std::collections::BTreeSet;
@@ -15,11 +16,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts three voters and a fourth replica that is a learner of group 0. Automatic moves are
 /// disabled.
-async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<Writer>) {
+async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<ObjectWriter>) {
     let cluster = Cluster::start().await;
-    let writer = Arc::new(Writer::new(cluster.connect().await).await);
-    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
-    writer.metadata.add_host(4, listen).await.unwrap();
+    let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
+    let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
+    writer
+        .metadata
+        .add_non_voting_replica(4, listen_address)
+        .await
+        .unwrap();
     writer
         .metadata
         .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
@@ -29,22 +34,26 @@ async fn start_with_fourth_replica() -> (Cluster, MetadataServer, Arc<Writer>) {
     (cluster, fourth_replica, writer)
 }
 
-fn move_command(group: MetaGroupId, from: u64, to: u64) -> ClusterCommand {
-    ClusterCommand::MoveGroup { group, from, to }
+fn move_command(group: MetaGroupId, from_replica: u64, to_replica: u64) -> ClusterCommand {
+    ClusterCommand::MoveGroup {
+        group,
+        from: from_replica,
+        to: to_replica,
+    }
 }
 
 /// Waits until no move is in progress.
 async fn wait_for_moves(metadata: &Metadata) {
-    let started = Instant::now();
+    let start_time = Instant::now();
     while let Some(current_move) = metadata.locations().await.unwrap().unwrap().current_move {
-        assert!(started.elapsed() < TIMEOUT, "{current_move:?}");
+        assert!(start_time.elapsed() < TIMEOUT, "{current_move:?}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until exactly `replicas` run the group and are its voters.
 async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
-    let (started, expected) = (
+    let (start_time, expected_replicas) = (
         Instant::now(),
         BTreeSet::from_iter(replicas.iter().copied()),
     );
@@ -59,19 +68,21 @@ async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas:
             .group(group)
             .map(|view| view.voters.clone())
             .unwrap_or_default();
-        if hosts == expected && BTreeSet::from_iter(voters.iter().copied()) == expected {
+        if hosts == expected_replicas
+            && BTreeSet::from_iter(voters.iter().copied()) == expected_replicas
+        {
             return;
         }
         assert!(
-            started.elapsed() < TIMEOUT,
-            "{group} runs on {hosts:?}, and {voters:?} vote"
+            start_time.elapsed() < TIMEOUT,
+            "metadata group {group} is still hosted on {hosts:?}, with voters {voters:?}"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn group_moves_and_returns_under_load_without_leftovers() {
+async fn group_moves_away_and_back_under_load_and_its_old_data_is_removed() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
     let load = WriteLoad::start(&writer);
@@ -86,10 +97,10 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[followers[0], followers[1], 4]).await;
     let group_dir = cluster.dir(leader).join("group-2");
-    let started = Instant::now();
+    let start_time = Instant::now();
     while group_dir.exists() {
         assert!(
-            started.elapsed() < TIMEOUT,
+            start_time.elapsed() < TIMEOUT,
             "the group's directory was not removed"
         );
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -112,7 +123,8 @@ async fn group_moves_and_returns_under_load_without_leftovers() {
         .unwrap();
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[followers[1], leader, 4]).await;
-    // The returned replica is a voter again: a majority now requires it.
+    // Check that the replica that got the group back is a voter again: once this follower is
+    // stopped, a majority requires it.
     cluster.stop(followers[1]).await;
     let written_keys = load.stop().await;
     assert_eq!(list_keys(&writer).await, written_keys);
@@ -130,10 +142,10 @@ async fn move_resumes_after_replica_restarts() {
         .await
         .unwrap()
         .unwrap();
-    for round in 0..4 {
+    for restart_number in 0..4 {
         // Alternately restart the leader of group 0, which drives the move, and the group's own
         // leader.
-        let id = wait_for_leader(&metadata, MetaGroupId(round % 2)).await;
+        let id = wait_for_leader(&metadata, MetaGroupId(restart_number % 2)).await;
         if cluster.servers.contains_key(&id) {
             cluster.stop(id).await;
             cluster.start_replica(id).await.unwrap();
@@ -142,16 +154,17 @@ async fn move_resumes_after_replica_restarts() {
     wait_for_moves(&metadata).await;
     wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
-    // A moved group splits on its new replicas, and automatic moves then even out the load.
-    let child = start_split(&metadata, group).await;
+    // A moved group is split on the replicas that now host it. Automatic moves then even out the
+    // load.
+    let child_group = start_split(&metadata, group).await;
     wait_for_split(&mut cluster, &metadata).await;
-    wait_until_hosted_on(&metadata, child, &[2, 3, 4]).await;
+    wait_until_hosted_on(&metadata, child_group, &[2, 3, 4]).await;
     metadata
         .cluster_command(ClusterCommand::SpreadGroups { is_enabled: true })
         .await
         .unwrap()
         .unwrap();
-    let started = Instant::now();
+    let start_time = Instant::now();
     let count_hosted_groups = async |replica| {
         let locations = metadata.locations().await.unwrap().unwrap();
         locations
@@ -162,7 +175,7 @@ async fn move_resumes_after_replica_restarts() {
     };
     while count_hosted_groups(4).await != 3 {
         assert!(
-            started.elapsed() < TIMEOUT,
+            start_time.elapsed() < TIMEOUT,
             "{:?}",
             metadata.locations().await
         );
@@ -175,12 +188,12 @@ async fn move_resumes_after_replica_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn group_moved_away_before_starting_leaves_no_data() {
+async fn replica_removes_its_copy_of_a_group_that_moved_away_while_it_was_down() {
     let (mut cluster, fourth_replica, writer) = start_with_fourth_replica().await;
     let metadata = writer.metadata.clone();
     cluster.stop(3).await;
-    let child = start_split(&metadata, MetaGroupId(1)).await;
-    let started = Instant::now();
+    let child_group = start_split(&metadata, MetaGroupId(1)).await;
+    let start_time = Instant::now();
     while fetch_splits(&metadata)
         .await
         .current
@@ -189,33 +202,36 @@ async fn group_moved_away_before_starting_leaves_no_data() {
         != [1, 2].into()
     {
         assert!(
-            started.elapsed() < TIMEOUT,
+            start_time.elapsed() < TIMEOUT,
             "{:?}",
             fetch_splits(&metadata).await
         );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // Replica 2 has a copy of the new group. It stays down from before the keys are divided until
-    // that group has moved.
+    // Replica 2 has a copy of the new group's tables. Stop it before the split takes effect, and
+    // keep it down until the new group has moved off it.
     cluster.stop(2).await;
     cluster.start_replica(3).await.unwrap();
-    // Wait for a majority.
+    // Connecting waits until a majority is available.
     drop(cluster.connect().await);
     wait_for_split(&mut cluster, &metadata).await;
     metadata
-        .cluster_command(move_command(child, 2, 4))
+        .cluster_command(move_command(child_group, 2, 4))
         .await
         .unwrap()
         .unwrap();
     wait_for_moves(&metadata).await;
-    wait_until_hosted_on(&metadata, child, &[1, 3, 4]).await;
-    let group_dir = cluster.dir(2).join(format!("group-{}", child.0));
+    wait_until_hosted_on(&metadata, child_group, &[1, 3, 4]).await;
+    let group_dir = cluster.dir(2).join(format!("group-{}", child_group.0));
     assert!(group_dir.exists());
 
     cluster.start_replica(2).await.unwrap();
-    let started = Instant::now();
+    let start_time = Instant::now();
     while group_dir.exists() {
-        assert!(started.elapsed() < TIMEOUT, "the copy is still there");
+        assert!(
+            start_time.elapsed() < TIMEOUT,
+            "replica 2 did not remove its copy of the moved group"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     writer.write("after", 1).await;
@@ -257,23 +273,23 @@ async fn move_to_dead_replica_can_be_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn moving_group_survives_replica_loss_while_its_learner_is_empty() {
+async fn moving_group_survives_replica_loss_before_new_replica_has_data() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let (metadata, group) = (writer.metadata.clone(), writer.group("key"));
     for number in 0..60 {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &metadata).await;
-    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
+    let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
     metadata
         .cluster_command(ClusterCommand::SpreadGroups { is_enabled: false })
         .await
         .unwrap()
         .unwrap();
     metadata
-        .add_host(4, cluster.start_proxy_for(listen).await)
+        .add_non_voting_replica(4, cluster.start_proxy_for(listen_address).await)
         .await
         .unwrap();
 

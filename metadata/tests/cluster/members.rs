@@ -1,6 +1,6 @@
-//! Tests replicas that fall behind, join and leave.
+//! Tests of replicas that fall behind, join and leave.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status, free_address};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status, free_address};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
@@ -12,14 +12,14 @@ use tenfour_types::MetaGroupId;
 async fn lagging_replica_catches_up_by_snapshot() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop(3).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.start_replica(3).await.unwrap();
-    // A majority now requires the replica that was down.
+    // Once replica 1 is stopped, a majority requires the replica that was down.
     wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(1).await;
     for number in 0..60u8 {
@@ -36,7 +36,7 @@ async fn lagging_replica_catches_up_by_snapshot() {
 async fn replica_catches_up_despite_purge_during_snapshot() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop(3).await;
     let write_keys = async || {
         for number in 0..60u8 {
@@ -51,7 +51,7 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
     while !has_caught_up(&fetch_status(&writer.metadata).await, 3) {
         assert!(
             Instant::now() < deadline,
-            "the replica keeps needing new snapshots"
+            "replica 3 did not catch up, because it keeps needing new snapshots"
         );
         let started_count = *cluster.snapshot_gate.started_count.borrow();
         if started_count > *cluster.snapshot_gate.allowed_count.borrow() {
@@ -71,16 +71,20 @@ async fn replica_catches_up_despite_purge_during_snapshot() {
 async fn lost_replica_is_replaced() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..40u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge_logs(&cluster, &writer.metadata).await;
     cluster.stop(3).await;
 
-    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
-    writer.metadata.add_replica(4, listen).await.unwrap();
-    assert_repeated_add_is_noop(&writer.metadata, 4, listen).await;
+    let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
+    writer
+        .metadata
+        .add_replica(4, listen_address)
+        .await
+        .unwrap();
+    assert_repeated_add_is_noop(&writer.metadata, 4, listen_address).await;
     writer
         .metadata
         .change_voters(Some(4), Some(3))
@@ -90,15 +94,15 @@ async fn lost_replica_is_replaced() {
     for group in writer.metadata.index_groups() {
         assert_eq!(status.group(group).unwrap().voters, [1, 2, 4]);
     }
-    // Lose another original replica. The new one is a voter, and has all data.
+    // Stop another original replica. The new replica must be a voter and have all data.
     cluster.stop(1).await;
-    let peers = vec![cluster.addresses[&2].into(), listen.into()];
+    let peers = vec![cluster.addresses[&2].into(), listen_address.into()];
     let config = MetadataConfig {
         peers,
         ..cluster.client_config()
     };
     let metadata = Metadata::connect(config).await.unwrap();
-    let new_writer = Writer {
+    let new_writer = ObjectWriter {
         metadata,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
@@ -118,7 +122,8 @@ async fn lost_replica_is_replaced() {
 async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     let (mut cluster, writer) = start_cluster_with_replace_lost().await;
 
-    // Remove the directory under the running replica, retrying since it may be creating files.
+    // Remove the directory while the replica runs. Retry, since the replica may be creating files
+    // in it.
     while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].wait_for_fatal_error())
         .await
@@ -128,9 +133,9 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
 
     // Simulate bit rot in another replica's log.
     writer.write("the newest", 7).await;
-    let file = cluster.dir(2).join("log/db");
+    let db_path = cluster.dir(2).join("log/db");
     let find_entry_offset = || {
-        std::fs::read(&file)
+        std::fs::read(&db_path)
             .unwrap()
             .windows(10)
             .position(|window| window == b"the newest")
@@ -144,14 +149,14 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.stop(2).await;
-    let mut bytes = std::fs::read(&file).unwrap();
+    let mut bytes = std::fs::read(&db_path).unwrap();
     bytes[find_entry_offset().unwrap() + 4] ^= 1;
-    std::fs::write(&file, bytes).unwrap();
+    std::fs::write(&db_path, bytes).unwrap();
     cluster.start_replica(2).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
     assert!(
         cluster.dir(2).join("lost/log/db").exists(),
-        "the damaged store is kept"
+        "the damaged store should be kept in the `lost` directory"
     );
 
     // After a restart, the replica keeps its new id.
@@ -169,8 +174,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     writer.write("after", 1).await;
     assert_eq!(writer.read_tag("after").await, Some(1));
 
-    // It also keeps that id without `replace_lost`. A directory that belongs to another configured
-    // replica is still rejected.
+    // The replica keeps its new id even without `replace_lost`. But if the configuration assigns
+    // that id to another replica, the directory is rejected.
     cluster.stop(2).await;
     cluster.replace_lost = false;
     cluster.start_replica(2).await.unwrap();
@@ -183,8 +188,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
         error.to_string().contains("belongs to replica 5"),
         "{error}"
     );
-    // A copy of the directory cannot be used for a new replica either, since two would vote under
-    // one id.
+    // A copy of the directory cannot be used for a new replica either, since two replicas would
+    // vote under one id.
     let mut config = cluster.config(2);
     let address = config.peers.remove(&2).unwrap();
     (config.id, config.peers) = (9, config.peers.into_iter().chain([(9, address)]).collect());
@@ -197,7 +202,8 @@ async fn replicas_with_lost_stores_rejoin_until_no_original_replica_is_left() {
     cluster.start_replica(2).await.unwrap();
     wait_until_caught_up(&writer.metadata, 5).await;
 
-    // Replica 1 always starts with `bootstrap`, and now knows none of its peers' ids.
+    // Replica 1 always starts with `bootstrap` set, and its configuration lists none of its peers'
+    // current ids. Even so, it must rejoin instead of bootstrapping.
     std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     cluster.start_replica(1).await.unwrap();
     wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
@@ -209,7 +215,7 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
     let mut cluster = Cluster::prepare_replicas(5, 5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("key", 1).await;
     for id in [4, 5] {
         cluster.stop(id).await;
@@ -224,23 +230,30 @@ async fn two_replicas_with_lost_stores_both_rejoin() {
 async fn client_survives_migration_of_all_replicas() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     writer.write("before", 1).await;
     let (mut members, mut new_replicas) = (cluster.config(1).peers, Vec::new());
     for old_id in 1..=3u64 {
-        let (new_id, listen) = (old_id + 3, free_address());
-        members.insert(new_id, listen.into());
+        let (new_id, listen_address) = (old_id + 3, free_address());
+        members.insert(new_id, listen_address.into());
         let dir = cluster.dir(new_id);
         let config = MetadataServerConfig {
             id: new_id,
-            listen,
+            listen: listen_address,
             dir,
             peers: members.clone(),
             ..cluster.config(old_id)
         };
         new_replicas.push(MetadataServer::start(config).await.unwrap());
-        assert_eq!(writer.metadata.replica_id_at(listen).await.unwrap(), new_id);
-        writer.metadata.add_replica(new_id, listen).await.unwrap();
+        assert_eq!(
+            writer.metadata.replica_id_at(listen_address).await.unwrap(),
+            new_id
+        );
+        writer
+            .metadata
+            .add_replica(new_id, listen_address)
+            .await
+            .unwrap();
         members.remove(&old_id);
         writer
             .metadata
@@ -248,7 +261,8 @@ async fn client_survives_migration_of_all_replicas() {
             .await
             .unwrap();
         writer.write(&format!("moved-{old_id}"), 1).await;
-        // A client that has seen a later change has also learned the new membership.
+        // Make a configuration change. A client that sees it has also learned the earlier
+        // membership change.
         let access_key = format!("user-{old_id}");
         let user = User {
             access_key: access_key.clone(),
@@ -270,7 +284,7 @@ async fn client_survives_migration_of_all_replicas() {
         while !writer.metadata.config().users.contains_key(&access_key) {
             assert!(
                 Instant::now() < deadline,
-                "the client did not see the change"
+                "the client did not see the configuration change"
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -292,14 +306,14 @@ async fn rejoining_replica_finds_moved_peers() {
     let metadata = cluster.connect().await;
     let mut new_replicas = Vec::new();
     for (old_id, new_id) in [(1, 4), (2, 5)] {
-        let (server, listen) = start_new_replica(&cluster, new_id).await;
-        metadata.add_replica(new_id, listen).await.unwrap();
+        let (server, listen_address) = start_new_replica(&cluster, new_id).await;
+        metadata.add_replica(new_id, listen_address).await.unwrap();
         metadata
             .change_voters(Some(new_id), Some(old_id))
             .await
             .unwrap();
         cluster.stop(old_id).await;
-        new_replicas.push((server, listen));
+        new_replicas.push((server, listen_address));
     }
     let mut replicas_watch = metadata.replicas();
     let membership_update =
@@ -313,7 +327,7 @@ async fn rejoining_replica_finds_moved_peers() {
     std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     let discovered_peers = new_replicas
         .iter()
-        .map(|(_, listen)| (*listen).into())
+        .map(|(_, listen_address)| (*listen_address).into())
         .collect();
     let config = MetadataServerConfig {
         replace_lost: true,
@@ -330,8 +344,8 @@ async fn rejoining_replica_finds_moved_peers() {
 async fn lost_learner_does_not_block_rejoin() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let (fourth_replica, listen) = start_new_replica(&cluster, 4).await;
-    metadata.add_replica(4, listen).await.unwrap();
+    let (fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
+    metadata.add_replica(4, listen_address).await.unwrap();
     fourth_replica.shutdown().await;
 
     cluster.replace_lost = true;
@@ -381,14 +395,14 @@ async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
 async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let (_fourth_replica, listen) = start_new_replica(&cluster, 4).await;
-    metadata.add_replica(4, listen).await.unwrap();
+    let (_fourth_replica, listen_address) = start_new_replica(&cluster, 4).await;
+    metadata.add_replica(4, listen_address).await.unwrap();
     metadata.change_voters(Some(4), Some(1)).await.unwrap();
-    // Replica 1 is still running, and does not know the replicas added next.
-    let (_fifth_replica, listen) = start_new_replica(&cluster, 5).await;
-    metadata.add_replica(5, listen).await.unwrap();
-    let (_sixth_replica, listen) = start_new_replica(&cluster, 6).await;
-    metadata.add_replica(6, listen).await.unwrap();
+    // Replica 1 was removed but is still running, and does not learn of the replicas added next.
+    let (_fifth_replica, listen_address) = start_new_replica(&cluster, 5).await;
+    metadata.add_replica(5, listen_address).await.unwrap();
+    let (_sixth_replica, listen_address) = start_new_replica(&cluster, 6).await;
+    metadata.add_replica(6, listen_address).await.unwrap();
     cluster
         .connect()
         .await
@@ -406,11 +420,11 @@ async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
 
 /// Starts a cluster with `replace_lost`, and purges its logs so that a rejoining replica needs a
 /// snapshot.
-async fn start_cluster_with_replace_lost() -> (Cluster, Writer) {
+async fn start_cluster_with_replace_lost() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..40u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
@@ -418,12 +432,13 @@ async fn start_cluster_with_replace_lost() -> (Cluster, Writer) {
     (cluster, writer)
 }
 
-/// Starts a replica with an empty directory, without adding it. Returns it and its address.
+/// Starts a replica with an empty directory, without adding it to the cluster. Returns the server
+/// and its address.
 pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, SocketAddr) {
-    let listen = free_address();
+    let listen_address = free_address();
     let mut config = MetadataServerConfig {
         id,
-        listen,
+        listen: listen_address,
         dir: cluster.dir(id),
         ..cluster.config(1)
     };
@@ -432,12 +447,13 @@ pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, S
         .iter()
         .map(|(id, address)| (*id, (*address).into()))
         .collect();
-    config.peers.insert(id, listen.into());
-    (MetadataServer::start(config).await.unwrap(), listen)
+    config.peers.insert(id, listen_address.into());
+    (MetadataServer::start(config).await.unwrap(), listen_address)
 }
 
-/// Asserts that adding a replica again writes nothing. A new membership would restart replication,
-/// so a snapshot slower than the client's timeout would never finish.
+/// Asserts that adding a replica again writes nothing to the log. A new membership entry would
+/// restart replication on every client retry, so a snapshot slower than the client's timeout would
+/// never finish.
 async fn assert_repeated_add_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let log_positions = async || {
         let status = fetch_status(metadata).await;
@@ -477,7 +493,7 @@ pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters:
         }
         assert!(
             Instant::now() < deadline,
-            "the voters are not {voters:?}: {status:?}"
+            "timed out waiting for all groups to have the voters {voters:?}: {status:?}"
         );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -495,7 +511,7 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
             .replicas
             .iter()
             .flat_map(|(_, replica)| &replica.groups)
-            .all(|group| group.purged_index > 0)
+            .all(|group_status| group_status.purged_index > 0)
         {
             return;
         }
@@ -504,8 +520,8 @@ pub async fn purge_logs(cluster: &Cluster, metadata: &Metadata) {
     }
 }
 
-/// Waits until a follower of each metadata group has purged its log past the position in
-/// `earlier_status`.
+/// Triggers a purge, and waits until a follower of each metadata group has purged its log past the
+/// position in `earlier_status`.
 async fn purge_logs_past(cluster: &Cluster, metadata: &Metadata, earlier_status: &MetadataStatus) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
@@ -561,11 +577,12 @@ fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
             .iter()
             .any(|(_, replica)| Some(replica.replica) == leader)
     };
-    let is_caught_up = |group: &GroupStatus| {
+    let is_caught_up = |group_status: &GroupStatus| {
         let leader_view = status
-            .group(group.group)
+            .group(group_status.group)
             .filter(|view| is_reachable(view.leader));
-        leader_view.is_some_and(|leader| leader.applied_index <= group.applied_index)
+        leader_view
+            .is_some_and(|leader_view| leader_view.applied_index <= group_status.applied_index)
     };
     replica.is_some_and(|(_, replica)| replica.groups.iter().all(is_caught_up))
 }

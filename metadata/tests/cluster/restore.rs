@@ -1,7 +1,7 @@
-//! Tests taking a consistent snapshot of all groups while they change, and restoring a cluster from
-//! it.
+//! Tests of taking a consistent snapshot of all metadata groups while they change, and of restoring
+//! a cluster from that snapshot.
 
-use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, fetch_status, read};
+use crate::harness::{CLUSTER, Cluster, ObjectWriter, ROOT, TIMEOUT, fetch_status, read};
 use crate::members::{wait_for_voters, wait_until_caught_up};
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
@@ -27,7 +27,7 @@ async fn back_up(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
     collect_exports(metadata.export_all().await.unwrap(), 4).await
 }
 
-async fn collect_exports(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
+async fn collect_exports(exports: Vec<Export>, backup_number: u64) -> (Catalogue, Vec<Vec<u8>>) {
     let (mut group_snapshots, mut snapshots) = (Vec::new(), Vec::new());
     for mut export in exports {
         let mut snapshot = Vec::new();
@@ -47,7 +47,7 @@ async fn collect_exports(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<V
     (
         Catalogue {
             cluster: CLUSTER,
-            number,
+            number: backup_number,
             created_ms: 1,
             snapshots: group_snapshots,
         },
@@ -70,10 +70,10 @@ const PERMANENT_RETENTION: Retention = Retention {
     until_ms: u64::MAX,
 };
 
-/// Adds a version that is retained for ever.
-async fn put_retained_version(writer: &Writer, key: &str, tag: u8) -> VersionId {
+/// Adds a version with permanent Object Lock retention.
+async fn put_retained_version(writer: &ObjectWriter, key: &str, etag_byte: u8) -> VersionId {
     let ticket = writer.lease.allocate_command();
-    let mut envelope = writer.put_command(ticket.id(), key, tag, Precondition::None);
+    let mut envelope = writer.put_command(ticket.id(), key, etag_byte, Precondition::None);
     let attributes = Attributes {
         retention: Some(PERMANENT_RETENTION),
         ..Attributes::default()
@@ -115,7 +115,7 @@ async fn put_retained_version(writer: &Writer, key: &str, tag: u8) -> VersionId 
 }
 
 /// Returns the first byte of a version's ETag, and the version's attributes.
-async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, Attributes) {
+async fn read_version(writer: &ObjectWriter, key: &str, version: VersionId) -> (u8, Attributes) {
     let (bucket, object_key, version) = (
         writer.bucket.id,
         ObjectKey::new(key).unwrap(),
@@ -143,19 +143,19 @@ async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, At
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
-    let locked_writer = Writer::new(writer.metadata.clone()).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
+    let locked_writer = ObjectWriter::new(writer.metadata.clone()).await;
     for change in [
         BucketChange::Versioning(Versioning::Enabled),
         BucketChange::ObjectLock(ObjectLock::default()),
     ] {
-        let change = ClusterCommand::ChangeBucket {
+        let command = ClusterCommand::ChangeBucket {
             bucket: locked_writer.bucket.id,
             change,
         };
         locked_writer
             .metadata
-            .cluster_command(change)
+            .cluster_command(command)
             .await
             .unwrap()
             .unwrap();
@@ -165,10 +165,10 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         put_retained_version(&locked_writer, "kept", 1).await,
         put_retained_version(&locked_writer, "kept", 2).await,
     ];
-    for key in 0..40u8 {
-        writer.write(&format!("key-{key}"), key).await;
+    for key_number in 0..40u8 {
+        writer.write(&format!("key-{key_number}"), key_number).await;
     }
-    // Create buckets, and so fences, while the snapshot is taken.
+    // Create buckets while the snapshot is taken, so that fences are in flight between the groups.
     let (stop_tx, stop_rx) = tokio::sync::watch::channel(false);
     let bucket_creator = tokio::spawn({
         let metadata = writer.metadata.clone();
@@ -233,7 +233,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
                 other_replicas: &BTreeMap::new(),
                 used_ids: &used_ids,
                 shards: Some(&mut std::iter::empty()),
-                on_mismatch: &mut |_| panic!("there are no stripes"),
+                on_mismatch: &mut |_| panic!("unexpected stripe mismatch: the test has no stripes"),
             };
             let (staged_restore, comparison) = restore(&locations, restore_input)?;
             staged_restore.install().map(|()| comparison)
@@ -244,7 +244,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             run_restore(false).await.unwrap(),
             Err(RestoreError::Occupied(_))
         ),
-        "the directories are occupied"
+        "the restore should fail while the directories hold data"
     );
     let staged_restore = find_interrupted(&original_locations)
         .unwrap()
@@ -260,21 +260,21 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     ));
     assert!(
         !cluster.dir(1).exists(),
-        "a failed restore publishes nothing"
+        "a failed restore should not create the replica's directory"
     );
     run_restore(false).await.unwrap().unwrap();
 
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
-    for key in 0..40u8 {
-        let view = read(&metadata, &writer.bucket, &format!("key-{key}"))
+    for key_number in 0..40u8 {
+        let view = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
             .await
             .unwrap();
-        assert_eq!(view.manifest.etag.md5[0], key);
+        assert_eq!(view.manifest.etag.md5[0], key_number);
     }
     assert!(read(&metadata, &writer.bucket, "late").await.is_none());
     // Versions, settings and object locks are restored.
-    let locked_writer = Writer {
+    let locked_writer = ObjectWriter {
         metadata: metadata.clone(),
         lease: metadata.acquire_lease("vault").await.unwrap(),
         ..locked_writer
@@ -288,15 +288,16 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
         (settings.versioning, settings.object_lock.is_some()),
         (Versioning::Enabled, true)
     );
-    for (version, tag) in retained_versions.into_iter().zip(1..) {
-        let (actual_tag, attributes) = read_version(&locked_writer, "kept", version).await;
+    for (version, etag_byte) in retained_versions.into_iter().zip(1..) {
+        let (actual_etag_byte, attributes) = read_version(&locked_writer, "kept", version).await;
         assert_eq!(
-            (actual_tag, attributes.id, attributes.retention),
-            (tag, version, Some(PERMANENT_RETENTION))
+            (actual_etag_byte, attributes.id, attributes.retention),
+            (etag_byte, version, Some(PERMANENT_RETENTION))
         );
         let ticket = locked_writer.lease.allocate_command();
-        let mut delete = locked_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
-        delete.command = IndexCommand::DeleteVersion {
+        let mut delete_envelope =
+            locked_writer.put_command(ticket.id(), "kept", 9, Precondition::None);
+        delete_envelope.command = IndexCommand::DeleteVersion {
             bucket: locked_writer.bucket.id,
             key: ObjectKey::new("kept").unwrap(),
             version: Some(VersionRef::Id(version)),
@@ -309,14 +310,14 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             bypass_governance: true,
         };
         let reply = metadata
-            .commit(locked_writer.group("kept"), delete)
+            .commit(locked_writer.group("kept"), delete_envelope)
             .await
             .unwrap();
         assert_eq!(reply, Err(IndexRejection::Locked));
         ticket.mark_decided();
     }
-    // An old lease is rejected once the group has seen its end, and new leases get ids that were
-    // never used.
+    // A lease from before the restore is rejected once the group has applied the fence that ends
+    // it. New leases get ids that were never used.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let old_lease_put = writer.put_command(
@@ -334,7 +335,7 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
             Ok(_) => assert!(Instant::now() < deadline, "an old lease is still accepted"),
         }
     }
-    let writer = Writer::new(metadata.clone()).await;
+    let writer = ObjectWriter::new(metadata.clone()).await;
     assert!(writer.lease.id() > late_lease && late_lease > LeaseId(0));
     writer.write("after", 3).await;
     assert_eq!(writer.read_tag("after").await, Some(3));
@@ -358,9 +359,9 @@ async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incremental_chain_restores_any_point_across_failovers() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
-    for key in 0..40u8 {
-        writer.write(&format!("key-{key}"), key).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
+    for key_number in 0..40u8 {
+        writer.write(&format!("key-{key_number}"), key_number).await;
     }
     let (full_catalogue, snapshots) =
         collect_exports(writer.metadata.export_all().await.unwrap(), 1).await;
@@ -369,17 +370,22 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         series: 7,
         ..Backup::from(full_catalogue)
     }];
-    for number in 2..=4u64 {
-        for key in 0..10u8 {
+    for backup_number in 2..=4u64 {
+        for key_number in 0..10u8 {
             writer
-                .write(&format!("key-{key}"), number as u8 * 50 + key)
+                .write(
+                    &format!("key-{key_number}"),
+                    backup_number as u8 * 50 + key_number,
+                )
                 .await;
         }
-        writer.write(&format!("new-{number}"), number as u8).await;
+        writer
+            .write(&format!("new-{backup_number}"), backup_number as u8)
+            .await;
         // Restart each replica in turn, including the leader.
-        let restarted_id = number - 1;
+        let restarted_id = backup_number - 1;
         cluster.stop(restarted_id).await;
-        writer.write("meanwhile", number as u8).await;
+        writer.write("meanwhile", backup_number as u8).await;
         cluster.start_replica(restarted_id).await.unwrap();
         wait_until_caught_up(&writer.metadata, 3).await;
         let previous_backup = backups.last().unwrap();
@@ -389,15 +395,15 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             .export_since(&previous_positions)
             .await
             .unwrap()
-            .expect("a replica has the change log");
-        let (catalogue, increments) = collect_exports(exports, number).await;
+            .expect("some replica should have a complete change log");
+        let (catalogue, increments) = collect_exports(exports, backup_number).await;
         let total_bytes =
             |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
         assert!(
             total_bytes(&increments) < total_bytes(&stored_snapshots[&1]),
-            "an increment has only the changes"
+            "an incremental backup should be smaller than the full one"
         );
-        stored_snapshots.insert(number, increments);
+        stored_snapshots.insert(backup_number, increments);
         let parent_number = previous_backup.catalogue.number;
         backups.push(Backup {
             catalogue,
@@ -417,11 +423,11 @@ async fn incremental_chain_restores_any_point_across_failovers() {
             .await
             .unwrap()
             .is_none(),
-        "no increment without a position for every group"
+        "an incremental export should need a base log index for every group"
     );
     cluster.stop_all().await;
 
-    for number in [4, 3] {
+    for restored_number in [4, 3] {
         let mut locations = BTreeMap::new();
         for id in 1..=3 {
             let dir = cluster.dir(id);
@@ -434,12 +440,12 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                 },
             );
         }
-        let chain = Chains::new(&backups).chain_to(number).unwrap();
+        let chain = Chains::new(&backups).chain_to(restored_number).unwrap();
         let stored_snapshots = stored_snapshots.clone();
         let restore_task = tokio::task::spawn_blocking(move || {
-            let mut open_snapshot = |number: u64, group_snapshot: &GroupSnapshot| {
+            let mut open_snapshot = |backup_number: u64, group_snapshot: &GroupSnapshot| {
                 let snapshot =
-                    stored_snapshots[&number][usize::from(group_snapshot.group.0)].clone();
+                    stored_snapshots[&backup_number][usize::from(group_snapshot.group.0)].clone();
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
             let restore_input = RestoreInput {
@@ -450,7 +456,9 @@ async fn incremental_chain_restores_any_point_across_failovers() {
                 other_replicas: &BTreeMap::new(),
                 used_ids: &UsedIds::default(),
                 shards: None,
-                on_mismatch: &mut |_| panic!("nothing is compared"),
+                on_mismatch: &mut |_| {
+                    panic!("unexpected stripe mismatch: the restore was given no shards to compare")
+                },
             };
             restore(&locations, restore_input)
                 .and_then(|(staged_restore, _)| staged_restore.install())
@@ -458,25 +466,31 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         restore_task.await.unwrap().unwrap();
         cluster.start_all(true).await;
         let metadata = cluster.connect().await;
-        let read_tag = async |key: String| {
+        let read_etag_byte = async |key: String| {
             let view = read(&metadata, &writer.bucket, &key).await;
             view.map(|view| view.manifest.etag.md5[0])
         };
-        for key in 0..40u8 {
-            let expected = if key < 10 {
-                number as u8 * 50 + key
+        for key_number in 0..40u8 {
+            let expected_etag_byte = if key_number < 10 {
+                restored_number as u8 * 50 + key_number
             } else {
-                key
+                key_number
             };
             assert_eq!(
-                read_tag(format!("key-{key}")).await,
-                Some(expected),
-                "key {key} at {number}"
+                read_etag_byte(format!("key-{key_number}")).await,
+                Some(expected_etag_byte),
+                "key {key_number} after restoring backup {restored_number}"
             );
         }
-        assert_eq!(read_tag("meanwhile".to_owned()).await, Some(number as u8));
-        assert_eq!(read_tag("new-4".to_owned()).await.is_some(), number == 4);
-        // A restore ends the series, so that no increment builds on the lost state.
+        assert_eq!(
+            read_etag_byte("meanwhile".to_owned()).await,
+            Some(restored_number as u8)
+        );
+        assert_eq!(
+            read_etag_byte("new-4".to_owned()).await.is_some(),
+            restored_number == 4
+        );
+        // A restore ends the backup series, so that no incremental backup builds on the lost state.
         let series = match metadata
             .cluster_query(ClusterQuery::BackupSeries)
             .await
@@ -487,10 +501,10 @@ async fn incremental_chain_restores_any_point_across_failovers() {
         };
         assert_eq!(
             (series.full.series, series.backups.newest().unwrap().number),
-            (0, number)
+            (0, restored_number)
         );
         assert!(
-            (1..=number).all(|backup_number| !series.is_obsolete(backup_number)),
+            (1..=restored_number).all(|backup_number| !series.is_obsolete(backup_number)),
             "{series:?}"
         );
         cluster.stop_all().await;
@@ -500,9 +514,9 @@ async fn incremental_chain_restores_any_point_across_failovers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
-    for key in 0..40u8 {
-        writer.write(&format!("key-{key}"), key).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
+    for key_number in 0..40u8 {
+        writer.write(&format!("key-{key_number}"), key_number).await;
     }
     wait_until_caught_up(&writer.metadata, 3).await;
     let status = fetch_status(&writer.metadata).await;
@@ -531,11 +545,11 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
             .iter()
             .find(|(_, replica)| replica.replica == 3)
             .unwrap();
-        for ((group, log_end), group_status) in
+        for ((group, last_log_index), group_status) in
             survivor.last_log_indexes().zip(&survivor_status.groups)
         {
             assert!(
-                group == group_status.group && log_end >= group_status.applied_index,
+                group == group_status.group && last_log_index >= group_status.applied_index,
                 "{group_status:?}"
             );
         }
@@ -545,7 +559,9 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
             other_replicas: &other_members,
             used_ids: &UsedIds::default(),
             shards: None,
-            on_mismatch: &mut |_| panic!("nothing is compared"),
+            on_mismatch: &mut |_| {
+                panic!("unexpected stripe mismatch: the restore was given no shards to compare")
+            },
         };
         let (staged_restore, _) = restore(&locations, restore_input)?;
         drop(survivor);
@@ -560,13 +576,13 @@ async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
 
     cluster.start_replica(3).await.unwrap();
     let metadata = cluster.connect().await;
-    for key in 0..40u8 {
-        let view = read(&metadata, &writer.bucket, &format!("key-{key}"))
+    for key_number in 0..40u8 {
+        let view = read(&metadata, &writer.bucket, &format!("key-{key_number}"))
             .await
             .unwrap();
-        assert_eq!(view.manifest.etag.md5[0], key);
+        assert_eq!(view.manifest.etag.md5[0], key_number);
     }
-    let writer = Writer::new(metadata.clone()).await;
+    let writer = ObjectWriter::new(metadata.clone()).await;
     writer.write("after", 1).await;
     // Replace the two lost replicas.
     cluster.replace_lost = true;

@@ -1,6 +1,6 @@
-//! Tests replicas whose directory is rolled back to an earlier copy, such as a volume snapshot.
+//! Tests of replicas whose directory is rolled back to an earlier copy, such as a volume snapshot.
 
-use crate::harness::{Cluster, TIMEOUT, Writer};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT};
 use crate::members::wait_until_caught_up;
 use futures::FutureExt;
 use std::fs;
@@ -10,18 +10,18 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, RaftTiming};
 
 const OBJECT_COUNT: u8 = 50;
 
-/// Returns a cluster in which only replica 1 is running, and only it has the acknowledged objects:
-/// replica 3 was down when they were written, and replica 2 has been rolled back.
-async fn roll_back_replica_2() -> (Cluster, Writer) {
+/// Returns a cluster in which only replica 1 is running, and only replica 1 has the acknowledged
+/// objects. Replica 3 was down when they were written, and replica 2 has been rolled back.
+async fn roll_back_replica_2() -> (Cluster, ObjectWriter) {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
-    let (directory, backup_dir) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
+    let writer = ObjectWriter::new(cluster.connect().await).await;
+    let (replica_dir, backup_dir) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
     wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(2).await;
     assert!(
         Command::new("cp")
             .arg("-a")
-            .args([&directory, &backup_dir])
+            .args([&replica_dir, &backup_dir])
             .status()
             .unwrap()
             .success()
@@ -35,12 +35,12 @@ async fn roll_back_replica_2() -> (Cluster, Writer) {
     }
     wait_until_caught_up(&writer.metadata, 1).await;
     cluster.stop(2).await;
-    fs::remove_dir_all(&directory).unwrap();
-    fs::rename(&backup_dir, &directory).unwrap();
+    fs::remove_dir_all(&replica_dir).unwrap();
+    fs::rename(&backup_dir, &replica_dir).unwrap();
     (cluster, writer)
 }
 
-async fn assert_nothing_lost(cluster: &Cluster, writer: &Writer) {
+async fn assert_nothing_lost(cluster: &Cluster, writer: &ObjectWriter) {
     drop(cluster.connect().await);
     for number in 0..OBJECT_COUNT {
         assert_eq!(
@@ -104,7 +104,7 @@ async fn replica_stops_if_majority_lost_its_writes() {
     assert_eq!(
         writer.read_tag("key-49").await,
         None,
-        "no running replica has the write"
+        "the write should be missing, since no running replica has it"
     );
     cluster.start_replica(1).await.unwrap();
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].wait_for_fatal_error())

@@ -1,7 +1,7 @@
-//! Tests the client's guarantees in the absence of failures.
+//! Tests of the metadata client's guarantees when nothing fails.
 
 use crate::harness::{
-    Cluster, NODE_DOWN_AFTER, ROOT, TIMEOUT, Writer, cluster_key, fetch_status, read,
+    Cluster, NODE_DOWN_AFTER, ObjectWriter, ROOT, TIMEOUT, cluster_key, fetch_status, read,
 };
 use futures::StreamExt;
 use std::net::SocketAddr;
@@ -22,13 +22,13 @@ use tenfour_types::{BucketName, ClusterId, ConfigVersion, DiskId, ETag, NodeId, 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commit_is_immediately_visible_to_other_client() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let other_client = cluster.connect().await;
-    for round in 0..50u8 {
-        let key = format!("key-{}", round % 5);
-        writer.write(&key, round).await;
+    for etag_byte in 0..50u8 {
+        let key = format!("key-{}", etag_byte % 5);
+        writer.write(&key, etag_byte).await;
         let view = read(&other_client, &writer.bucket, &key).await.unwrap();
-        assert_eq!(view.manifest.etag.md5[0], round);
+        assert_eq!(view.manifest.etag.md5[0], etag_byte);
     }
     let request = ListRequest {
         bucket: writer.bucket.id,
@@ -51,7 +51,7 @@ async fn commit_is_immediately_visible_to_other_client() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let ticket = writer.lease.allocate_command();
     let envelope = writer.put_command(ticket.id(), "key", 1, Precondition::Absent);
     let group = writer.group("key");
@@ -86,30 +86,38 @@ async fn duplicate_command_applies_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_commands_share_log_entries() {
     let cluster = Cluster::start().await;
-    let writer = std::sync::Arc::new(Writer::new(cluster.connect().await).await);
-    let initial_entries = total_applied_entries(&writer.metadata).await;
-    let tasks = (0..64).map(|task| {
+    let writer = std::sync::Arc::new(ObjectWriter::new(cluster.connect().await).await);
+    let initial_entry_count = total_applied_entries(&writer.metadata).await;
+    let tasks = (0..64).map(|task_number| {
         let writer = std::sync::Arc::clone(&writer);
         tokio::spawn(async move {
-            for round in 0..8 {
-                writer.write(&format!("{task}/{round}"), task).await;
+            for write_number in 0..8 {
+                writer
+                    .write(&format!("{task_number}/{write_number}"), task_number)
+                    .await;
             }
         })
     });
-    for task in futures::future::join_all(tasks).await {
-        task.unwrap();
+    for task_result in futures::future::join_all(tasks).await {
+        task_result.unwrap();
     }
-    for task in 0..64 {
-        assert_eq!(writer.read_tag(&format!("{task}/7")).await, Some(task));
+    for task_number in 0..64 {
+        assert_eq!(
+            writer.read_tag(&format!("{task_number}/7")).await,
+            Some(task_number)
+        );
     }
-    let entries = total_applied_entries(&writer.metadata).await - initial_entries;
-    assert!(entries < 400, "512 commands took {entries} entries");
+    let entry_count = total_applied_entries(&writer.metadata).await - initial_entry_count;
+    assert!(
+        entry_count < 400,
+        "512 commands took {entry_count} log entries"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn secondary_index_is_built_automatically() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..9 {
         writer.write(&format!("key-{number}"), number).await;
     }
@@ -132,11 +140,11 @@ async fn secondary_index_is_built_automatically() {
             after: None,
             limit: 99,
         };
-        let started = Instant::now();
+        let start_time = Instant::now();
         let indexed_rows = loop {
             match query_group(query.clone()).await {
                 IndexResponse::StripesAt(Some(page)) => break page.items,
-                IndexResponse::StripesAt(None) => assert!(started.elapsed() < TIMEOUT),
+                IndexResponse::StripesAt(None) => assert!(start_time.elapsed() < TIMEOUT),
                 other => panic!("{other:?}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -159,13 +167,15 @@ async fn bucket_command_returns_after_all_fences_commit() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let name = BucketName::new("fenced").unwrap();
-    let create = ClusterCommand::CreateBucket {
+    let create_command = ClusterCommand::CreateBucket {
         name,
         owner: "root".to_owned(),
         created_ms: 1,
     };
-    let Ok(ClusterSuccess::Bucket(bucket)) =
-        metadata.cluster_command(create.clone()).await.unwrap()
+    let Ok(ClusterSuccess::Bucket(bucket)) = metadata
+        .cluster_command(create_command.clone())
+        .await
+        .unwrap()
     else {
         panic!()
     };
@@ -208,7 +218,7 @@ async fn bucket_command_returns_after_all_fences_commit() {
     }
     let expected_rejection = ClusterRejection::BucketOwnedByYou;
     assert_eq!(
-        metadata.cluster_command(create).await.unwrap(),
+        metadata.cluster_command(create_command).await.unwrap(),
         Err(expected_rejection)
     );
 }
@@ -244,18 +254,18 @@ async fn wrong_key_and_wrong_cluster_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_node_is_marked_down_and_up_on_heartbeat() {
+async fn node_is_marked_down_when_silent_and_up_when_heartbeats_resume() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let node = NodeId(1);
-    let register = ClusterCommand::RegisterNode {
+    let register_command = ClusterCommand::RegisterNode {
         node,
         endpoints: vec!["tcp:127.0.0.1:1".to_owned()],
         rack: "r".to_owned(),
         disks: vec![(DiskId(1), 1)],
     };
     metadata
-        .cluster_command(register.clone())
+        .cluster_command(register_command.clone())
         .await
         .unwrap()
         .unwrap();
@@ -274,7 +284,7 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
         gc: gc_progress,
         ..Heartbeat::default()
     };
-    // The client learns the state from its background map updates.
+    // The client learns the node's state from the map updates that it receives in the background.
     let reaches_state = async |state: NodeState, send_heartbeats: bool| {
         let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
@@ -305,16 +315,17 @@ async fn silent_node_is_marked_down_and_up_on_heartbeat() {
     // A node that registers again is up immediately, regardless of its last heartbeat.
     assert!(reaches_state(NodeState::Down, false).await);
     loop {
-        let started = Instant::now();
+        let start_time = Instant::now();
         let register_reply = metadata
-            .cluster_command(register.clone())
+            .cluster_command(register_command.clone())
             .await
             .unwrap()
             .unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
-        // On a busy machine, it may already have been marked down again.
-        if started.elapsed() < NODE_DOWN_AFTER {
+        // Check only if little time has passed: on a busy machine, the node may already have been
+        // marked down again.
+        if start_time.elapsed() < NODE_DOWN_AFTER {
             assert_eq!(
                 (map.nodes[&node].state, ClusterSuccess::Epoch(map.epoch)),
                 (NodeState::Up, register_reply)
@@ -330,18 +341,26 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     let metadata = cluster.connect().await;
     for node in 1..=3 {
         let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(node), 1)]);
-        let register = ClusterCommand::RegisterNode {
+        let register_command = ClusterCommand::RegisterNode {
             node: NodeId(node),
             endpoints,
             rack,
             disks,
         };
-        metadata.cluster_command(register).await.unwrap().unwrap();
+        metadata
+            .cluster_command(register_command)
+            .await
+            .unwrap()
+            .unwrap();
     }
     // One node's clock is ten years ahead.
-    let (correct_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
+    let (correct_clock_ms, fast_clock_ms) = (1_800_000_000_000, 2_100_000_000_000);
     let send_heartbeats = async || {
-        for (node, clock_ms) in (1..).map(NodeId).zip([correct_ms, ahead_ms, correct_ms]) {
+        for (node, clock_ms) in
+            (1..)
+                .map(NodeId)
+                .zip([correct_clock_ms, fast_clock_ms, correct_clock_ms])
+        {
             let _ = metadata
                 .heartbeat(Heartbeat {
                     node,
@@ -358,7 +377,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         .unwrap()
         .response
     {
-        IndexResponse::Time(time) => time,
+        IndexResponse::Time(time_ms) => time_ms,
         other => panic!("{other:?}"),
     };
     let groups = metadata.index_groups();
@@ -368,7 +387,7 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     assert_eq!(
         cluster_time(groups[0]).await,
         0,
-        "no bucket needs the cluster time yet"
+        "the cluster time should stay unset until a bucket needs it"
     );
     let name = BucketName::new("vault").unwrap();
     let object_lock = Some(ObjectLock::default());
@@ -377,13 +396,17 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
         object_lock,
         ..BucketSettings::default()
     };
-    let create = ClusterCommand::CreateBucketWithSettings {
+    let create_command = ClusterCommand::CreateBucketWithSettings {
         name,
         owner: ROOT.to_owned(),
         created_ms: 1,
         settings,
     };
-    metadata.cluster_command(create).await.unwrap().unwrap();
+    metadata
+        .cluster_command(create_command)
+        .await
+        .unwrap()
+        .unwrap();
     let deadline = Instant::now() + TIMEOUT;
     for group in groups {
         while cluster_time(group).await == 0 {
@@ -393,7 +416,9 @@ async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
             );
             send_heartbeats().await;
         }
-        assert!((correct_ms..correct_ms + 120_000).contains(&cluster_time(group).await));
+        assert!(
+            (correct_clock_ms..correct_clock_ms + 120_000).contains(&cluster_time(group).await)
+        );
     }
 }
 
@@ -402,13 +427,17 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
     let cluster = Cluster::start().await;
     let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
-    let register = ClusterCommand::RegisterNode {
+    let register_command = ClusterCommand::RegisterNode {
         node,
         endpoints,
         rack,
         disks,
     };
-    metadata.cluster_command(register).await.unwrap().unwrap();
+    metadata
+        .cluster_command(register_command)
+        .await
+        .unwrap()
+        .unwrap();
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let heartbeat = Heartbeat {
@@ -423,11 +452,11 @@ async fn node_opening_its_disks_is_down_despite_heartbeats() {
         };
         // A recent heartbeat shows that the node is down because it is opening its disks, not
         // because it is silent.
-        let silence = status
+        let heartbeat_age = status
             .silent_ms
             .get(&node)
             .map(|silent_ms| Duration::from_millis(*silent_ms));
-        let has_recent_heartbeat = silence.is_some_and(|silence| silence < NODE_DOWN_AFTER);
+        let has_recent_heartbeat = heartbeat_age.is_some_and(|age| age < NODE_DOWN_AFTER);
         if status.map.nodes[&node].state == NodeState::Down && has_recent_heartbeat {
             return;
         }
@@ -452,31 +481,42 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
     cluster.servers = start_futures.await.into_iter().collect();
     let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, disks) = (Vec::new(), "r".to_owned(), vec![(DiskId(1), 1)]);
-    let register = ClusterCommand::RegisterNode {
+    let register_command = ClusterCommand::RegisterNode {
         node,
         endpoints,
         rack,
         disks,
     };
-    metadata.cluster_command(register).await.unwrap().unwrap();
+    metadata
+        .cluster_command(register_command)
+        .await
+        .unwrap()
+        .unwrap();
     let wait_until_out = async || {
         let deadline = Instant::now() + TIMEOUT;
         while metadata.refresh_map().await.unwrap().nodes[&node].state != NodeState::Out {
-            assert!(Instant::now() < deadline, "a silent node is not taken out");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for a silent node to be marked out"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     wait_until_out().await;
     let readmitted_at = Instant::now();
-    let readmit = ClusterCommand::SetNodeState {
+    let readmit_command = ClusterCommand::SetNodeState {
         node,
         state: NodeState::Up,
     };
-    metadata.cluster_command(readmit).await.unwrap().unwrap();
+    metadata
+        .cluster_command(readmit_command)
+        .await
+        .unwrap()
+        .unwrap();
     wait_until_out().await;
     assert!(
         readmitted_at.elapsed() > out_timeout,
-        "out again after {:?}",
+        "the readmitted node was marked out again after only {:?}",
         readmitted_at.elapsed()
     );
 }
@@ -484,7 +524,7 @@ async fn readmitted_node_is_not_marked_out_before_the_full_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
     let first_ticket = writer.lease.allocate_command();
     let envelope = writer.put_command(first_ticket.id(), "key", 1, Precondition::None);
@@ -528,7 +568,7 @@ async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_backlog_is_released_after_reader_ends() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("key");
     let pending_release = async || {
         writer
@@ -551,7 +591,7 @@ async fn large_backlog_is_released_after_reader_ends() {
         IndexResponse::PendingRelease(Some(_))
     ));
     drop(read_guard);
-    // The number of rounds needed depends on the group's load.
+    // The number of watermarks needed to drain the backlog depends on the group's load.
     let deadline = Instant::now() + TIMEOUT;
     while pending_release().await != IndexResponse::PendingRelease(None) {
         assert!(Instant::now() < deadline, "{:?}", pending_release().await);
@@ -559,8 +599,8 @@ async fn large_backlog_is_released_after_reader_ends() {
     }
 }
 
-/// Retries an idempotent command until it has an outcome. On a busy machine, a large entry can time
-/// out.
+/// Retries an idempotent command until its outcome is known. On a busy machine, committing a large
+/// entry can time out.
 pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {
@@ -577,9 +617,9 @@ pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, Metadat
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_size_is_limited_to_entry_size() {
     let cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     let group = writer.group("large");
-    let put_with_etags = |count: usize| {
+    let put_with_etags = |etag_count: usize| {
         let etag = ETag {
             md5: [9; 16],
             parts: Some(1),
@@ -588,7 +628,7 @@ async fn command_size_is_limited_to_entry_size() {
             writer.lease.allocate_command().id(),
             "large",
             1,
-            Precondition::Match(vec![etag; count]),
+            Precondition::Match(vec![etag; etag_count]),
         )
     };
     // Commands of the maximum size take one log entry each, and replicate to all replicas.
@@ -638,10 +678,11 @@ async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     else {
         panic!()
     };
-    let silence = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
-    assert!(silence <= published_at.elapsed(), "{silence:?}");
+    let keepalive_age = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
+    assert!(keepalive_age <= published_at.elapsed(), "{keepalive_age:?}");
     assert!(!lease.is_ended());
-    // The holder writes nothing, so no rejection tells it that the lease has ended.
+    // The lease holder sends no commands, so it must learn from its keepalive that the lease has
+    // ended.
     let end_lease = ClusterCommand::EndLease { lease: lease.id() };
     metadata.cluster_command(end_lease).await.unwrap().unwrap();
     lease.publish().await.unwrap();
@@ -655,21 +696,21 @@ async fn client_connections_use_tcp_keepalive() {
     let SocketAddr::V4(address) = cluster.addresses[&1] else {
         panic!()
     };
-    let address = format!(
+    let hex_address = format!(
         "{:08X}:{:04X}",
         u32::from_ne_bytes(address.ip().octets()),
         address.port()
     );
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        // The columns are local and remote address, state (01: established), queues, and timer (02:
-        // keep-alive).
+        // The columns are: local address, remote address, state (01 is established), queues, and
+        // timer (02 is keepalive).
         let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();
         let rows = table
             .lines()
             .map(|line| line.split_whitespace().collect::<Vec<_>>());
         let timers: Vec<&str> = rows
-            .filter(|row| row[1] == address && row[3] == "01")
+            .filter(|row| row[1] == hex_address && row[3] == "01")
             .map(|row| &row[5][..2])
             .collect();
         if !timers.is_empty() && !timers.contains(&"00") {

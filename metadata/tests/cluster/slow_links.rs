@@ -1,6 +1,6 @@
-//! Tests replicas behind slow or partitioned links.
+//! Tests of replicas behind slow or partitioned links.
 
-use crate::harness::{Cluster, TIMEOUT, Writer, fetch_status};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT, fetch_status};
 use crate::members::wait_until_caught_up;
 use futures::StreamExt;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use tenfour_types::Headers;
 const OBJECT_COUNT: u64 = 300;
 const HEADER_BYTES: u64 = 7_000;
 
-async fn write_large_manifest(writer: &Writer, key: String) {
+async fn write_large_manifest(writer: &ObjectWriter, key: String) {
     let ticket = writer.lease.allocate_command();
     let mut envelope = writer.put_command(ticket.id(), &key, 1, Precondition::None);
     let IndexCommand::PutObject { manifest, .. } = &mut envelope.command else {
@@ -29,9 +29,9 @@ async fn write_large_manifest(writer: &Writer, key: String) {
     ticket.mark_decided();
 }
 
-async fn wait_for_tolerated_failures(writer: &Writer, expected_failures: usize) {
+async fn wait_for_tolerated_failures(writer: &ObjectWriter, expected_tolerance: usize) {
     let deadline = Instant::now() + TIMEOUT;
-    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_failures) {
+    while fetch_status(&writer.metadata).await.tolerated_failures() != Some(expected_tolerance) {
         assert!(
             Instant::now() < deadline,
             "{:?}",
@@ -44,11 +44,11 @@ async fn wait_for_tolerated_failures(writer: &Writer, expected_failures: usize) 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replica_catches_up_over_slow_link_without_retransmissions() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     cluster.stop(3).await;
     drop(cluster.connect().await);
-    // Concurrent commands share log entries, so a single entry takes longer to send than openraft's
-    // timeout.
+    // Concurrent commands share log entries. That makes the entries so large that sending one over
+    // the slow link takes longer than openraft's timeout.
     let writes =
         (0..OBJECT_COUNT).map(|number| write_large_manifest(&writer, format!("key-{number}")));
     futures::stream::iter(writes)
@@ -77,7 +77,7 @@ async fn replica_catches_up_over_slow_link_without_retransmissions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_that_makes_no_progress_counts_as_behind() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     wait_for_tolerated_failures(&writer, 1).await;
     cluster.set_partitioned(3, true);
     writer.write("key", 1).await;

@@ -1,6 +1,6 @@
-//! Tests splitting metadata groups while clients write, read and list.
+//! Tests of splitting metadata groups while clients write, read and list.
 
-use crate::harness::{Cluster, TIMEOUT, Writer};
+use crate::harness::{Cluster, ObjectWriter, TIMEOUT};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,15 +35,15 @@ pub async fn start_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId
 }
 
 pub async fn wait_for_split(cluster: &mut Cluster, metadata: &Metadata) {
-    let started = Instant::now();
+    let start_time = Instant::now();
     while let Some(split) = fetch_splits(metadata).await.current {
-        assert!(started.elapsed() < TIMEOUT, "{split:?}");
+        assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         cluster.supervise().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-pub async fn list_keys(writer: &Writer) -> Vec<String> {
+pub async fn list_keys(writer: &ObjectWriter) -> Vec<String> {
     let (mut keys, mut cursor) = (Vec::new(), None);
     loop {
         let request = ListRequest {
@@ -67,7 +67,7 @@ pub async fn list_keys(writer: &Writer) -> Vec<String> {
     }
 }
 
-/// Concurrent writers that each write their own keys, and immediately read them back.
+/// Concurrent writers, each of which writes its own keys and immediately reads them back.
 pub struct WriteLoad {
     should_stop: Arc<AtomicBool>,
     write_counts: Vec<Arc<AtomicU64>>,
@@ -75,7 +75,7 @@ pub struct WriteLoad {
 }
 
 impl WriteLoad {
-    pub fn start(writer: &Arc<Writer>) -> Self {
+    pub fn start(writer: &Arc<ObjectWriter>) -> Self {
         let should_stop = Arc::new(AtomicBool::new(false));
         let write_counts: Vec<Arc<AtomicU64>> = (0..WRITER_COUNT).map(|_| Arc::default()).collect();
         let tasks = (0..)
@@ -89,9 +89,10 @@ impl WriteLoad {
                 tokio::spawn(async move {
                     while !should_stop.load(Ordering::Relaxed) {
                         let sequence = write_count.load(Ordering::Relaxed);
-                        let (key, tag) = (format!("{writer_number}/{sequence:06}"), sequence as u8);
-                        write_with_retries(&writer, &key, tag).await;
-                        assert_eq!(writer.read_tag(&key).await, Some(tag), "{key}");
+                        let (key, etag_byte) =
+                            (format!("{writer_number}/{sequence:06}"), sequence as u8);
+                        write_with_retries(&writer, &key, etag_byte).await;
+                        assert_eq!(writer.read_tag(&key).await, Some(etag_byte), "{key}");
                         write_count.store(sequence + 1, Ordering::Relaxed);
                     }
                 })
@@ -123,21 +124,21 @@ impl WriteLoad {
 
 /// Writes as a gateway does: after a rejection, refreshes the configuration and retries with a new
 /// command id.
-async fn write_with_retries(writer: &Writer, key: &str, tag: u8) {
-    let started = Instant::now();
+async fn write_with_retries(writer: &ObjectWriter, key: &str, etag_byte: u8) {
+    let start_time = Instant::now();
     loop {
         let ticket = writer.lease.allocate_command();
-        let envelope = writer.put_command(ticket.id(), key, tag, Default::default());
+        let envelope = writer.put_command(ticket.id(), key, etag_byte, Default::default());
         match writer.metadata.commit(writer.group(key), envelope).await {
             Ok(Ok(_)) => return ticket.mark_decided(),
             Ok(Err(rejection)) => {
                 ticket.mark_decided();
-                assert!(started.elapsed() < TIMEOUT, "{rejection}");
+                assert!(start_time.elapsed() < TIMEOUT, "{rejection}");
                 writer.metadata.refresh_config().await.unwrap();
             }
-            // Repeating the write is harmless.
+            // The outcome is unknown, but repeating the write is harmless.
             Err(error) => assert!(
-                error.is_retryable() && started.elapsed() < TIMEOUT,
+                error.is_retryable() && start_time.elapsed() < TIMEOUT,
                 "{error}"
             ),
         }
@@ -147,7 +148,7 @@ async fn write_with_retries(writer: &Writer, key: &str, tag: u8) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_under_load_loses_and_duplicates_nothing() {
     let mut cluster = Cluster::start().await;
-    let writer = Arc::new(Writer::new(cluster.connect().await).await);
+    let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
     let load = WriteLoad::start(&writer);
     let lister = {
         let (writer, should_stop) = (Arc::clone(&writer), Arc::clone(&load.should_stop));
@@ -165,13 +166,15 @@ async fn split_under_load_loses_and_duplicates_nothing() {
                     listed_keys.len(),
                     "a key is listed twice"
                 );
-                for (writer_number, count) in acknowledged_counts.into_iter().enumerate() {
+                for (writer_number, acknowledged_count) in
+                    acknowledged_counts.into_iter().enumerate()
+                {
                     let listed_count = unique_keys
                         .range(format!("{writer_number}/")..format!("{writer_number}0"))
                         .count();
                     assert!(
-                        listed_count as u64 >= count,
-                        "{listed_count} of {count} keys of writer {writer_number} are listed"
+                        listed_count as u64 >= acknowledged_count,
+                        "only {listed_count} of the {acknowledged_count} acknowledged keys of writer {writer_number} are listed"
                     );
                 }
             }
@@ -193,7 +196,7 @@ async fn split_under_load_loses_and_duplicates_nothing() {
     // All data survives a full restart, including groups that are not in the configuration file.
     cluster.stop_all().await;
     cluster.start_all(false).await;
-    let writer = Writer {
+    let writer = ObjectWriter {
         metadata: cluster.connect().await,
         lease: writer.lease.clone(),
         bucket: writer.bucket.clone(),
@@ -207,9 +210,9 @@ async fn split_under_load_loses_and_duplicates_nothing() {
 }
 
 /// Waits until all replicas have applied the same entry of a group, and compares their rows. A
-/// replica with two addresses is queried twice.
+/// replica that is reachable under two addresses appears twice among the digests.
 async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
-    let started = Instant::now();
+    let start_time = Instant::now();
     loop {
         let digests = metadata.digests(group).await;
         let distinct_states: BTreeSet<_> = digests
@@ -225,7 +228,7 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
         if digests.len() >= 3 && is_same_index {
             return assert_eq!(distinct_states.len(), 1, "{group}: the replicas differ");
         }
-        assert!(started.elapsed() < TIMEOUT, "{group}: {digests:?}");
+        assert!(start_time.elapsed() < TIMEOUT, "{group}: {digests:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -233,16 +236,16 @@ async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_resumes_after_replica_restarts() {
     let mut cluster = Cluster::start().await;
-    let writer = Arc::new(Writer::new(cluster.connect().await).await);
+    let writer = Arc::new(ObjectWriter::new(cluster.connect().await).await);
     let load = WriteLoad::start(&writer);
     start_split(&writer.metadata, MetaGroupId(1)).await;
-    let (mut round, started) = (0, Instant::now());
+    let (mut poll_count, start_time) = (0, Instant::now());
     while let Some(split) = fetch_splits(&writer.metadata).await.current {
-        assert!(started.elapsed() < TIMEOUT, "{split:?}");
+        assert!(start_time.elapsed() < TIMEOUT, "{split:?}");
         // Restart each replica in turn, at an arbitrary point in the split.
-        round += 1;
-        if round <= 6 {
-            let id = round % 3 + 1;
+        poll_count += 1;
+        if poll_count <= 6 {
+            let id = poll_count % 3 + 1;
             cluster.stop(id).await;
             cluster.start_replica(id).await.unwrap();
         }
@@ -256,7 +259,7 @@ async fn split_resumes_after_replica_restarts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
     let mut cluster = Cluster::start().await;
-    let writer = Writer::new(cluster.connect().await).await;
+    let writer = ObjectWriter::new(cluster.connect().await).await;
     for number in 0..50 {
         writer.write(&format!("key-{number:02}"), number).await;
     }
@@ -270,7 +273,7 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .await
         .unwrap();
     assert!(reply.is_err(), "{reply:?}");
-    let started = Instant::now();
+    let start_time = Instant::now();
     while fetch_splits(metadata)
         .await
         .current
@@ -278,10 +281,10 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .replicas_with_copy
         != [1, 2].into()
     {
-        assert!(started.elapsed() < TIMEOUT);
+        assert!(start_time.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // The keys are not divided until every voter has a copy.
+    // The split does not take effect until every voter has a copy of the tables.
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(
         fetch_splits(metadata).await.current.unwrap().phase,
@@ -299,8 +302,8 @@ async fn returning_replica_gets_new_group_and_only_one_split_runs_at_a_time() {
         .unwrap();
     assert!(reply.is_err(), "{reply:?}");
 
-    // The next split reuses the group number, although the copies left over from the cancelled
-    // split are of a different parent.
+    // The next split reuses the cancelled split's group id. The table copies left over under that
+    // id came from a different parent group, and must not be used.
     start_split(metadata, MetaGroupId(1)).await;
     cluster.start_replica(3).await.unwrap();
     wait_for_split(&mut cluster, &writer.metadata).await;

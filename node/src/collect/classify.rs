@@ -1,8 +1,9 @@
 //! Classifies shard copies as garbage or needed, from their stripes' states and the cluster map.
 //!
 //! Invariant: a copy is tombstoned only on the basis of a map fetched after the stripe rows. That
-//! map shows a slot's move as complete only once every metadata group has committed the move, so it
-//! is valid for every row: a row written under an older map has an override.
+//! newer map is safe to use with every row, for two reasons. The map shows a slot's move as
+//! complete only after every metadata group has committed the move. And a row written under an
+//! older map records each shard's actual disk, as a placement override.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -16,9 +17,9 @@ use tenfour_types::{DiskId, MetaGroupId, ShardIndex, StripeId};
 /// Selects the cluster map to use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MapSource {
-    /// The node's cached map; sufficient for the first pass.
+    /// The node's cached map, which is sufficient for finding candidates.
     Cached,
-    /// The newest map, fetched after the rows.
+    /// The newest map, fetched after the stripe rows. Required before tombstoning.
     Latest,
 }
 
@@ -43,23 +44,23 @@ impl Worker {
         map_source: MapSource,
     ) -> Result<Classification, CollectError> {
         let mut classification = Classification::default();
-        let mut stripes: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
-        stripes.dedup();
+        let mut stripe_ids: Vec<StripeId> = copies.iter().map(|copy| copy.key.stripe).collect();
+        stripe_ids.dedup();
         let mut stripe_states = BTreeMap::new();
-        for group_stripes in
-            stripes.chunk_by(|previous, next| previous.meta_group == next.meta_group)
+        for group_stripe_ids in
+            stripe_ids.chunk_by(|previous, next| previous.meta_group == next.meta_group)
         {
-            for batch in group_stripes.chunks(STRIPE_STATES_MAX) {
-                let Some(group) = batch.first().map(|stripe| stripe.meta_group) else {
+            for batch in group_stripe_ids.chunks(STRIPE_STATES_MAX) {
+                let Some(meta_group) = batch.first().map(|stripe| stripe.meta_group) else {
                     continue;
                 };
-                if !self.metadata.index_groups().contains(&group) {
+                if !self.metadata.index_groups().contains(&meta_group) {
                     continue;
                 }
                 let response = self
                     .metadata
                     .query(
-                        group,
+                        meta_group,
                         IndexQuery::StripeStates {
                             stripes: batch.to_vec(),
                         },
@@ -72,18 +73,19 @@ impl Worker {
                     return Err(CollectError::UnexpectedResponse);
                 }
                 stripe_states.extend(batch.iter().copied().zip(states));
-                let applied = classification
+                let min_applied_index = classification
                     .applied_indexes
-                    .entry(group)
+                    .entry(meta_group)
                     .or_insert(response.applied);
-                *applied = response.applied.min(*applied);
+                *min_applied_index = response.applied.min(*min_applied_index);
             }
         }
         let map = match map_source {
             MapSource::Cached => self.metadata.map(),
             MapSource::Latest => self.metadata.refresh_map().await?,
         };
-        // Metadata backups have no rows; backup retention removes them.
+        // Skip the shards of metadata backups. They have no stripe rows, and `BackupRetention`
+        // deletes them.
         for copy in copies.iter().filter(|copy| !copy.key.stripe.is_backup()) {
             let stripe_state = stripe_states
                 .get(&copy.key.stripe)
@@ -103,9 +105,9 @@ impl Worker {
     }
 }
 
-/// Returns whether a reader may need the copy on this disk, now or after a repair command in
-/// flight: an override references the copy, or the shard's slot is on this disk or is still moving
-/// away from it.
+/// Returns whether readers may need this copy, now or once a pending repair commits. A referenced
+/// stripe needs the copy if a placement override points to this disk, or if the shard's slot is on
+/// this disk or is still moving off it.
 fn is_needed(
     map: &ClusterMap,
     stripe_state: &StripeState,
@@ -116,21 +118,22 @@ fn is_needed(
         StripeState::Garbage => false,
         StripeState::Undecided | StripeState::Unknown => true,
         StripeState::Referenced { group, overrides } => {
-            let is_override = overrides
+            let is_override_disk = overrides
                 .iter()
                 .any(|entry| (entry.index, entry.disk) == (index, disk_id));
-            is_override
-                || map.placement_group(*group).is_none_or(|row| {
-                    let slot = row.slot(index);
+            is_override_disk
+                || map.placement_group(*group).is_none_or(|placement_group| {
+                    let slot = placement_group.slot(index);
                     let has_override = || overrides.iter().any(|entry| entry.index == index);
-                    (slot.disk == disk_id && !(is_planted(Bug::NoPin) && has_override()))
+                    (slot.disk == disk_id
+                        && !(is_planted(Bug::VerifiedCopyNotPinned) && has_override()))
                         || slot.sources.contains(&disk_id)
                 })
         }
     }
 }
 
-/// A planted bug.
+/// A deliberate bug, which the simulation tests must detect: garbage collection by elapsed time.
 #[cfg(feature = "planted-bugs")]
 mod by_clock {
     use super::{Bug, StripeId, is_planted};
@@ -139,14 +142,15 @@ mod by_clock {
     use std::time::{Duration, SystemTime};
 
     const TIMEOUT: Duration = Duration::from_millis(500);
-    static FIRST_SEEN: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
+    static FIRST_SEEN_AT: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
 
     /// The bug: assumes that a stripe first seen long ago will never be committed.
     pub(super) fn is_expired(stripe: StripeId) -> bool {
-        let elapsed_since = |first_seen: &SystemTime| first_seen.elapsed().unwrap_or_default();
-        is_planted(Bug::CollectByClock)
+        let elapsed_since =
+            |first_seen_at: &SystemTime| first_seen_at.elapsed().unwrap_or_default();
+        is_planted(Bug::GcByTimeout)
             && elapsed_since(
-                FIRST_SEEN
+                FIRST_SEEN_AT
                     .lock()
                     .entry(stripe)
                     .or_insert_with(SystemTime::now),
@@ -162,13 +166,13 @@ mod tests {
 
     #[test]
     fn copy_is_needed_on_every_disk_a_reader_may_try() {
-        let slot = |id: usize| Slot {
+        let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
             groups: vec![PlacementGroup {
-                slots: std::array::from_fn(slot),
+                slots: std::array::from_fn(make_slot),
             }],
             ..ClusterMap::default()
         };
@@ -178,32 +182,32 @@ mod tests {
             index: shard_index(5),
             disk: DiskId(50),
         }];
-        let referenced_in = |group| StripeState::Referenced {
+        let referenced_state = |group| StripeState::Referenced {
             group: PlacementGroupId(group),
             overrides: overrides.clone(),
         };
         let is_needed = |stripe_state: &StripeState, index, disk_id| {
             is_needed(&map, stripe_state, shard_index(index), DiskId(disk_id))
         };
-        let stripe_state = referenced_in(0);
+        let stripe_state = referenced_state(0);
         for (index, disk_id, expected) in [
             (3, 3, true),
             (3, 41, true),
             (4, 40, false),
             (4, 3, false),
             (5, 50, true),
-            (5, 5, true), // Repair may have found the copy at its home, and be about to clear the override.
+            (5, 5, true), // Repair may have found the shard on its slot's disk and be about to clear the override.
             (6, 50, false),
         ] {
             assert_eq!(
                 is_needed(&stripe_state, index, disk_id),
                 expected,
-                "{index} on {disk_id}"
+                "shard {index} on disk {disk_id}"
             );
         }
         assert!(
-            is_needed(&referenced_in(9), 3, 77),
-            "a row of a placement group that the map does not know"
+            is_needed(&referenced_state(9), 3, 77),
+            "a copy should be kept if its placement group is missing from the map"
         );
         assert!(
             is_needed(&StripeState::Undecided, 3, 77) && is_needed(&StripeState::Unknown, 3, 77)

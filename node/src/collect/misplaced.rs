@@ -1,9 +1,9 @@
-//! Filters out copies that are on their home disk (the disk that the map assigns to their slot),
-//! which is nearly all of them. One metadata query lists the stripes of a disk's placement groups
-//! for thousands of copies, so that only the rest need individual lookups.
+//! Filters out the copies that are on their home disk (the disk that the map assigns to their
+//! slot), which is nearly all of them. The filter is cheap: one metadata query lists the stripes in
+//! the disk's placement groups, and so covers thousands of copies. Only the remaining copies need
+//! individual lookups.
 //!
-//! Invariant: a copy is filtered out only if [`Worker::classify`] would not treat it as garbage
-//! either.
+//! Invariant: a copy is filtered out only if [`Worker::classify`] would also keep it.
 
 use super::{CollectError, Worker};
 use crate::store::StoredCopy;
@@ -14,31 +14,32 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{DiskId, Level, PlacementGroupId, ShardIndex, StripeId};
 
-/// The slots of one disk.
+/// The placement group slots that are assigned to one disk.
 pub(super) struct DiskSlots(BTreeSet<(PlacementGroupId, ShardIndex)>);
 
 impl DiskSlots {
     pub(super) fn new(map: &ClusterMap, disk_id: DiskId) -> Self {
-        let slots = (0..)
-            .map(PlacementGroupId)
-            .zip(&map.groups)
-            .flat_map(|(group, row)| {
-                ShardIndex::all()
-                    .zip(&row.slots)
-                    .map(move |(index, slot)| ((group, index), slot.disk))
-            });
+        let slots =
+            (0..)
+                .map(PlacementGroupId)
+                .zip(&map.groups)
+                .flat_map(|(group_id, placement_group)| {
+                    ShardIndex::all()
+                        .zip(&placement_group.slots)
+                        .map(move |(index, slot)| ((group_id, index), slot.disk))
+                });
         Self(
             slots
-                .filter(|(_, home)| *home == disk_id)
+                .filter(|(_, slot_disk_id)| *slot_disk_id == disk_id)
                 .map(|(slot_key, _)| slot_key)
                 .collect(),
         )
     }
 
     fn groups(&self) -> Vec<PlacementGroupId> {
-        let mut groups: Vec<PlacementGroupId> = self.0.iter().map(|(group, _)| *group).collect();
-        groups.dedup();
-        groups
+        let mut group_ids: Vec<PlacementGroupId> = self.0.iter().map(|(group, _)| *group).collect();
+        group_ids.dedup();
+        group_ids
     }
 }
 
@@ -50,44 +51,49 @@ impl Worker {
         slots: &DiskSlots,
         copies: Vec<StoredCopy>,
     ) -> Result<Vec<StoredCopy>, CollectError> {
-        // Older replicas do not support this query, and the planted bug affects only the per-stripe
-        // lookup.
-        if self.metadata.level() == Level::FIRST || is_planted(Bug::NoPin) {
+        // Skip the filter if the metadata replicas are too old to support its query. Also skip it
+        // under the planted bug, which affects only the per-stripe lookup.
+        if self.metadata.level() == Level::FIRST || is_planted(Bug::VerifiedCopyNotPinned) {
             return Ok(copies);
         }
-        let (groups, mut placement_group_of) =
+        let (placement_group_ids, mut placement_group_by_stripe) =
             (slots.groups(), HashMap::<StripeId, PlacementGroupId>::new());
         for batch in copies
             .chunk_by(|previous, next| previous.key.stripe.meta_group == next.key.stripe.meta_group)
         {
-            let (Some(first), Some(last)) = (batch.first(), batch.last()) else {
+            let (Some(first_copy), Some(last_copy)) = (batch.first(), batch.last()) else {
                 continue;
             };
-            let (group, up_to) = (first.key.stripe.meta_group, Some(last.key.stripe));
-            if !self.metadata.index_groups().contains(&group) {
+            let (meta_group, last_stripe_id) =
+                (first_copy.key.stripe.meta_group, Some(last_copy.key.stripe));
+            if !self.metadata.index_groups().contains(&meta_group) {
                 continue;
             }
-            let (cursor, limit) = (predecessor(first.key.stripe), 2 * batch.len() as u32);
-            for group in self.metadata.groups_with_stripes_of(group) {
+            let (cursor, limit) = (predecessor(first_copy.key.stripe), 2 * batch.len() as u32);
+            for queried_group in self.metadata.group_with_descendants(meta_group) {
                 let query = IndexQuery::StripeIds {
-                    groups: groups.clone(),
+                    groups: placement_group_ids.clone(),
                     after: cursor,
-                    up_to,
+                    up_to: last_stripe_id,
                     limit,
                 };
-                match self.metadata.query(group, query).await?.response {
+                match self.metadata.query(queried_group, query).await?.response {
                     IndexResponse::StripeIds(page) => {
-                        placement_group_of.extend(page.into_iter().flat_map(|page| page.items));
+                        placement_group_by_stripe
+                            .extend(page.into_iter().flat_map(|page| page.items));
                     }
                     _ => return Err(CollectError::UnexpectedResponse),
                 }
             }
         }
-        let is_home = |copy: &StoredCopy| {
-            placement_group_of
+        let is_on_home_disk = |copy: &StoredCopy| {
+            placement_group_by_stripe
                 .get(&copy.key.stripe)
                 .is_some_and(|group| slots.0.contains(&(*group, copy.key.index)))
         };
-        Ok(copies.into_iter().filter(|copy| !is_home(copy)).collect())
+        Ok(copies
+            .into_iter()
+            .filter(|copy| !is_on_home_disk(copy))
+            .collect())
     }
 }

@@ -1,21 +1,29 @@
 //! Garbage collection: tombstones the shard copies on this node's disks that are no longer needed.
 //!
-//! **What is garbage.** A copy is garbage if its stripe has no row and never will: the object was
-//! deleted or replaced and has no readers left, or it was never committed. So is a surplus copy of
-//! a shard that its row locates elsewhere, left by a hedged write, by repair returning the shard to
-//! its home, or by a completed slot move. The metadata alone decides this ([`StripeState`] and the
-//! map), never a clock.
+//! **What is garbage.** There are two kinds:
+//!
+//! - A copy of a stripe that has no row and never will. Either the object was deleted or replaced
+//!   and has no readers left, or it was never committed.
+//! - A surplus copy of a shard that, according to its row, is on another disk. Hedged writes,
+//!   completed slot moves, and repair that returns a shard to its home (its slot's disk) leave such
+//!   copies.
+//!
+//! Only the metadata ([`StripeState`] and the map) decides what is garbage, never a clock.
 //!
 //! **Why it is safe** under concurrency is explained in `docs/adr/0006-garbage-collection.md`. In
-//! short: candidates are checked again while this node cannot confirm any copy as good
-//! ([`DiskStore::lock_for_tombstoning`]), using a map fetched after that check's rows; a copy at
-//! its shard's home is kept as long as the row exists, regardless of overrides; and the metadata
-//! service is trusted only if it is in the state that the disk knows, or a successor of it
-//! (`trust`).
+//! short:
 //!
-//! The only persistent state is each disk's known metadata incarnation; after a restart, the
-//! collector scans again. A round over all copies starts only if something has changed since the
-//! last one.
+//! - Candidates are checked a second time, under a lock that stops this node from confirming any
+//!   copy as good ([`DiskStore::lock_for_tombstoning`]). That check fetches the map after the
+//!   stripe rows.
+//! - A copy on its shard's home disk is kept as long as the stripe row exists, even if the row
+//!   points to another disk.
+//! - The metadata service is trusted only if its state is the one that the disk last saw, or a
+//!   successor of that state (see `trust`).
+//!
+//! The only persistent state is the metadata incarnation stored on each disk. After a restart, the
+//! collector scans everything again. A round (one pass over all copies) starts only if something
+//! has changed since the last round.
 //!
 //! [`StripeState`]: tenfour_metadata_client::api::index::StripeState
 
@@ -36,7 +44,7 @@ use progress::{Counters, RoundStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use sweep::Sweep;
+use sweep::DiskSweep;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
 use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
@@ -48,13 +56,13 @@ use tokio::task::JoinError;
 use tokio::time::sleep;
 
 /// A node's garbage collector. Dropping it stops the task.
-pub struct Collector {
+pub struct GarbageCollector {
     counters: Arc<Counters>,
     open_disks: watch::Receiver<OpenDisks>,
     _task: BackgroundTask,
 }
 
-impl Collector {
+impl GarbageCollector {
     pub(crate) fn start(
         config: &NodeConfig,
         open_disks: watch::Receiver<OpenDisks>,
@@ -62,11 +70,11 @@ impl Collector {
     ) -> Self {
         let counters = Arc::<Counters>::default();
         let limiter = RateLimiter::new(config.gc.copies_per_second);
-        let (pause, worker_counters) = (config.gc.pause, Arc::clone(&counters));
+        let (round_pause, worker_counters) = (config.gc.pause, Arc::clone(&counters));
         let worker = Arc::new(Worker {
             metadata,
             limiter,
-            pause,
+            pause: round_pause,
             counters: worker_counters,
         });
         let _task = BackgroundTask::spawn(worker.run(open_disks.clone()));
@@ -80,17 +88,17 @@ impl Collector {
     /// Returns the progress counters.
     pub fn progress(&self) -> GcProgress {
         let disks = self.open_disks.borrow().clone();
-        let sum =
+        let sum_over_disks =
             |metric: fn(&DiskStore<Buffer>) -> u64| disks.values().map(|store| metric(store)).sum();
         GcProgress {
-            bytes_dead: sum(DiskStore::dead_bytes),
-            bytes_moved: sum(DiskStore::moved_bytes),
+            bytes_dead: sum_over_disks(DiskStore::dead_bytes),
+            bytes_moved: sum_over_disks(DiskStore::moved_bytes),
             ..self.counters.progress()
         }
     }
 }
 
-/// State shared by all rounds.
+/// The collector's state, shared by all rounds.
 struct Worker {
     metadata: Metadata,
     limiter: RateLimiter,
@@ -105,24 +113,26 @@ enum CollectError {
     Metadata(#[from] MetadataError),
     #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
-    #[error("the metadata service's state was replaced during the round")]
+    #[error("the cluster's metadata was restored or replaced while garbage collection was running")]
     MetadataChanged,
     #[error("disk error: {0}")]
     Disk(#[from] ShardError),
     #[error("failed to access the disk's directory: {0}")]
     Directory(#[from] std::io::Error),
-    #[error("the sweep of a disk failed: {0}")]
+    #[error("the garbage collection task for a disk panicked or was cancelled: {0}")]
     Sweep(#[from] JoinError),
 }
 
-/// The disks of a round: those that were open when it started and have no earlier sweep still
-/// running.
-type DueDisks = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
-/// Sweeps of unresponsive disks. They are not cancelled, since a copy with a pending tombstone must
-/// not be confirmed as good.
+/// The disks that a round sweeps: those that were open when the round started, except any whose
+/// earlier sweep is still running.
+type DisksToSweep = BTreeMap<DiskId, Arc<DiskStore<Buffer>>>;
+/// Sweeps that are waiting for an unresponsive disk. Cancelling one would release the disk's
+/// tombstoning lock, and the node could then confirm a copy as good while its tombstone is pending.
+/// So they keep running.
 type StalledSweeps = BTreeMap<DiskId, BackgroundTask<Result<RoundStats, CollectError>>>;
 
-/// The inputs of a round. While they are unchanged, another round would find nothing new.
+/// The state that determines a round's result. While it is unchanged, another round would find no
+/// new garbage.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct RoundInputs {
     state_mark: StateMark,
@@ -136,11 +146,11 @@ impl Worker {
         let (mut last_inputs, mut stalled_sweeps) = (None, StalledSweeps::new());
         loop {
             stalled_sweeps.retain(|_, sweep| !sweep.is_finished());
-            let disks: DueDisks = open_disks
+            let disks: DisksToSweep = open_disks
                 .borrow()
                 .iter()
-                .filter(|(id, _)| !stalled_sweeps.contains_key(*id))
-                .map(|(id, store)| (*id, Arc::clone(store)))
+                .filter(|(disk_id, _)| !stalled_sweeps.contains_key(*disk_id))
+                .map(|(disk_id, store)| (*disk_id, Arc::clone(store)))
                 .collect();
             match self
                 .run_round_if_due(&disks, last_inputs.as_ref(), &mut stalled_sweeps)
@@ -148,7 +158,7 @@ impl Worker {
             {
                 Ok(round_inputs) => last_inputs = Some(round_inputs),
                 Err(error) => {
-                    tracing::warn!(%error, "garbage collection round failed; will retry");
+                    tracing::warn!(%error, "a garbage collection pass over this node's disks failed; will retry");
                     last_inputs = None;
                 }
             }
@@ -156,15 +166,15 @@ impl Worker {
         }
     }
 
-    /// Sweeps all disks, unless nothing has changed since the last round. Returns the inputs from
-    /// before the sweep.
+    /// Sweeps all disks, unless nothing has changed since the last round. Returns the `RoundInputs`
+    /// fetched before the sweep.
     async fn run_round_if_due(
         self: &Arc<Self>,
-        disks: &DueDisks,
+        disks: &DisksToSweep,
         last_inputs: Option<&RoundInputs>,
         stalled_sweeps: &mut StalledSweeps,
     ) -> Result<RoundInputs, CollectError> {
-        let mut round_inputs = self.round_inputs(disks).await?;
+        let mut round_inputs = self.fetch_round_inputs(disks).await?;
         if last_inputs == Some(&round_inputs) {
             self.counters.record_skipped_round();
             return Ok(round_inputs);
@@ -172,7 +182,7 @@ impl Worker {
         let mut round_stats = RoundStats::default();
         let mut last_error = None;
         // Sweep disks one at a time. A failed or hung disk does not block the others.
-        for (id, store) in disks.iter().filter(|(_, store)| store.is_in_service()) {
+        for (disk_id, store) in disks.iter().filter(|(_, store)| store.is_in_service()) {
             let stall_signal = Arc::<Notify>::default();
             let mut sweep = BackgroundTask::spawn(
                 Arc::clone(self).sweep(Arc::clone(store), Arc::clone(&stall_signal)),
@@ -187,11 +197,11 @@ impl Worker {
                 Some(Err(error)) => last_error = Some(error.into()),
                 None => {
                     tracing::warn!(
-                        target_id = %id,
+                        target_id = %disk_id,
                         "disk is not responding; garbage collection continues on the other disks"
                     );
-                    round_inputs.shard_counts.remove(id);
-                    stalled_sweeps.insert(*id, sweep);
+                    round_inputs.shard_counts.remove(disk_id);
+                    stalled_sweeps.insert(*disk_id, sweep);
                 }
             }
         }
@@ -209,7 +219,7 @@ impl Worker {
         store: Arc<DiskStore<Buffer>>,
         stall_signal: Arc<Notify>,
     ) -> Result<RoundStats, CollectError> {
-        Sweep {
+        DiskSweep {
             worker: &self,
             store: &store,
             stall_signal: &stall_signal,
@@ -218,7 +228,7 @@ impl Worker {
         .await
     }
 
-    async fn round_inputs(&self, disks: &DueDisks) -> Result<RoundInputs, CollectError> {
+    async fn fetch_round_inputs(&self, disks: &DisksToSweep) -> Result<RoundInputs, CollectError> {
         let mut applied_indexes = BTreeMap::new();
         for group in self.metadata.index_groups() {
             let response = self
@@ -238,9 +248,9 @@ impl Worker {
         // Only disks in service are swept.
         let disks_in_service = disks.iter().filter(|(_, store)| store.is_in_service());
         let shard_counts = disks_in_service
-            .map(|(id, store)| (*id, store.status().shards))
+            .map(|(disk_id, store)| (*disk_id, store.status().shards))
             .collect();
-        let state_mark = self.state_mark().await?;
+        let state_mark = self.get_or_assign_state_mark().await?;
         Ok(RoundInputs {
             state_mark,
             epoch: self.metadata.map().epoch,

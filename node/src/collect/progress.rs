@@ -1,4 +1,4 @@
-//! Garbage collection counters, reported in heartbeats and shown by `status`.
+//! Garbage collection counters, reported in heartbeats and shown by `tenfour status`.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use tenfour_metadata_client::api::cluster::GcProgress;
@@ -8,14 +8,14 @@ use tenfour_metadata_client::api::cluster::GcProgress;
 pub(super) struct RoundStats {
     pub(super) copies_undecided: u64,
     pub(super) copies_unknown: u64,
-    pub(super) disks_blocked: u32,
+    pub(super) disks_suspended: u32,
 }
 
 impl RoundStats {
     pub(super) fn add(&mut self, other: Self) {
         self.copies_undecided += other.copies_undecided;
         self.copies_unknown += other.copies_unknown;
-        self.disks_blocked += other.disks_blocked;
+        self.disks_suspended += other.disks_suspended;
     }
 }
 
@@ -26,13 +26,13 @@ pub(super) struct Counters {
     bytes_tombstoned: AtomicU64,
     copies_undecided: AtomicU64,
     copies_unknown: AtomicU64,
-    disks_blocked: AtomicU32,
+    disks_suspended: AtomicU32,
 }
 
 impl Counters {
-    pub(super) fn record_tombstones(&self, copies: usize, bytes: u64) {
+    pub(super) fn record_tombstones(&self, copy_count: usize, bytes: u64) {
         self.copies_tombstoned
-            .fetch_add(copies as u64, Ordering::Relaxed);
+            .fetch_add(copy_count as u64, Ordering::Relaxed);
         self.bytes_tombstoned.fetch_add(bytes, Ordering::Relaxed);
     }
 
@@ -41,13 +41,13 @@ impl Counters {
         self.rounds.fetch_add(1, Ordering::Release);
     }
 
-    pub(super) fn record_round(&self, round: RoundStats) {
+    pub(super) fn record_round(&self, stats: RoundStats) {
         self.copies_undecided
-            .store(round.copies_undecided, Ordering::Relaxed);
+            .store(stats.copies_undecided, Ordering::Relaxed);
         self.copies_unknown
-            .store(round.copies_unknown, Ordering::Relaxed);
-        self.disks_blocked
-            .store(round.disks_blocked, Ordering::Relaxed);
+            .store(stats.copies_unknown, Ordering::Relaxed);
+        self.disks_suspended
+            .store(stats.disks_suspended, Ordering::Relaxed);
         self.rounds.fetch_add(1, Ordering::Release);
     }
 
@@ -59,7 +59,7 @@ impl Counters {
             bytes_tombstoned: load(&self.bytes_tombstoned),
             copies_undecided: load(&self.copies_undecided),
             copies_unknown: load(&self.copies_unknown),
-            disks_suspended: self.disks_blocked.load(Ordering::Relaxed),
+            disks_suspended: self.disks_suspended.load(Ordering::Relaxed),
             bytes_dead: 0,
             bytes_moved: 0,
         }

@@ -1,7 +1,7 @@
-//! Sweeps all copies on a disk, and tombstones the garbage.
+//! Scans all shard copies on a disk, and tombstones the garbage.
 //!
-//! Invariant: from the final metadata query until the tombstones are durable, this node confirms no
-//! copy on the disk as good.
+//! Invariant: from a batch's final metadata query until its tombstones are durable, this node does
+//! not confirm any copy on the disk as good.
 
 use super::classify::MapSource;
 use super::misplaced::DiskSlots;
@@ -16,24 +16,24 @@ use tenfour_types::Scaled;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Copies per page. Larger pages need fewer metadata queries to filter out the copies that are on
-/// their home disk.
+/// Number of copies listed per page. With larger pages, fewer metadata queries are needed to rule
+/// out the copies that are on their home disk.
 const PAGE_COPIES: usize = 4096;
 /// Copies per tombstone batch.
-const TOMBSTONE_BATCH: usize = 512;
+const TOMBSTONE_BATCH_SIZE: usize = 512;
 
-pub(super) struct Sweep<'a> {
+pub(super) struct DiskSweep<'a> {
     pub(super) worker: &'a Worker,
     pub(super) store: &'a Arc<DiskStore<Buffer>>,
     /// Notified when the disk does not respond.
     pub(super) stall_signal: &'a Notify,
 }
 
-impl Sweep<'_> {
+impl DiskSweep<'_> {
     pub(super) async fn run(&self) -> Result<RoundStats, CollectError> {
         let mut round_stats = RoundStats::default();
         let Some(mut incarnation) = self.trusted_incarnation().await? else {
-            round_stats.disks_blocked += 1;
+            round_stats.disks_suspended += 1;
             return Ok(round_stats);
         };
         let initial_incarnation = incarnation.clone();
@@ -51,14 +51,18 @@ impl Sweep<'_> {
             round_stats.copies_unknown += classification.unknown_count;
             candidates.extend(classification.garbage);
             cursor = page.next;
-            // Batch the tombstones: a record for one copy takes as much space as a record for
-            // seventy.
-            while candidates.len() >= TOMBSTONE_BATCH
+            // Write tombstones in batches: one tombstone record lists about seventy copies, and
+            // takes the same space if it lists only one.
+            while candidates.len() >= TOMBSTONE_BATCH_SIZE
                 || (cursor.is_none() && !candidates.is_empty())
             {
-                let rest = candidates.split_off(candidates.len().min(TOMBSTONE_BATCH));
-                self.tombstone_garbage(&std::mem::replace(&mut candidates, rest), &mut incarnation)
-                    .await?;
+                let remaining_candidates =
+                    candidates.split_off(candidates.len().min(TOMBSTONE_BATCH_SIZE));
+                self.tombstone_garbage(
+                    &std::mem::replace(&mut candidates, remaining_candidates),
+                    &mut incarnation,
+                )
+                .await?;
             }
             if cursor.is_none() {
                 break;
@@ -70,8 +74,8 @@ impl Sweep<'_> {
         Ok(round_stats)
     }
 
-    /// Waits for a disk operation however long it takes, since it may still take effect. Signals a
-    /// stall after the timeout.
+    /// Waits for a disk operation, and notifies `stall_signal` if it exceeds the timeout. Keeps
+    /// waiting after that, since the operation may still take effect.
     pub(super) async fn await_disk<T>(&self, operation: impl Future<Output = T>) -> T {
         let mut operation = pin!(operation);
         match timeout(RESPONSE_TIMEOUT.scaled(), operation.as_mut()).await {
@@ -83,7 +87,8 @@ impl Sweep<'_> {
         }
     }
 
-    /// Rechecks the candidates under the lock, and tombstones those that are still garbage.
+    /// Takes the disk's tombstoning lock, checks the candidates again, and tombstones those that
+    /// are still garbage.
     async fn tombstone_garbage(
         &self,
         candidates: &[StoredCopy],
@@ -94,21 +99,21 @@ impl Sweep<'_> {
             .worker
             .classify(self.store.id(), candidates, MapSource::Latest)
             .await?;
-        // Check after the queries, which proves that their responses came from the known metadata
-        // state.
+        // Check the metadata state after the queries, not before. Only then does the check prove
+        // that the responses came from the state that the disk trusts.
         self.check_metadata_state(&classification.applied_indexes, incarnation)
             .await?;
         let keys: Vec<ShardKey> = classification.garbage.iter().map(|copy| copy.key).collect();
         self.await_disk(self.store.delete_async(keys)).await?;
         drop(tombstone_guard);
-        let bytes = classification
+        let tombstoned_bytes = classification
             .garbage
             .iter()
             .map(|copy| copy.record_bytes)
             .sum();
         self.worker
             .counters
-            .record_tombstones(classification.garbage.len(), bytes);
+            .record_tombstones(classification.garbage.len(), tombstoned_bytes);
         Ok(())
     }
 

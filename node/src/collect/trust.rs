@@ -2,14 +2,18 @@
 //!
 //! A service that lost its state and was reinitialised knows no stripes, and would classify every
 //! copy as garbage. A service that was rolled back would do so for everything written after the
-//! rollback point. Each disk therefore stores the mark (a random id) of the metadata state that it
-//! first saw ([`StateMark`]), and each group's applied index. Nothing is collected on the disk if
-//! the mark differs or a group has regressed, until an operator confirms that the new state covers
-//! all shards. The confirmation assigns a new mark, so it applies only once.
+//! rollback point.
 //!
-//! Invariant: a state that was once distrusted does not become trusted merely by advancing.
+//! Each disk therefore stores a *metadata incarnation*: the random id ([`StateMark`]) of the
+//! metadata state that the disk first saw, and each metadata group's applied log index. If the mark
+//! differs or an applied index has gone backwards, garbage collection on the disk is suspended. It
+//! resumes when an operator confirms that the new state covers all shards. The confirmation assigns
+//! a new mark, so the confirmation does not cover a later rollback.
+//!
+//! Invariant: a state that was once distrusted does not become trusted merely because its log
+//! indexes catch up.
 
-use super::sweep::Sweep;
+use super::sweep::DiskSweep;
 use super::{CollectError, Worker};
 use crate::OpenDisks;
 use crate::store::{DiskStore, MetadataIncarnation};
@@ -20,15 +24,15 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{DiskId, Epoch, MetaGroupId};
 
-/// Returns a disk that served the cluster before, but that the metadata service does not know
-/// because it was reinitialised. Returns `None` if the metadata was restored from a backup, which
-/// may predate the disk, or if an operator has confirmed this state.
+/// Detects a reinitialised metadata service: returns a disk that has served the cluster before but
+/// is missing from the service's map. Returns `None` if the metadata was restored from a backup
+/// (which may predate the disk), or if an operator has confirmed the current metadata state.
 pub(crate) async fn find_disk_unknown_to_metadata(
     disks: &OpenDisks,
     metadata: &Metadata,
 ) -> Result<Option<DiskId>, MetadataError> {
-    // Bypass the cached map: if it came from the lost service, its epoch may be higher than any
-    // epoch of the new service.
+    // Bypass the cached map. If it dates from before the reinitialisation, its epoch is higher than
+    // that of any map from the new service, so it would never be replaced.
     let map = match metadata
         .cluster_query(ClusterQuery::Map {
             known_epoch: Epoch(0),
@@ -50,7 +54,7 @@ pub(crate) async fn find_disk_unknown_to_metadata(
         .await
     {
         Ok(response) => response != ClusterResponse::BackupsBeforeRestore(None),
-        // The query is unavailable during an upgrade.
+        // The query is unavailable during an upgrade, so assume that a restore took place.
         Err(MetadataError::FeatureLevelTooLow { .. }) => true,
         Err(error) => return Err(error),
     };
@@ -71,7 +75,8 @@ pub(crate) async fn find_disk_unknown_to_metadata(
                 disk_mark == current_mark.mark || disk_mark == !current_mark.mark
             })
         };
-        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !matches_mark(incarnation.mark)) {
+        if matches!(incarnation, Ok(Ok(Some(incarnation))) if !matches_mark(incarnation.state_mark))
+        {
             return Ok(Some(store.id()));
         }
     }
@@ -79,8 +84,9 @@ pub(crate) async fn find_disk_unknown_to_metadata(
 }
 
 impl Worker {
-    /// Returns the metadata's state mark, assigning one if it has none.
-    pub(super) async fn state_mark(&self) -> Result<StateMark, CollectError> {
+    /// Returns the mark of the current metadata state. Assigns a random mark if the state has none
+    /// yet.
+    pub(super) async fn get_or_assign_state_mark(&self) -> Result<StateMark, CollectError> {
         match self.metadata.cluster_query(ClusterQuery::StateMark).await? {
             ClusterResponse::StateMark(Some(state_mark)) => return Ok(state_mark),
             ClusterResponse::StateMark(None) => {}
@@ -104,72 +110,75 @@ impl Worker {
     }
 }
 
-impl Sweep<'_> {
-    /// Returns the disk's metadata incarnation if it matches the current incarnation. A disk
-    /// without one adopts the current incarnation.
+impl DiskSweep<'_> {
+    /// Returns the metadata incarnation stored on the disk, or `None` if the disk does not trust
+    /// the current metadata state. A disk that has no stored incarnation adopts the current one.
     pub(super) async fn trusted_incarnation(
         &self,
     ) -> Result<Option<MetadataIncarnation>, CollectError> {
-        let state_mark = self.worker.state_mark().await?;
+        let state_mark = self.worker.get_or_assign_state_mark().await?;
         match self
             .await_disk(self.store.run_blocking(DiskStore::metadata_incarnation))
             .await?
         {
-            Ok(Some(incarnation)) if incarnation.mark == state_mark.mark => {
+            Ok(Some(incarnation)) if incarnation.state_mark == state_mark.mark => {
                 return Ok(Some(incarnation));
             }
             Ok(None) => {}
-            // The disk stores the bitwise complement of the mark after it has seen that state
-            // regress.
-            Ok(Some(MetadataIncarnation { mark, .. })) if mark == !state_mark.mark => {
-                return Ok(self.block_collection(&state_mark));
+            // `check_metadata_state` stores the bitwise complement of the mark when it sees this
+            // state's applied indexes go backwards.
+            Ok(Some(MetadataIncarnation {
+                state_mark: stored_mark,
+                ..
+            })) if stored_mark == !state_mark.mark => {
+                return Ok(self.log_collection_suspended(&state_mark));
             }
             _ if state_mark.adopts_all => {
                 tracing::warn!(
                     target_id = %self.store.id(),
-                    "the disk now trusts a different metadata state, as an operator requested"
+                    "resuming garbage collection on the disk: an operator confirmed the restored or replaced metadata"
                 );
             }
-            _ => return Ok(self.block_collection(&state_mark)),
+            _ => return Ok(self.log_collection_suspended(&state_mark)),
         }
         let incarnation = MetadataIncarnation {
-            mark: state_mark.mark,
+            state_mark: state_mark.mark,
             applied_indexes: BTreeMap::new(),
         };
         self.save_incarnation(incarnation.clone()).await?;
         Ok(Some(incarnation))
     }
 
-    fn block_collection(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
+    fn log_collection_suspended(&self, state_mark: &StateMark) -> Option<MetadataIncarnation> {
         let (target_id, mark) = (self.store.id(), format!("{:032x}", state_mark.mark));
         tracing::error!(
             %target_id, mark,
-            "garbage collection is suspended: metadata lost its state or was rolled back, and may \
+            "garbage collection is suspended: the metadata service lost its state or was rolled back, and may \
              not know which shards are needed. If its current state is correct, run `tenfour \
              admin collect resume`"
         );
         None
     }
 
-    /// Checks that the responses came from the known metadata state, and that no group has
-    /// regressed.
+    /// Checks that the responses came from the metadata state that the disk trusts, and that no
+    /// metadata group's applied index has gone backwards.
     pub(super) async fn check_metadata_state(
         &self,
         applied_indexes: &BTreeMap<MetaGroupId, u64>,
         incarnation: &mut MetadataIncarnation,
     ) -> Result<(), CollectError> {
-        if self.worker.state_mark().await?.mark != incarnation.mark {
+        if self.worker.get_or_assign_state_mark().await?.mark != incarnation.state_mark {
             return Err(CollectError::MetadataChanged);
         }
-        let has_regressed = applied_indexes.iter().any(|(group, current)| {
+        let has_regressed = applied_indexes.iter().any(|(meta_group, current_index)| {
             incarnation
                 .applied_indexes
-                .get(group)
-                .is_some_and(|previous| current < previous)
+                .get(meta_group)
+                .is_some_and(|previous_index| current_index < previous_index)
         });
         if has_regressed {
             self.save_incarnation(MetadataIncarnation {
-                mark: !incarnation.mark,
+                state_mark: !incarnation.state_mark,
                 applied_indexes: BTreeMap::new(),
             })
             .await?;

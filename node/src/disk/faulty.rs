@@ -1,9 +1,9 @@
 //! An in-memory disk with fault injection, for tests.
 //!
-//! It tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns the
-//! disk as a power cut would leave it: flushed data and names survive, and the seed decides for
-//! each unflushed block. As on Linux, a failed flush loses the data that it should have flushed,
-//! and the next flush succeeds.
+//! The disk tracks flushed and unflushed data separately. [`FaultyDisk::after_power_cut`] returns
+//! the disk as a power cut would leave it: flushed data and file names survive, and a seed decides
+//! which unflushed blocks survive too. As on Linux, a failed flush loses the data that it should
+//! have flushed, and the next flush succeeds.
 
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Interval at which a delayed flush checks whether its delay was lowered.
+/// Interval at which a delayed flush checks whether `flush_delay` was lowered.
 const FAULT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An in-memory disk. Clones share its state.
@@ -29,15 +29,16 @@ pub struct FaultyFile(u64);
 /// The faults to inject.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Faults {
-    /// After this many more flushes, one fails and loses its data.
-    pub fail_flush_after: Option<u32>,
+    /// After this many more flushes, the next flush fails and loses its data.
+    pub flushes_before_failure: Option<u32>,
     /// After this many more writes, every write fails with `EIO`.
-    pub fail_writes_after: Option<u32>,
-    /// After this many more writes, one is half written and then fails with `EIO`.
-    pub tear_write_after: Option<u32>,
-    /// After this many more writes, one is acknowledged but dropped, so that stale data survives
-    /// the next flush.
-    pub lose_write_after: Option<u32>,
+    pub writes_before_failure: Option<u32>,
+    /// After this many more writes, the next write stores half of its data and then fails with
+    /// `EIO`.
+    pub writes_before_torn_write: Option<u32>,
+    /// After this many more writes, the next write is acknowledged but dropped, so the old data
+    /// remains even after a flush.
+    pub writes_before_lost_write: Option<u32>,
     /// Every read fails with `EIO`.
     pub fail_reads: bool,
     /// Reads that touch this offset, in any file, fail with `EIO`.
@@ -69,18 +70,18 @@ pub enum DiskOp {
 #[derive(Default)]
 struct State {
     names: BTreeMap<String, u64>,
-    durable_names: BTreeMap<String, u64>,
-    files: BTreeMap<u64, Contents>,
+    durable_inodes_by_name: BTreeMap<String, u64>,
+    files: BTreeMap<u64, FileContents>,
     next_inode: u64,
     is_dir_removed: bool,
     faults: Faults,
     writes: u64,
-    flushes: u64,
+    flush_count: u64,
     reads: u64,
 }
 
 #[derive(Clone, Default)]
-struct Contents {
+struct FileContents {
     durable: Vec<u8>,
     written: Vec<u8>,
     /// Offsets of blocks that were written and not flushed.
@@ -88,7 +89,7 @@ struct Contents {
 }
 
 impl FaultyDisk {
-    /// An empty disk; the index keeps its files in `index_dir`.
+    /// Creates an empty disk. The shard index keeps its files in the real directory `index_dir`.
     pub fn new(index_dir: &Path) -> Self {
         Self {
             state: Arc::default(),
@@ -104,7 +105,7 @@ impl FaultyDisk {
     /// Returns the numbers of writes and flushes so far.
     pub fn write_and_flush_counts(&self) -> (u64, u64) {
         let state = self.state.lock();
-        (state.writes, state.flushes)
+        (state.writes, state.flush_count)
     }
 
     /// Returns the number of ranges read so far.
@@ -120,20 +121,21 @@ impl FaultyDisk {
         let mut files = state.files.clone();
         for file in files.values_mut() {
             for offset in std::mem::take(&mut file.dirty) {
-                // splitmix64, so that a seed reproduces a test.
+                // Use splitmix64, so that the same seed always gives the same result.
                 rng_state = rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-                let mixed = (rng_state ^ (rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-                if (mixed ^ (mixed >> 31)) & 1 == 1 && seed != 0 {
+                let random_bits =
+                    (rng_state ^ (rng_state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+                if (random_bits ^ (random_bits >> 31)) & 1 == 1 && seed != 0 {
                     file.persist_block(offset);
                 }
             }
             file.written.clone_from(&file.durable);
         }
-        let names = state.durable_names.clone();
-        let (next_inode, durable_names) = (state.next_inode, names.clone());
+        let names = state.durable_inodes_by_name.clone();
+        let (next_inode, durable_inodes_by_name) = (state.next_inode, names.clone());
         let new_state = State {
             names,
-            durable_names,
+            durable_inodes_by_name,
             files,
             next_inode,
             ..State::default()
@@ -150,7 +152,7 @@ impl FaultyDisk {
         let state = self.state.lock();
         let new_state = State {
             names: state.names.clone(),
-            durable_names: state.durable_names.clone(),
+            durable_inodes_by_name: state.durable_inodes_by_name.clone(),
             files: state.files.clone(),
             next_inode: state.next_inode,
             ..State::default()
@@ -184,7 +186,7 @@ impl FaultyDisk {
     }
 }
 
-impl Contents {
+impl FileContents {
     /// Makes one written block durable.
     fn persist_block(&mut self, offset: usize) {
         let end = (offset + BLOCK_BYTES).min(self.written.len());
@@ -227,8 +229,9 @@ impl State {
     }
 }
 
-/// Decrements the counter. Returns true once, when it has run out.
-fn count_down(counter: &mut Option<u32>) -> bool {
+/// Decrements a fault's countdown. If it is already 0, clears it and returns true: the fault is
+/// due.
+fn count_down_to_fault(counter: &mut Option<u32>) -> bool {
     match counter {
         Some(0) => {
             *counter = None;
@@ -262,7 +265,7 @@ impl Disk for FaultyDisk {
         state.next_inode += 1;
         let inode = state.next_inode;
         state.names.insert(name.to_owned(), inode);
-        state.files.insert(inode, Contents::default());
+        state.files.insert(inode, FileContents::default());
         Ok(FaultyFile(inode))
     }
     fn open(&self, name: &str) -> io::Result<FaultyFile> {
@@ -306,14 +309,14 @@ impl Disk for FaultyDisk {
     }
     fn flush_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.durable_names = state.names.clone();
+        state.durable_inodes_by_name = state.names.clone();
         Ok(())
     }
     fn identity(&self, name: &str) -> io::Result<FileIdentity> {
         Ok(FileIdentity {
             device: 1,
             inode: self.state.lock().find_inode(name)?,
-            links: 1,
+            link_count: 1,
         })
     }
     fn free_bytes(&self) -> io::Result<u64> {
@@ -358,16 +361,16 @@ impl Engine for FaultyDisk {
         }
         state.maybe_panic(DiskOp::Write);
         state.writes += 1;
-        if state.faults.fail_writes_after == Some(0) {
+        if state.faults.writes_before_failure == Some(0) {
             return Err(eio());
         }
-        if let Some(remaining) = &mut state.faults.fail_writes_after {
+        if let Some(remaining) = &mut state.faults.writes_before_failure {
             *remaining -= 1;
         }
-        if count_down(&mut state.faults.lose_write_after) {
+        if count_down_to_fault(&mut state.faults.writes_before_lost_write) {
             return Ok(());
         }
-        let is_torn = count_down(&mut state.faults.tear_write_after);
+        let is_torn = count_down_to_fault(&mut state.faults.writes_before_torn_write);
         let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
         if (offset as usize + total_bytes).saturating_sub(contents.written.len()) as u64
             > free_bytes
@@ -409,12 +412,13 @@ impl Engine for FaultyDisk {
                 .faults
                 .unreadable_offset
                 .is_some_and(|offset| range.contains(&offset));
-            let (segments, remaining) = &mut state.faults.fail_segment_reads;
+            let (segment_count, remaining) = &mut state.faults.fail_segment_reads;
             let is_failing_segment = |(name, inode): (&String, &u64)| {
-                let number = name
+                let segment_number = name
                     .strip_prefix("segment-")
                     .and_then(|number| number.parse().ok());
-                *inode == read.file.0 && number.is_some_and(|number: u32| number < *segments)
+                *inode == read.file.0
+                    && segment_number.is_some_and(|number: u32| number < *segment_count)
             };
             if *remaining > 0 && state.names.iter().any(is_failing_segment) {
                 *remaining -= 1;
@@ -434,11 +438,11 @@ impl Engine for FaultyDisk {
     }
 
     fn flush(&mut self, file: &FaultyFile) -> io::Result<()> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let delay = self.state.lock().faults.flush_delay;
             let Some(remaining) = delay
-                .checked_sub(started.elapsed())
+                .checked_sub(started_at.elapsed())
                 .filter(|remaining| !remaining.is_zero())
             else {
                 break;
@@ -446,14 +450,14 @@ impl Engine for FaultyDisk {
             std::thread::sleep(remaining.min(FAULT_POLL_INTERVAL));
         }
         let mut state = self.state.lock();
-        state.flushes += 1;
-        let should_fail = count_down(&mut state.faults.fail_flush_after);
+        state.flush_count += 1;
+        let should_fail = count_down_to_fault(&mut state.faults.flushes_before_failure);
         let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
-        let dirty = std::mem::take(&mut contents.dirty);
+        let dirty_offsets = std::mem::take(&mut contents.dirty);
         if should_fail {
             return Err(eio());
         }
-        for offset in dirty {
+        for offset in dirty_offsets {
             contents.persist_block(offset);
         }
         Ok(())

@@ -2,12 +2,14 @@
 //! flushed explicitly.
 //!
 //! A [`Disk`] knows nothing of shards or segments, never retries, and hides no errors. Data from
-//! [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned, and
-//! a new file's name only after [`Disk::flush_dir`]. [`RealDisk`] uses a file system;
-//! [`FaultyDisk`] is in memory, and loses, tears, delays and fails operations on demand.
+//! [`Engine::write`] is durable only after a later [`Engine::flush`] of that file has returned.
+//! A new file's name is durable only after [`Disk::flush_dir`].
+//!
+//! [`RealDisk`] uses a file system. [`FaultyDisk`] is in memory, and can drop, tear, delay or fail
+//! operations on demand.
 
-// Unsafe: io_uring uses raw addresses until their completion is reaped (`ring`), and block-aligned
-// buffers are allocated manually (`aligned`). Each unsafe block gives its justification.
+// Unsafe code is needed because the kernel holds raw buffer addresses until an io_uring read
+// completes (`ring`), and because block-aligned buffers are allocated manually (`aligned`).
 #![allow(unsafe_code)]
 
 mod aligned;
@@ -54,7 +56,7 @@ pub trait Disk: Send + Sync + 'static {
     fn identity(&self, name: &str) -> io::Result<FileIdentity>;
     /// Bytes that can still be allocated.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Returns the directory for the index's files, which have no durability guarantee.
+    /// Returns the directory for the shard index's files, which have no durability guarantee.
     fn index_dir(&self) -> PathBuf;
     /// Returns the disk's directory, for messages.
     fn dir(&self) -> PathBuf {
@@ -65,7 +67,7 @@ pub trait Disk: Send + Sync + 'static {
     }
     /// Creates an engine for the calling thread.
     fn engine(&self) -> io::Result<Self::Engine>;
-    /// Returns the I/O mode, for the log and for `status`.
+    /// Returns the I/O mode, which is logged and shown by `tenfour status`.
     fn io_mode(&self) -> IoMode;
 }
 
@@ -79,7 +81,8 @@ pub trait Engine: Send {
     /// Extends the file, which must end at `start`, with space that reads as zeroes, without
     /// writing them. Fails with `Unsupported` if the file system cannot do that.
     fn allocate(&mut self, file: &Self::File, start: u64, end: u64) -> io::Result<()>;
-    /// Reads each range completely, or sets its error; a short file gives `UnexpectedEof`.
+    /// Reads each range completely, or sets that range's `result` to an error. A range beyond the
+    /// end of the file fails with `UnexpectedEof`.
     fn read(&mut self, reads: &mut [Read<'_, Self::File>]);
     /// Makes what was written to the file durable (`fdatasync`).
     fn flush(&mut self, file: &Self::File) -> io::Result<()>;
@@ -102,7 +105,7 @@ pub struct FileIdentity {
     pub device: u64,
     pub inode: u64,
     /// Number of hard links.
-    pub links: u64,
+    pub link_count: u64,
 }
 
 /// A disk's I/O mode.
@@ -125,9 +128,9 @@ pub(crate) fn write_zeroes<E: Engine>(
     let mut parts: Vec<&[u8]> = Vec::new();
     let mut remaining = end.saturating_sub(start);
     while remaining > 0 {
-        let bytes = remaining.min(zeroes.len() as u64);
-        parts.push(zeroes.get(..bytes as usize).unwrap_or_default());
-        remaining -= bytes;
+        let part_len = remaining.min(zeroes.len() as u64);
+        parts.push(zeroes.get(..part_len as usize).unwrap_or_default());
+        remaining -= part_len;
     }
     engine.write(file, start, &parts)
 }

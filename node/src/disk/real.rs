@@ -1,9 +1,9 @@
-//! The real disk: files in one directory, with `O_DIRECT` if the file system supports it, and
-//! `io_uring` reads if the kernel does.
+//! The real disk: files in one directory. Uses `O_DIRECT` if the file system supports it, and
+//! `io_uring` for reads if the kernel supports it. Both are probed when the directory is opened,
+//! and stay fixed while it is open.
 //!
-//! Both are probed when the directory is opened, and stay fixed while it is open. Invariant: no
-//! error is swallowed, and a failed flush is never retried (the kernel drops the pages that it
-//! could not write, so a second flush would falsely succeed).
+//! Invariant: no error is swallowed, and a failed flush is never retried. The kernel drops the
+//! pages that it could not write, so a second flush would falsely succeed.
 
 use super::ring::Ring;
 use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
@@ -64,7 +64,7 @@ impl RealDisk {
         } else {
             OFlags::empty()
         };
-        open_at(&self.dir.join(name), flags | direct_flag).map(RealFile)
+        open_read_write(&self.dir.join(name), flags | direct_flag).map(RealFile)
     }
 }
 
@@ -112,7 +112,7 @@ impl Disk for RealDisk {
         Ok(FileIdentity {
             device: metadata.dev(),
             inode: metadata.ino(),
-            links: metadata.nlink(),
+            link_count: metadata.nlink(),
         })
     }
     fn free_bytes(&self) -> io::Result<u64> {
@@ -151,7 +151,7 @@ impl Engine for RealEngine {
         {
             return Err(io::Error::new(
                 ErrorKind::InvalidInput,
-                "direct write is not block-aligned",
+                "the offset, length or buffer address of an O_DIRECT write is not block-aligned",
             ));
         }
         write_all_at(&file.0, offset, parts)
@@ -196,8 +196,10 @@ impl Engine for RealEngine {
 /// Writes all parts, continuing after short writes.
 fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result<()> {
     let mut skip_bytes = 0;
-    while let Some(first) = parts.first() {
-        let mut slices = vec![IoSlice::new(first.get(skip_bytes..).unwrap_or_default())];
+    while let Some(first_part) = parts.first() {
+        let mut slices = vec![IoSlice::new(
+            first_part.get(skip_bytes..).unwrap_or_default(),
+        )];
         slices.extend(
             parts
                 .iter()
@@ -205,28 +207,28 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
                 .take(PARTS_PER_CALL_MAX - 1)
                 .map(|part| IoSlice::new(part)),
         );
-        let mut written = match rustix::io::pwritev(file, &slices, offset) {
+        let mut written_bytes = match rustix::io::pwritev(file, &slices, offset) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
-            Ok(written) => written,
+            Ok(written_bytes) => written_bytes,
             Err(rustix::io::Errno::INTR) => continue,
             Err(error) => return Err(error.into()),
         };
-        offset += written as u64;
-        written += skip_bytes;
+        offset += written_bytes as u64;
+        written_bytes += skip_bytes;
         skip_bytes = 0;
-        while let Some(first) = parts.first() {
-            if written < first.len() {
-                skip_bytes = written;
+        while let Some(first_part) = parts.first() {
+            if written_bytes < first_part.len() {
+                skip_bytes = written_bytes;
                 break;
             }
-            written -= first.len();
+            written_bytes -= first_part.len();
             parts = parts.split_first().map_or(&[], |(_, rest)| rest);
         }
     }
     Ok(())
 }
 
-fn open_at(path: &Path, flags: OFlags) -> io::Result<File> {
+fn open_read_write(path: &Path, flags: OFlags) -> io::Result<File> {
     let mode = Mode::RUSR | Mode::WUSR;
     let result = rustix::fs::open(path, flags | OFlags::RDWR | OFlags::CLOEXEC, mode);
     result
@@ -248,7 +250,7 @@ fn with_path(path: &Path, error: io::Error) -> io::Error {
 /// Returns whether the directory supports block writes with `O_DIRECT`.
 fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     let path = dir.join(PROBE_FILE);
-    let result = open_at(&path, OFlags::CREATE | OFlags::DIRECT)
+    let result = open_read_write(&path, OFlags::CREATE | OFlags::DIRECT)
         .and_then(|file| write_all_at(&file, 0, &[&super::AlignedBuffer::zeroed(BLOCK_BYTES)]));
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
@@ -257,8 +259,8 @@ fn probe_direct_io(dir: &Path) -> io::Result<bool> {
     interpret_probe_result(result)
 }
 
-/// Interprets the probe's result. On a full disk it is inconclusive, so buffered I/O is used until
-/// the disk is reopened.
+/// Returns whether the probe write shows that `O_DIRECT` is supported. On a full disk the probe is
+/// inconclusive, so buffered I/O is used until the disk is reopened.
 fn interpret_probe_result(result: io::Result<()>) -> io::Result<bool> {
     match result {
         Ok(()) => Ok(true),
@@ -278,13 +280,17 @@ mod tests {
 
     #[test]
     fn full_disk_can_be_opened() {
-        let probe = |code| interpret_probe_result(Err(io::Error::from_raw_os_error(code))).ok();
+        let interpret_errno =
+            |code| interpret_probe_result(Err(io::Error::from_raw_os_error(code))).ok();
         assert_eq!(
-            [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(probe),
+            [libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(interpret_errno),
             [Some(false); 3]
         );
         assert_eq!(
-            (probe(libc::EIO), interpret_probe_result(Ok(())).ok()),
+            (
+                interpret_errno(libc::EIO),
+                interpret_probe_result(Ok(())).ok()
+            ),
             (None, Some(true))
         );
     }

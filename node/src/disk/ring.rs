@@ -1,9 +1,12 @@
-//! A per-thread `io_uring` that runs a batch of reads concurrently, and waits for all of them.
+//! A per-thread `io_uring` that runs a batch of reads concurrently, and waits for all of them. It
+//! is not an event loop.
 //!
-//! It is not an event loop, and is not used for writes: a group commit is one contiguous range,
-//! which a single vectored write submits with the same parallelism for half the CPU (the kernel
-//! hands large direct writes on a ring to worker threads). Invariant: `read` does not return, or
-//! release its buffers, until every submitted transfer has completed.
+//! Writes do not use the ring, because the kernel would pass large direct writes to worker threads.
+//! A group commit is one contiguous range, so a single vectored write achieves the same parallelism
+//! for half the CPU time.
+//!
+//! Invariant: `read` does not return, or release its buffers, until every submitted read has
+//! completed.
 
 use io_uring::{IoUring, Probe, opcode, types};
 use std::fs::File;
@@ -11,8 +14,8 @@ use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 
-/// Maximum number of transfers in flight.
-const DEPTH: u32 = 64;
+/// Maximum number of reads in flight.
+const QUEUE_DEPTH: u32 = 64;
 
 pub(super) struct Ring(IoUring);
 
@@ -26,12 +29,12 @@ pub(super) struct ReadRange<'a> {
 
 impl Ring {
     /// Returns a ring if the kernel permits one and supports reads on it. Rings appeared in Linux
-    /// 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)); before that every
-    /// read fails with `EINVAL`, which would be mistaken for a damaged disk.
+    /// 5.1, but `IORING_OP_READ` and probing only in 5.6 (io_uring_enter(2)). On the kernels in
+    /// between, every read fails with `EINVAL`, which would be mistaken for a damaged disk.
     pub(super) fn new() -> Option<Self> {
-        let (ring, mut probe) = (IoUring::new(DEPTH).ok()?, Probe::new());
+        let (ring, mut probe) = (IoUring::new(QUEUE_DEPTH).ok()?, Probe::new());
         ring.submitter().register_probe(&mut probe).ok()?;
-        can_read(&probe).then_some(Self(ring))
+        supports_read_opcode(&probe).then_some(Self(ring))
     }
 
     /// Reads all ranges; each has its own result.
@@ -40,8 +43,8 @@ impl Ring {
         let entries: Vec<_> = ranges
             .iter_mut()
             .map(|range| {
-                let (address, bytes) = (range.buffer.as_mut_ptr(), range.buffer.len() as u32);
-                opcode::Read::new(types::Fd(range.file.as_raw_fd()), address, bytes)
+                let (address, length) = (range.buffer.as_mut_ptr(), range.buffer.len() as u32);
+                opcode::Read::new(types::Fd(range.file.as_raw_fd()), address, length)
                     .offset(range.offset)
                     .build()
             })
@@ -72,18 +75,25 @@ impl Ring {
         mut entries: impl Iterator<Item = io_uring::squeue::Entry>,
         results: &mut [i32],
     ) {
-        let total = results.len();
-        let (mut submitted, mut completed) = (0, 0);
-        while completed < total {
-            while submitted < total && submitted - completed < DEPTH as usize {
+        let entry_count = results.len();
+        let (mut submitted_count, mut completed_count) = (0, 0);
+        while completed_count < entry_count {
+            while submitted_count < entry_count
+                && submitted_count - completed_count < QUEUE_DEPTH as usize
+            {
                 let Some(entry) = entries.next() else { break };
                 // SAFETY: the caller guarantees that the entry's memory is valid. The queue has
-                // space, since at most `DEPTH` entries are in flight.
-                if unsafe { self.0.submission().push(&entry.user_data(submitted as u64)) }.is_err()
+                // space, since at most `QUEUE_DEPTH` entries are in flight.
+                if unsafe {
+                    self.0
+                        .submission()
+                        .push(&entry.user_data(submitted_count as u64))
+                }
+                .is_err()
                 {
                     abort_process("the submission queue is full");
                 }
-                submitted += 1;
+                submitted_count += 1;
             }
             match self.0.submit_and_wait(1) {
                 Ok(_) => {}
@@ -98,19 +108,22 @@ impl Ring {
                 if let Some(result) = results.get_mut(completion.user_data() as usize) {
                     *result = completion.result();
                 }
-                completed += 1;
+                completed_count += 1;
             }
         }
     }
 }
 
-fn can_read(probe: &Probe) -> bool {
+fn supports_read_opcode(probe: &Probe) -> bool {
     probe.is_supported(opcode::Read::CODE)
 }
 
-/// Aborts, the only safe option while the kernel may still write to borrowed memory.
+/// Aborts the process. Nothing else is safe while the kernel may still write to borrowed memory.
 fn abort_process(reason: &str) -> ! {
-    tracing::error!(why = reason, "io_uring failed with transfers in flight");
+    tracing::error!(
+        why = reason,
+        "io_uring failed with disk reads in flight; aborting the process"
+    );
     std::process::abort()
 }
 
@@ -125,14 +138,17 @@ mod tests {
     #[test]
     fn ring_is_disabled_without_read_opcode() {
         assert!(
-            !can_read(&Probe::new()),
+            !supports_read_opcode(&Probe::new()),
             "an empty probe supports no operation"
         );
         // A sandbox may forbid rings entirely.
         if let Ok(ring) = IoUring::new(1) {
             let mut probe = Probe::new();
             let is_probed = ring.submitter().register_probe(&mut probe).is_ok();
-            assert_eq!(Ring::new().is_some(), is_probed && can_read(&probe));
+            assert_eq!(
+                Ring::new().is_some(),
+                is_probed && supports_read_opcode(&probe)
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Finds all nodes and metadata replicas of a cluster that has no metadata, starting from any of
-//! its nodes.
+//! Finds all nodes and metadata replicas of a cluster whose metadata service is unavailable,
+//! starting from any of its nodes.
 
 use super::nodes::{NodeAddress, open_domain_for};
 use crate::peer::{Peer, RESPONSE_TIMEOUT};
@@ -13,72 +13,75 @@ use tenfour_types::{ClusterId, NodeId, Wire};
 /// The result of [`discover`].
 #[derive(Debug, Default)]
 pub struct DiscoveredCluster {
-    /// The seeds, followed by the nodes that were learned from them. Includes those that did not
-    /// respond.
+    /// The seed nodes, followed by the nodes that were discovered through them. Includes nodes that
+    /// did not respond.
     pub nodes: Vec<NodeAddress>,
     /// The newest topology that any node reported.
     pub topology: Option<Topology>,
 }
 
-/// Queries the seeds for their topology, then the nodes that the newest one names, and so on until
-/// no new address is found. A seed that was down for a long time is therefore enough, if it knows
-/// one node that still exists.
+/// Asks the seed nodes for their stored topology, then asks the nodes listed in the newest
+/// topology, and so on until no new address is found. One seed is enough even if its topology is
+/// stale, provided that it lists a node that still exists.
 pub async fn discover(
     cluster: ClusterId,
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
     seeds: Vec<NodeAddress>,
 ) -> Result<DiscoveredCluster, OpenError> {
-    let (mut discovered, mut responsive_nodes, mut pending) =
+    let (mut discovered_cluster, mut responsive_nodes, mut pending_addresses) =
         (DiscoveredCluster::default(), BTreeSet::new(), seeds);
-    while pending.iter().any(|address| !address.endpoints.is_empty()) {
-        let domain = open_domain_for(key, &pending)?;
+    while pending_addresses
+        .iter()
+        .any(|address| !address.endpoints.is_empty())
+    {
+        let domain = open_domain_for(cluster_key, &pending_addresses)?;
         let responses = join_all(
-            pending
+            pending_addresses
                 .iter()
                 .map(|address| query_topology(&domain, cluster, address)),
         )
         .await;
         for (node, topology) in responses.into_iter().flatten() {
             responsive_nodes.insert(node);
-            discovered.topology = discovered
+            discovered_cluster.topology = discovered_cluster
                 .topology
                 .take()
                 .into_iter()
                 .chain(topology)
                 .max_by_key(|candidate| candidate.changed_ms);
         }
-        discovered.nodes.append(&mut pending);
+        discovered_cluster.nodes.append(&mut pending_addresses);
         let was_tried = |address: &NodeAddress| {
             let mut endpoints = address.endpoints.iter();
             endpoints.all(|endpoint| {
-                discovered
+                discovered_cluster
                     .nodes
                     .iter()
                     .any(|tried_node| tried_node.endpoints.contains(endpoint))
             })
         };
-        let listed_nodes = discovered
+        let listed_nodes = discovered_cluster
             .topology
             .iter()
             .flat_map(|topology| &topology.nodes);
         let new_addresses = listed_nodes
-            .filter(|(id, _)| !responsive_nodes.contains(*id))
-            .map(|(id, advertised)| parse_node_address(*id, advertised));
-        pending = new_addresses
+            .filter(|(node_id, _)| !responsive_nodes.contains(*node_id))
+            .map(|(node_id, endpoints)| parse_node_address(*node_id, endpoints));
+        pending_addresses = new_addresses
             .filter(|address| !was_tried(address))
             .collect();
     }
-    discovered.nodes.append(&mut pending);
-    Ok(discovered)
+    discovered_cluster.nodes.append(&mut pending_addresses);
+    Ok(discovered_cluster)
 }
 
-fn parse_node_address(id: NodeId, advertised: &[String]) -> NodeAddress {
-    let endpoints = advertised
+fn parse_node_address(node_id: NodeId, advertised_endpoints: &[String]) -> NodeAddress {
+    let endpoints = advertised_endpoints
         .iter()
         .filter_map(|text| text.parse::<AdvertisedEndpoint>().ok());
     NodeAddress::new(
-        format!("node {}", id.0),
-        endpoints.map(|advertised| advertised.endpoint),
+        format!("node {}", node_id.0),
+        endpoints.map(|advertised_endpoint| advertised_endpoint.endpoint),
     )
 }
 
@@ -106,9 +109,9 @@ async fn query_topology(
 }
 
 async fn fetch_topology(peer: &Peer) -> Option<Topology> {
-    let mut encoded = Vec::new();
-    while encoded.len() < TOPOLOGY_BYTES_MAX {
-        let offset = encoded.len() as u32;
+    let mut topology_bytes = Vec::new();
+    while topology_bytes.len() < TOPOLOGY_BYTES_MAX {
+        let offset = topology_bytes.len() as u32;
         let response = peer
             .request(RESPONSE_TIMEOUT, |request| ToNode::Topology {
                 request,
@@ -118,12 +121,12 @@ async fn fetch_topology(peer: &Peer) -> Option<Topology> {
         let Ok(FromNode::Topology { chunk, .. }) = response else {
             return None;
         };
-        encoded.extend_from_slice(&chunk);
+        topology_bytes.extend_from_slice(&chunk);
         if chunk.len() < TOPOLOGY_CHUNK_BYTES {
             break;
         }
     }
-    Topology::from_bytes(&encoded).ok()
+    Topology::from_bytes(&topology_bytes).ok()
 }
 
 #[cfg(test)]
@@ -167,7 +170,7 @@ mod tests {
         for (id, dir) in (1..).zip(&dirs) {
             nodes.push(start_node(id, dir.path()).await);
         }
-        let topology = |changed_ms, node_count: usize, replica_count: u64| Topology {
+        let make_topology = |changed_ms, node_count: usize, replica_count: u64| Topology {
             changed_ms,
             nodes: (1..)
                 .map(NodeId)
@@ -182,7 +185,8 @@ mod tests {
                 .map(|id| (id, format!("meta-{id}.example:9101").parse().unwrap()))
                 .collect(),
         };
-        let (stale_topology, newest_topology) = (topology(10, 2, 3), topology(20, 3, 1500));
+        let (stale_topology, newest_topology) =
+            (make_topology(10, 2, 3), make_topology(20, 3, 1500));
         assert!(newest_topology.to_bytes().len() > 2 * TOPOLOGY_CHUNK_BYTES);
         nodes[0].state.set_topology(Arc::new(stale_topology));
         nodes[1]

@@ -16,16 +16,16 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, OpenError, Provid
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{record_bytes, shard_digest};
 use tenfour_types::shard_service::{
-    COPIES_MAX, CopyKey, DiskStatus, FromNode, Hello, ShardError, ShardRef, ToNode,
+    COPIES_PER_PAGE_MAX, CopyKey, DiskStatus, FromNode, Hello, ShardError, ShardRef, ToNode,
 };
 use tenfour_types::{ClusterId, DiskId, NodeId, Scaled};
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-/// Registered memory: one shard is read at a time.
+/// Size of the registered memory pool. It can be small, since only one shard is read at a time.
 const POOL_BYTES: usize = 4 * SHARD_BYTES_MAX;
-/// Maximum number of attempts after transient errors.
+/// Maximum number of attempts for a request that fails with transient errors.
 const ATTEMPTS_MAX: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -42,15 +42,15 @@ impl NodeAddress {
     /// Creates an address from a node's endpoints. Unix sockets are used only if there is nothing
     /// else, since they work only on the node's own host.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
-        let (sockets, mut network_endpoints): (Vec<_>, Vec<_>) = endpoints
+        let (unix_sockets, mut network_endpoints): (Vec<_>, Vec<_>) = endpoints
             .into_iter()
             .partition(|endpoint| endpoint.provider() == Provider::Shm);
-        // TCP needs no special hardware on either end.
+        // Prefer TCP, which needs no special hardware on either end.
         network_endpoints.sort_by_key(|endpoint| endpoint.provider() != Provider::Tcp);
         Self {
             name,
             endpoints: if network_endpoints.is_empty() {
-                sockets
+                unix_sockets
             } else {
                 network_endpoints
             },
@@ -59,14 +59,15 @@ impl NodeAddress {
 }
 
 impl RecoveryDisks {
-    /// Finds the disks of these nodes; also returns the nodes and disks that failed, with the
-    /// reasons. Later reads block, and need the runtime on which this was called.
+    /// Lists the disks of these nodes. Also returns a (node name, reason) pair for each node or
+    /// disk that failed. Later reads from the disks block the calling thread, and need this
+    /// function's tokio runtime to be still running.
     pub async fn from_nodes(
         cluster: ClusterId,
-        key: ClusterKey,
+        cluster_key: ClusterKey,
         addresses: &[NodeAddress],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
-        let domain = open_domain_for(&key, addresses)?;
+        let domain = open_domain_for(&cluster_key, addresses)?;
         let listings = join_all(
             addresses
                 .iter()
@@ -95,7 +96,7 @@ impl RecoveryDisks {
         Ok((
             Self {
                 cluster,
-                key,
+                key: cluster_key,
                 sources,
             },
             failures,
@@ -105,7 +106,7 @@ impl RecoveryDisks {
 
 /// Opens a fabric domain with the providers that these nodes need.
 pub(super) fn open_domain_for(
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
     addresses: &[NodeAddress],
 ) -> Result<Domain, OpenError> {
     let endpoints = || addresses.iter().flat_map(|address| &address.endpoints);
@@ -121,18 +122,19 @@ pub(super) fn open_domain_for(
         .copied()
         .filter(|provider| *provider == Provider::Verbs)
         .collect();
-    let config = DomainConfig::with_providers(providers, "restore", key.clone(), POOL_BYTES);
+    let config =
+        DomainConfig::with_providers(providers, "restore", cluster_key.clone(), POOL_BYTES);
     Domain::open_with_fallback(config, &optional_providers)
 }
 
 /// Why a node's disks cannot be listed.
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
-    #[error("none of its endpoints is usable from this host")]
+    #[error("none of the node's endpoints is usable from this host")]
     NoRoute,
     #[error(
-        "{endpoint}: {error}; a node serves its backups only after running for 10 s without \
-         metadata, and only if it runs this version"
+        "failed to connect to {endpoint}: {error}. A node serves metadata backups only after running for 10 s without \
+         the metadata service, and only if it runs the same version as this command"
     )]
     Connect { endpoint: String, error: PeerError },
     #[error(transparent)]
@@ -176,20 +178,26 @@ async fn list_disks(
                 .request(RESPONSE_TIMEOUT, |request| ToNode::Status { request })
                 .await?
             {
-                FromNode::Status { disks: targets, .. } => Ok(targets),
+                FromNode::Status {
+                    disks: disk_statuses,
+                    ..
+                } => Ok(disk_statuses),
                 _ => Err(FetchError::WrongShard),
             }
         });
         let statuses = status_request.await?.into_iter();
-        let probes = statuses.map(|DiskStatus { disk: target, .. }| {
+        let probes = statuses.map(|DiskStatus { disk: disk_id, .. }| {
             let remote_disk = RemoteDisk {
                 node: Arc::clone(&node),
-                id: target,
+                id: disk_id,
             };
             async move {
                 match remote_disk.fetch_page(None, 1).await {
                     Ok(_) => Ok(remote_disk),
-                    Err(error) => Err(format!("disk {}: {error}", remote_disk.id)),
+                    Err(error) => Err(format!(
+                        "failed to list the shards of disk {}: {error}",
+                        remote_disk.id
+                    )),
                 }
             }
         });
@@ -216,7 +224,7 @@ struct RemoteNode {
 }
 
 impl RemoteNode {
-    async fn connected_peer(&self) -> Result<Arc<Peer>, FetchError> {
+    async fn get_or_reconnect_peer(&self) -> Result<Arc<Peer>, FetchError> {
         let mut peer = self.peer.lock().await;
         if let Some(peer) = peer.as_ref().filter(|peer| peer.is_alive()) {
             return Ok(Arc::clone(peer));
@@ -235,9 +243,9 @@ impl RemoteNode {
         &self,
         request: impl AsyncFn(&Peer) -> Result<T, FetchError>,
     ) -> Result<T, FetchError> {
-        let mut attempts = 1;
+        let mut attempt_count = 1;
         loop {
-            let response = match self.connected_peer().await {
+            let response = match self.get_or_reconnect_peer().await {
                 Ok(peer) => request(&peer).await,
                 Err(error) => Err(error),
             };
@@ -248,7 +256,7 @@ impl RemoteNode {
                     | FetchError::Rejected(ShardError::Overloaded))
             );
             if !is_transient
-                || attempts == ATTEMPTS_MAX
+                || attempt_count == ATTEMPTS_MAX
                 || self.is_abandoned.load(Ordering::Relaxed)
             {
                 if matches!(response, Err(FetchError::ConnectionLost))
@@ -256,12 +264,12 @@ impl RemoteNode {
                 {
                     tracing::error!(
                         node = self.name,
-                        "the node stopped responding; skipping its disks"
+                        "a node stopped responding during recovery; skipping its disks"
                     );
                 }
                 return response;
             }
-            attempts += 1;
+            attempt_count += 1;
             sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
@@ -273,9 +281,9 @@ struct RemoteDisk {
 }
 
 impl RemoteDisk {
-    async fn fetch_page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
-        let (disk, after) = (self.id, after.as_ref().map(CopyKey::from));
-        let limit = limit.min(usize::from(COPIES_MAX)) as u16;
+    async fn fetch_page(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
+        let (disk, after) = (self.id, cursor.as_ref().map(CopyKey::from));
+        let limit = limit.min(usize::from(COPIES_PER_PAGE_MAX)) as u16;
         let response = self.node.with_retries(async |peer| {
             match peer
                 .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies {
@@ -314,7 +322,7 @@ impl RemoteDisk {
             payload_bytes,
             ..
         } = *copy;
-        let (shard, bytes) = (
+        let (shard, payload_len) = (
             ShardRef {
                 stripe,
                 index,
@@ -323,7 +331,7 @@ impl RemoteDisk {
             },
             payload_bytes as usize,
         );
-        if bytes > SHARD_BYTES_MAX {
+        if payload_len > SHARD_BYTES_MAX {
             return Err(FetchError::WrongShard);
         }
         let response = self.node.with_retries(async |peer| {
@@ -331,7 +339,7 @@ impl RemoteDisk {
                 .node
                 .domain
                 .pool()
-                .lease(bytes)
+                .lease(payload_len)
                 .await
                 .map_err(|_| FetchError::MemoryTimeout)?;
             let make_request = |request, destination| ToNode::Fetch {
@@ -342,9 +350,9 @@ impl RemoteDisk {
                 destination,
             };
             let (memory, table) = peer
-                .fetch(memory, 0..bytes, RESPONSE_TIMEOUT, make_request)
+                .fetch(memory, 0..payload_len, RESPONSE_TIMEOUT, make_request)
                 .await?;
-            let payload = memory.get(..bytes).ok_or(FetchError::WrongShard)?;
+            let payload = memory.get(..payload_len).ok_or(FetchError::WrongShard)?;
             let is_expected = table.payload_bytes == payload_bytes
                 && shard_digest(stripe, index, payload_bytes, &table.block_sums) == digest
                 && verify_blocks(payload, 0, &table.block_sums).is_ok();
@@ -362,8 +370,8 @@ impl RecoverySource for RemoteDisk {
     fn id(&self) -> (NodeId, DiskId) {
         (self.node.id, self.id)
     }
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
-        match self.node.runtime.block_on(self.fetch_page(after, limit)) {
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, RecoverySourceError> {
+        match self.node.runtime.block_on(self.fetch_page(cursor, limit)) {
             // Already logged by `with_retries`.
             Err(FetchError::ConnectionLost) => Ok(Page::default()),
             page => page.map_err(RecoverySourceError::Remote),

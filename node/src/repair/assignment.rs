@@ -14,47 +14,49 @@ pub(super) struct NeededShard {
     pub(super) index: ShardIndex,
     /// The shard's home: the disk that the map assigns to its slot.
     pub(super) home_disk: DiskId,
-    /// The disk on which an override places the shard.
+    /// The disk that holds the shard instead of its home disk, if the stripe row records such a
+    /// placement override.
     pub(super) override_disk: Option<DiskId>,
 }
 
-/// This node's repair work under one map.
-pub(super) struct Assignment<'a> {
+/// The repair work that one version of the cluster map assigns to this node.
+pub(super) struct RepairAssignment<'a> {
     map: &'a ClusterMap,
     local_disks: BTreeSet<DiskId>,
     /// Slots that are moving to a local disk.
     moving_slots: BTreeMap<(PlacementGroupId, ShardIndex), DiskId>,
-    skipped_shards: Option<&'a FailedShards>,
+    postponed_shards: Option<&'a FailedShards>,
 }
 
-impl<'a> Assignment<'a> {
+impl<'a> RepairAssignment<'a> {
     pub(super) fn new(map: &'a ClusterMap, local_disks: impl Iterator<Item = DiskId>) -> Self {
         let local_disks: BTreeSet<DiskId> = local_disks.collect();
-        let mut moving = BTreeMap::new();
-        for (group, row) in (0..).map(PlacementGroupId).zip(&map.groups) {
-            for (index, slot) in ShardIndex::all().zip(&row.slots) {
+        let mut moving_slots = BTreeMap::new();
+        for (group_id, placement_group) in (0..).map(PlacementGroupId).zip(&map.groups) {
+            for (index, slot) in ShardIndex::all().zip(&placement_group.slots) {
                 if !slot.sources.is_empty() && local_disks.contains(&slot.disk) {
-                    moving.insert((group, index), slot.disk);
+                    moving_slots.insert((group_id, index), slot.disk);
                 }
             }
         }
         Self {
             map,
             local_disks,
-            moving_slots: moving,
-            skipped_shards: None,
+            moving_slots,
+            postponed_shards: None,
         }
     }
 
-    /// Excludes postponed shards and their slots.
-    pub(super) fn without_postponed(mut self, skipped_shards: &'a FailedShards) -> Self {
+    /// Excludes the shards whose repair was postponed after a failure, and their slots.
+    pub(super) fn without_postponed(mut self, postponed_shards: &'a FailedShards) -> Self {
         self.moving_slots
-            .retain(|slot, _| !skipped_shards.slots.contains(slot));
-        self.skipped_shards = Some(skipped_shards);
+            .retain(|slot, _| !postponed_shards.slots.contains(slot));
+        self.postponed_shards = Some(postponed_shards);
         self
     }
 
-    /// Returns the slots that repair must report as complete.
+    /// Returns the slots that are moving to a local disk. Repair must report each move when it is
+    /// complete.
     pub(super) fn moving_slots(&self) -> &BTreeMap<(PlacementGroupId, ShardIndex), DiskId> {
         &self.moving_slots
     }
@@ -68,52 +70,59 @@ impl<'a> Assignment<'a> {
                 .and_then(|node| new_map.nodes.get(&node));
             new_map.is_lost(*source) || node.is_none_or(|node| node.state == NodeState::Out)
         };
-        let is_lost = |(group, index): &(PlacementGroupId, ShardIndex)| {
+        let has_lost_source = |(group, index): &(PlacementGroupId, ShardIndex)| {
             new_map
                 .placement_group(*group)
-                .is_some_and(|row| row.slot(*index).sources.iter().any(is_source_lost))
+                .is_some_and(|placement_group| {
+                    placement_group
+                        .slot(*index)
+                        .sources
+                        .iter()
+                        .any(is_source_lost)
+                })
         };
         let is_covered = |slot: &(PlacementGroupId, ShardIndex)| {
             self.moving_slots.contains_key(slot)
                 || self
-                    .skipped_shards
-                    .is_some_and(|skipped| skipped.slots.contains(slot))
+                    .postponed_shards
+                    .is_some_and(|postponed_shards| postponed_shards.slots.contains(slot))
         };
-        let new_assignment = Assignment::new(new_map, self.local_disks.iter().copied());
+        let new_assignment = RepairAssignment::new(new_map, self.local_disks.iter().copied());
         new_assignment
             .moving_slots
             .keys()
-            .any(|slot| !is_covered(slot) && is_lost(slot))
+            .any(|slot| !is_covered(slot) && has_lost_source(slot))
     }
 
-    /// Returns selectors for the rows that have [`Assignment::needed_shards`].
+    /// Returns selectors for the stripe rows that may have [`RepairAssignment::needed_shards`].
     fn selectors(&self) -> Vec<StripeSelector> {
-        let slots = (0..)
-            .map(PlacementGroupId)
-            .zip(&self.map.groups)
-            .flat_map(|(group, row)| {
+        let slots = (0..).map(PlacementGroupId).zip(&self.map.groups).flat_map(
+            |(group_id, placement_group)| {
                 ShardIndex::all()
-                    .zip(&row.slots)
-                    .map(move |(index, slot)| (group, index, slot))
-            });
+                    .zip(&placement_group.slots)
+                    .map(move |(index, slot)| (group_id, index, slot))
+            },
+        );
         let is_moving =
             |slot: (PlacementGroupId, ShardIndex)| self.moving_slots.contains_key(&slot);
-        let selector = |(group, index, _): (PlacementGroupId, ShardIndex, &Slot)| match is_moving((
-            group, index,
-        )) {
-            true => StripeSelector::Group(group),
-            false => StripeSelector::OverrideFrom(group, index),
-        };
+        let selector_for_slot =
+            |(group, index, _): (PlacementGroupId, ShardIndex, &Slot)| match is_moving((
+                group, index,
+            )) {
+                true => StripeSelector::Group(group),
+                false => StripeSelector::OverrideFrom(group, index),
+            };
         slots
             .filter(|(_, _, slot)| self.local_disks.contains(&slot.disk))
-            .map(selector)
+            .map(selector_for_slot)
             .collect()
     }
 
-    /// Scans the rows that have [`Assignment::needed_shards`]; the scan may include others.
+    /// Scans the stripe rows that have [`RepairAssignment::needed_shards`]. The scan may return
+    /// other rows too.
     pub(super) fn scan_rows(&self, metadata: &Metadata) -> RowScan {
         let fallback = if self.moving_slots.is_empty() {
-            ScanFallback::Overridden
+            ScanFallback::WithOverrides
         } else {
             ScanFallback::All
         };
@@ -126,11 +135,11 @@ impl<'a> Assignment<'a> {
             let home_disk = self
                 .map
                 .home(row, index)
-                .filter(|home| self.local_disks.contains(home))?;
+                .filter(|disk_id| self.local_disks.contains(disk_id))?;
             let override_disk = row.override_for(index);
             let is_not_postponed = self
-                .skipped_shards
-                .is_none_or(|skipped| !skipped.contains(row.id, index));
+                .postponed_shards
+                .is_none_or(|postponed_shards| !postponed_shards.contains(row.id, index));
             let is_moving = self.moving_slots.contains_key(&(row.group, index));
             let is_needed = ((override_disk.is_some() && is_not_postponed) || is_moving)
                 && !self.map.should_stay_misplaced(row, index);
@@ -143,7 +152,8 @@ impl<'a> Assignment<'a> {
         row.shards().filter_map(needed_shard).collect()
     }
 
-    /// Returns a stripe's urgency: the lower the rank, the fewer further losses it survives.
+    /// Returns a stripe's urgency rank: 1 plus the number of further node losses that it survives,
+    /// or 0 if it is unreadable. Lower ranks are more urgent.
     pub(super) fn urgency_rank(&self, row: &StripeRow) -> usize {
         self.map
             .redundancy(row)
@@ -176,13 +186,13 @@ mod tests {
                 },
             );
         }
-        let slot = |id: usize| Slot {
+        let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         map.groups = vec![
             PlacementGroup {
-                slots: std::array::from_fn(slot)
+                slots: std::array::from_fn(make_slot)
             };
             2
         ];
@@ -219,7 +229,7 @@ mod tests {
         let mut map = map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         map.groups[0].slots[4].sources = vec![DiskId(14)];
-        let assignment = Assignment::new(&map, [DiskId(3), DiskId(5)].into_iter());
+        let assignment = RepairAssignment::new(&map, [DiskId(3), DiskId(5)].into_iter());
         let shard_3 = ShardIndex::new(3).unwrap();
         assert_eq!(
             assignment
@@ -247,24 +257,25 @@ mod tests {
         assert_eq!(
             needed_shards(&stripe(1, &[(5, 9), (6, 3)])),
             [(5, 5, Some(9))],
-            "a shard stored here whose home is elsewhere is not needed"
+            "a shard that is stored here but belongs on another node should not be repaired here"
         );
         assert_eq!(needed_shards(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
         assert_eq!(
             needed_shards(&stripe(9, &[(3, 9)])),
             [],
-            "a row that the map does not know"
+            "a stripe whose placement group is not in the map should need no repair"
         );
-        let mut narrow_map = map.clone();
-        narrow_map.groups[1].slots[..5]
+        let mut few_disks_map = map.clone();
+        few_disks_map.groups[1].slots[..5]
             .iter_mut()
             .for_each(|slot| slot.disk = DiskId(5));
         let spread_overrides: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
-        let narrow_assignment = Assignment::new(&narrow_map, std::iter::once(DiskId(5)));
+        let few_disks_assignment =
+            RepairAssignment::new(&few_disks_map, std::iter::once(DiskId(5)));
         assert_eq!(
-            narrow_assignment.needed_shards(&stripe(1, &spread_overrides)),
+            few_disks_assignment.needed_shards(&stripe(1, &spread_overrides)),
             [],
-            "moving the shards home would put the stripe on fewer nodes"
+            "the shards should stay, since moving them to their slots' disk would put the stripe on fewer nodes"
         );
         let shard_5 = ShardIndex::new(5).unwrap();
         let override_selector =
@@ -285,25 +296,25 @@ mod tests {
         let mut map = map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         let (shard_3, mut failed_shards) = (ShardIndex::new(3).unwrap(), FailedShards::default());
-        let (lost_stripe, mut later_stripe) = (stripe(0, &[(3, 9)]), stripe(0, &[(3, 9)]));
-        later_stripe.id.counter += 1;
+        let (lost_stripe, mut new_stripe) = (stripe(0, &[(3, 9)]), stripe(0, &[(3, 9)]));
+        new_stripe.id.counter += 1;
         failed_shards.add(&lost_stripe, shard_3);
-        let assignment =
-            Assignment::new(&map, std::iter::once(DiskId(3))).without_postponed(&failed_shards);
+        let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)))
+            .without_postponed(&failed_shards);
         assert_eq!(
-            [&lost_stripe, &later_stripe].map(|row| assignment.needed_shards(row).len()),
+            [&lost_stripe, &new_stripe].map(|row| assignment.needed_shards(row).len()),
             [0, 1]
         );
         assert!(
             assignment.moving_slots().is_empty(),
-            "a skipped slot is not reported as complete"
+            "a postponed slot must not be reported as complete"
         );
         let override_selector =
             |group| StripeSelector::OverrideFrom(PlacementGroupId(group), shard_3);
         assert_eq!(
             assignment.selectors(),
             [override_selector(0), override_selector(1)],
-            "the slot's other copies are not scanned"
+            "only stripes with overrides should be scanned for a postponed slot"
         );
         let mut new_map = map.clone();
         new_map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
@@ -318,7 +329,7 @@ mod tests {
         let mut map = map();
         map.groups[0].slots[3].sources = vec![DiskId(14)];
         let old_map = map.clone();
-        let assignment = Assignment::new(&old_map, std::iter::once(DiskId(3)));
+        let assignment = RepairAssignment::new(&old_map, std::iter::once(DiskId(3)));
         map.disks.get_mut(&DiskId(14)).unwrap().state = DiskState::Poisoned;
         map.groups[1].slots[4].sources = vec![DiskId(14)];
         assert!(
@@ -328,7 +339,7 @@ mod tests {
         map.groups[1].slots[3].sources = vec![DiskId(13)];
         assert!(
             !assignment.has_uncovered_losses(&map),
-            "a move is not a loss"
+            "a move from a healthy disk should not count as a loss"
         );
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Out;
         assert!(assignment.has_uncovered_losses(&map));
@@ -341,12 +352,15 @@ mod tests {
     fn least_redundant_stripe_ranks_first() {
         let mut map = map();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        let assignment = Assignment::new(&map, std::iter::once(DiskId(3)));
-        let (plain_stripe, narrow_stripe) = (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
-        assert!(assignment.urgency_rank(&narrow_stripe) < assignment.urgency_rank(&plain_stripe));
+        let assignment = RepairAssignment::new(&map, std::iter::once(DiskId(3)));
+        let (plain_stripe, less_redundant_stripe) = (stripe(1, &[]), stripe(1, &[(3, 4), (5, 4)]));
+        assert!(
+            assignment.urgency_rank(&less_redundant_stripe)
+                < assignment.urgency_rank(&plain_stripe)
+        );
         (0..5).for_each(|node| map.nodes.get_mut(&NodeId(node)).unwrap().state = NodeState::Down);
         assert_eq!(
-            Assignment::new(&map, std::iter::empty()).urgency_rank(&plain_stripe),
+            RepairAssignment::new(&map, std::iter::empty()).urgency_rank(&plain_stripe),
             0
         );
     }

@@ -1,32 +1,38 @@
-//! Adapts the number of concurrent stripe repairs to the disk and link capacity that clients leave.
+//! Adapts the number of concurrent stripe repairs to the disk and link capacity that clients do not
+//! use.
 //!
-//! The load on the disks, links and CPUs involved is unknown here, so repair latency is the signal.
-//! Concurrency grows while most stripes take little longer than the fastest, and shrinks, down to a
-//! minimum, when most take several times as long. Stripes that survive few further losses are not
-//! throttled, and a bandwidth set by an operator disables the adaptation.
+//! This node does not know the load on the disks, links and CPUs involved, so it uses repair
+//! latency as the signal. Concurrency grows while most repairs take little longer than the fastest
+//! one. It shrinks, down to a minimum, when most take several times as long.
+//!
+//! Stripes that would survive few further losses are not throttled. If an operator has set a repair
+//! bandwidth, concurrency is not adapted.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Lower bounds of the initial and the maximum concurrency, for nodes with few disks.
-const INITIAL_STRIPES: usize = 8;
+const INITIAL_STRIPES_FLOOR: usize = 8;
 const MAX_STRIPES_FLOOR: usize = 32;
 /// Initial and maximum concurrency per disk.
 const INITIAL_STRIPES_PER_DISK: usize = 4;
 const MAX_STRIPES_PER_DISK: usize = 24;
-/// Maximum bytes of shards being rebuilt per disk. Ten times as much is read to rebuild them, so in
-/// a small cluster each disk has about eight large shards queued, which is as many as its reader
-/// thread reads at once. A higher limit would not be faster, but would make all nodes touch fresh
-/// memory, which costs more than the reconstruction itself.
-const BYTES_PER_DISK: usize = 8 << 20;
-/// A stripe is slow if it takes this many times as long as the fastest, plus `SLOW_MARGIN`.
+/// Maximum bytes of shards being rebuilt at once, per disk.
+///
+/// Rebuilding reads ten times this amount. In a small cluster, each disk then has about eight large
+/// shards queued, which is as many as its reader thread reads at once. A higher limit would not be
+/// faster: all nodes would only fault in more fresh memory, which costs more than the
+/// reconstruction itself.
+const MAX_BYTES_PER_DISK: usize = 8 << 20;
+/// A repair counts as slow if it takes more than this many times as long as the fastest one, plus
+/// `SLOW_MARGIN`.
 const SLOW_FACTOR: u32 = 4;
 const SLOW_MARGIN: Duration = Duration::from_millis(20);
-/// The fastest latency is remembered for one to two such windows.
+/// The lowest observed latency is kept for the current and the previous window of this length.
 const BASELINE_WINDOW: Duration = Duration::from_secs(600);
-/// The urgency ranks of stripes that survive at most one further loss (`URGENT_RANK`), and at most
-/// two (`AT_RISK_RANK`).
-const URGENT_RANK: usize = 2;
+/// The urgency ranks of stripes that survive at most one further loss (`URGENT_RANK_MAX`), and
+/// exactly two (`AT_RISK_RANK`).
+const URGENT_RANK_MAX: usize = 2;
 const AT_RISK_RANK: usize = 3;
 
 /// How a stripe's shards were repaired.
@@ -36,7 +42,7 @@ pub(super) enum RepairMethod {
     Reconstructed,
 }
 
-/// Groups repairs with comparable latency: the method, and log2 of the size.
+/// Key that groups repairs of comparable latency: the repair method, and log2 of the size in bytes.
 type LatencyClass = (RepairMethod, u32);
 
 pub(super) struct ConcurrencyLimit {
@@ -45,11 +51,12 @@ pub(super) struct ConcurrencyLimit {
     current_limit: usize,
     max_bytes: usize,
     is_fixed: bool,
-    /// Stripes completed since the last adjustment, and how many of them were slow.
+    /// The number of stripes repaired since the last adjustment, and how many of those repairs were
+    /// slow.
     samples: (usize, usize),
-    baseline: BTreeMap<LatencyClass, Duration>,
-    previous_baseline: BTreeMap<LatencyClass, Duration>,
-    window_start: Instant,
+    min_latencies: BTreeMap<LatencyClass, Duration>,
+    previous_min_latencies: BTreeMap<LatencyClass, Duration>,
+    window_started_at: Instant,
 }
 
 impl ConcurrencyLimit {
@@ -58,13 +65,13 @@ impl ConcurrencyLimit {
         Self {
             min_stripes: disk_count.max(2),
             max_stripes: (MAX_STRIPES_PER_DISK * disk_count).max(MAX_STRIPES_FLOOR),
-            current_limit: (INITIAL_STRIPES_PER_DISK * disk_count).max(INITIAL_STRIPES),
-            max_bytes: BYTES_PER_DISK * disk_count.max(1),
+            current_limit: (INITIAL_STRIPES_PER_DISK * disk_count).max(INITIAL_STRIPES_FLOOR),
+            max_bytes: MAX_BYTES_PER_DISK * disk_count.max(1),
             is_fixed,
             samples: (0, 0),
-            baseline: BTreeMap::new(),
-            previous_baseline: BTreeMap::new(),
-            window_start: Instant::now(),
+            min_latencies: BTreeMap::new(),
+            previous_min_latencies: BTreeMap::new(),
+            window_started_at: Instant::now(),
         }
     }
 
@@ -72,19 +79,19 @@ impl ConcurrencyLimit {
     /// repaired. `total_bytes` includes the new stripe.
     pub(super) fn can_start(
         &self,
-        rank: usize,
+        urgency_rank: usize,
         running_stripes: usize,
         total_bytes: usize,
     ) -> bool {
         running_stripes == 0
-            || (running_stripes < self.limit_for(rank) && total_bytes <= self.max_bytes)
+            || (running_stripes < self.limit_for(urgency_rank) && total_bytes <= self.max_bytes)
     }
 
     /// Returns the concurrency limit for a stripe of this rank; lower ranks are more urgent.
-    fn limit_for(&self, rank: usize) -> usize {
-        match rank {
+    fn limit_for(&self, urgency_rank: usize) -> usize {
+        match urgency_rank {
             _ if self.is_fixed => self.max_stripes,
-            0..=URGENT_RANK => self.max_stripes,
+            0..=URGENT_RANK_MAX => self.max_stripes,
             AT_RISK_RANK => (2 * self.current_limit).min(self.max_stripes),
             _ => self.current_limit,
         }
@@ -98,16 +105,16 @@ impl ConcurrencyLimit {
         latency: Duration,
         now: Instant,
     ) {
-        if now.duration_since(self.window_start) >= BASELINE_WINDOW {
-            self.previous_baseline = std::mem::take(&mut self.baseline);
-            self.window_start = now;
+        if now.duration_since(self.window_started_at) >= BASELINE_WINDOW {
+            self.previous_min_latencies = std::mem::take(&mut self.min_latencies);
+            self.window_started_at = now;
         }
-        let class = (method, bytes.next_power_of_two().ilog2());
-        let baseline = self.baseline.entry(class).or_insert(latency);
+        let latency_class = (method, bytes.next_power_of_two().ilog2());
+        let baseline = self.min_latencies.entry(latency_class).or_insert(latency);
         *baseline = latency.min(*baseline);
         let previous_minimum = self
-            .previous_baseline
-            .get(&class)
+            .previous_min_latencies
+            .get(&latency_class)
             .copied()
             .unwrap_or(Duration::MAX);
         let baseline = previous_minimum.min(*baseline);
@@ -131,14 +138,18 @@ impl ConcurrencyLimit {
 mod tests {
     use super::*;
 
-    /// Records enough samples to adjust the limit `adjustments` times.
-    fn record_samples(concurrency: &mut ConcurrencyLimit, adjustments: usize, milliseconds: u64) {
-        for _ in 0..adjustments {
+    /// Records enough samples to adjust the limit `adjustment_count` times.
+    fn record_samples(
+        concurrency: &mut ConcurrencyLimit,
+        adjustment_count: usize,
+        latency_ms: u64,
+    ) {
+        for _ in 0..adjustment_count {
             for _ in 0..concurrency.current_limit {
                 concurrency.record_latency(
                     RepairMethod::Reconstructed,
                     1 << 20,
-                    Duration::from_millis(milliseconds),
+                    Duration::from_millis(latency_ms),
                     Instant::now(),
                 );
             }
@@ -154,13 +165,13 @@ mod tests {
         assert_eq!(
             concurrency.limit_for(5),
             12 * MAX_STRIPES_PER_DISK,
-            "the disks are otherwise idle"
+            "the limit should reach its maximum while the disks are otherwise idle"
         );
         record_samples(&mut concurrency, 20, 400);
         assert_eq!(
             concurrency.limit_for(5),
             12,
-            "under client load, one stripe per disk remains"
+            "under client load, the limit should drop to one stripe per disk"
         );
         assert_eq!(
             [3, 2, 1, 0].map(|rank| concurrency.limit_for(rank)),
@@ -187,8 +198,8 @@ mod tests {
     #[test]
     fn one_slow_disk_does_not_throttle_and_fixed_rate_is_kept() {
         let mut concurrency = ConcurrencyLimit::new(1, false);
-        for number in 0..100 {
-            let latency = Duration::from_millis(if number % 3 == 0 { 5000 } else { 50 });
+        for sample_index in 0..100 {
+            let latency = Duration::from_millis(if sample_index % 3 == 0 { 5000 } else { 50 });
             concurrency.record_latency(
                 RepairMethod::Reconstructed,
                 1 << 20,

@@ -1,13 +1,13 @@
-//! Remote reconstruction: a node with another shard of the stripe reconstructs a lost shard, and
-//! sends it to its home.
+//! Remote reconstruction. A node that holds another shard of the stripe (a helper) reconstructs a
+//! lost shard, and sends it to the node that will store it.
 //!
-//! In a cluster of 14 nodes, all shards of a lost disk belong on the other disks of its node.
-//! Reconstructing them locally would pull ten times that data over one node's links. So the node
-//! spreads the work over as many helpers as it can keep busy, and itself reconstructs only the
-//! shards for which the helpers have no memory.
+//! In a cluster of 14 nodes, all shards of a lost disk must be rebuilt on the other disks of the
+//! same node. Reconstructing them locally would pull ten times that amount of data over one node's
+//! links. The node therefore spreads the work over as many helpers as it can keep busy. It
+//! reconstructs a shard itself only if the helpers have no memory for it.
 //!
-//! Invariants: a helper stores nothing, and the home node accepts only a shard that matches the
-//! digest in the stripe's row.
+//! Invariants: a helper stores nothing, and the requesting node accepts a shard only if it matches
+//! the digest in the stripe's row.
 
 use super::resources::RepairResources;
 use super::sources::{
@@ -24,37 +24,37 @@ use tenfour_erasure::{Codec, block_sums};
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
-use tenfour_types::level::REMOTE_RECONSTRUCTION;
+use tenfour_types::level::REMOTE_RECONSTRUCTION_LEVEL;
 
 use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Time limit for one reconstruction. If the response is late, the requesting node abandons the
-/// connection, which fails all its other requests too.
+/// The helper's time limit for one reconstruction. The helper must respond in time: otherwise the
+/// requesting node abandons the connection, which also fails its other requests to this helper.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a helper is deprioritized after it rejects a request.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Handles reconstruction requests from the shard service.
-pub(crate) struct Helper {
+/// Reconstructs shards for other nodes, when the shard service receives their requests.
+pub(crate) struct ReconstructionHelper {
     pub(super) resources: Arc<RepairResources>,
     pub(super) open_disks: watch::Receiver<OpenDisks>,
     pub(super) metadata: Metadata,
 }
 
-impl Helper {
-    /// Reconstructs a shard into `memory`, which must fit its payload. Fails immediately if there
-    /// is no memory for the ten inputs.
+impl ReconstructionHelper {
+    /// Reconstructs a shard into `memory`, which must be large enough for its payload. Fails
+    /// immediately if there is no memory for the ten input shards.
     pub(crate) async fn reconstruct_shard(
         &self,
         row: StripeRow,
         index: ShardIndex,
         memory: Buffer,
     ) -> Result<FetchedBlocks<Buffer>, ShardError> {
-        let pool = self.resources.acquire_for_helping().map_err(|error| {
+        let pool = self.resources.acquire_pool_as_helper().map_err(|error| {
             tracing::warn!(
                 %error,
                 "failed to allocate memory to reconstruct shards for other nodes"
@@ -90,12 +90,12 @@ impl Helper {
                     .await
                     .map_err(|_| FetchError::MemoryTimeout)??
                 {
-                    Ok(fetched) => return Ok(fetched),
+                    Ok(shard_blocks) => return Ok(shard_blocks),
                     Err(returned_memory) => memory = returned_memory,
                 }
             }
-            // One of the ten inputs was already wrong when it was stored; the requesting node will
-            // try other inputs.
+            // One of the ten input shards was already wrong when it was stored. The requesting node
+            // will try other inputs.
             Err(FetchError::WrongShard)
         });
         reconstruction
@@ -105,8 +105,8 @@ impl Helper {
     }
 }
 
-/// Reconstructs a shard from ten inputs into `memory`. Returns the memory as the inner error if the
-/// result does not match its digest.
+/// Reconstructs a shard from ten input shards into `memory`. If the result does not match the
+/// shard's digest, returns `Ok(Err(memory))` so that the caller can retry.
 fn reconstruct_and_verify(
     codec: &dyn Codec,
     row: &StripeRow,
@@ -114,20 +114,20 @@ fn reconstruct_and_verify(
     inputs: &[FetchedShard],
     mut memory: Buffer,
 ) -> Result<Result<FetchedBlocks<Buffer>, Buffer>, FetchError> {
-    let bytes = row.shard_bytes();
+    let shard_bytes = row.shard_bytes();
     let payload = memory
-        .get_mut(..bytes)
+        .get_mut(..shard_bytes)
         .ok_or(FetchError::Rejected(ShardError::Malformed))?;
     reconstruct(codec, row, inputs, &mut [(index.get(), &mut *payload)])?;
     let table = ShardTable {
-        payload_bytes: bytes as u32,
+        payload_bytes: shard_bytes as u32,
         block_sums: block_sums(payload).to_vec(),
     };
     let is_valid = matches_digest(row, index, &table);
     Ok(if is_valid {
         Ok(FetchedBlocks {
             memory,
-            range: 0..bytes,
+            range: 0..shard_bytes,
             table,
         })
     } else {
@@ -135,15 +135,15 @@ fn reconstruct_and_verify(
     })
 }
 
-/// The load on each helper that has been used.
+/// The load that this node has put on each helper that it has used.
 #[derive(Default)]
 pub(super) struct HelperLoads(Mutex<BTreeMap<NodeId, HelperLoad>>);
 
 #[derive(Default)]
 struct HelperLoad {
-    /// Number of shards that it is reconstructing for this node.
+    /// Number of shards that the helper is reconstructing for this node.
     shards_in_progress: usize,
-    /// When it last rejected a request.
+    /// When the helper last rejected a request.
     rejected_at: Option<Instant>,
 }
 
@@ -154,9 +154,11 @@ pub(super) struct HelperGuard<'a> {
 }
 
 impl HelperLoads {
-    /// Removes and returns the least busy of `nodes`. Ties go to a helper that was used before,
-    /// then to the first. Each helper needs memory for ten shards and connections to all other
-    /// nodes, so this uses no more helpers than can be kept busy.
+    /// Removes the least busy node from `nodes`, and returns a guard for it. Among equally busy
+    /// nodes, prefers a helper that was used before, and then the first in the list.
+    ///
+    /// Preferring used helpers keeps their number small, which matters because each helper needs
+    /// memory for ten shards and connections to all other nodes.
     pub(super) fn take_least_busy(
         &self,
         nodes: &mut Vec<NodeId>,
@@ -209,8 +211,9 @@ impl Drop for HelperGuard<'_> {
     }
 }
 
-/// Returns the nodes that hold the stripe's other shards, rotated per stripe. Empty until the
-/// cluster feature level supports remote reconstruction.
+/// Returns the remote nodes that hold the stripe's other shards. The order is rotated by stripe id,
+/// to spread the load. Returns no nodes if the cluster feature level does not support remote
+/// reconstruction.
 pub(super) fn helper_candidates(
     feature_level: Level,
     map: &ClusterMap,
@@ -218,7 +221,7 @@ pub(super) fn helper_candidates(
     lost_index: ShardIndex,
     is_local: impl Fn(&DiskId) -> bool,
 ) -> Vec<NodeId> {
-    if feature_level < REMOTE_RECONSTRUCTION {
+    if feature_level < REMOTE_RECONSTRUCTION_LEVEL {
         return Vec::new();
     }
     let other_indices = row.shards().filter(|index| *index != lost_index);
@@ -269,12 +272,12 @@ mod tests {
                 },
             );
         }
-        let slot = |id: usize| Slot {
+        let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         map.groups = vec![PlacementGroup {
-            slots: std::array::from_fn(slot),
+            slots: std::array::from_fn(make_slot),
         }];
         map
     }
@@ -299,10 +302,11 @@ mod tests {
     fn helpers_rotate_and_require_feature_level() {
         let (mut map, lost_index) = (map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        let helper_ids = |level, counter| {
-            let nodes = helper_candidates(level, &map, &stripe(counter), lost_index, |disk| {
-                *disk == DiskId(4)
-            });
+        let helper_ids = |feature_level, counter| {
+            let nodes =
+                helper_candidates(feature_level, &map, &stripe(counter), lost_index, |disk| {
+                    *disk == DiskId(4)
+                });
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(
@@ -312,20 +316,20 @@ mod tests {
         assert_eq!(helper_ids(Level(3), 2)[..3], [2, 3, 5]);
         assert!(
             (0..3).all(|level| helper_ids(Level(level), 0).is_empty()),
-            "older nodes would close the connection"
+            "no helpers may be used at older feature levels, whose nodes would close the connection"
         );
     }
 
     #[test]
-    fn least_busy_helper_is_chosen_preferring_known_ones() {
-        let (loads, started) = (HelperLoads::default(), Instant::now());
+    fn least_busy_helper_is_chosen_and_ties_go_to_used_helpers() {
+        let (loads, started_at) = (HelperLoads::default(), Instant::now());
         let pick_at = |nodes: &[u32], now| {
             let mut nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
             let guard = loads.take_least_busy(&mut nodes, now).unwrap();
             assert!(!nodes.contains(&guard.node), "a helper is not tried twice");
             guard
         };
-        let pick = |nodes: &[u32]| pick_at(nodes, started);
+        let pick = |nodes: &[u32]| pick_at(nodes, started_at);
         let (first_guard, second_guard) = (pick(&[4, 5, 6]), pick(&[4, 5, 6]));
         assert_eq!(
             (first_guard.node, second_guard.node),
@@ -334,24 +338,24 @@ mod tests {
         assert_eq!(
             pick(&[5, 4]).node,
             NodeId(5),
-            "equal load: the first is chosen"
+            "among equally busy helpers, the first in the list should be chosen"
         );
         drop(first_guard);
         assert_eq!(
             pick(&[5, 6, 4]).node,
             NodeId(4),
-            "a known helper already has memory and connections"
+            "a previously used helper should be preferred, since it already has memory and connections"
         );
-        pick(&[4]).mark_rejected(started);
+        pick(&[4]).mark_rejected(started_at);
         assert_eq!(
             pick(&[4, 5]).node,
             NodeId(5),
-            "a busy helper is preferred to one that rejected"
+            "a busy helper should be preferred to one that recently rejected a request"
         );
         assert_eq!(
-            pick_at(&[5, 4], started + REJECTION_BACKOFF).node,
+            pick_at(&[5, 4], started_at + REJECTION_BACKOFF).node,
             NodeId(4)
         );
-        assert!(loads.take_least_busy(&mut Vec::new(), started).is_none());
+        assert!(loads.take_least_busy(&mut Vec::new(), started_at).is_none());
     }
 }

@@ -1,26 +1,33 @@
-//! Repair: ensures that every shard whose home is on this node is present there.
+//! Repair: ensures that every shard that belongs on this node is present here.
 //!
-//! **Division of work.** Each shard has one home, the disk of its slot, and that disk's node
-//! repairs it, so no two nodes store the same shard and no coordinator is needed. A lost disk is
-//! repaired in parallel by all nodes that its slots moved to. Repair looks for three kinds of
-//! shards: those of slots that are moving here, those that were written elsewhere
-//! ([`tenfour_types::Override`]), and local copies that a read found damaged. Stripes that survive
-//! the fewest further losses come first. Shards whose homes are full stay elsewhere, spread over
-//! other nodes ([`spread`]).
+//! **Division of work.** Each shard has one home: the disk that the map assigns to its slot. The
+//! node with that disk repairs the shard, so no two nodes repair the same shard and no coordinator
+//! is needed. A lost disk is repaired in parallel by all the nodes that its slots moved to.
+//!
+//! Repair looks for three kinds of shards:
+//!
+//! - Shards of slots that are moving to this node.
+//! - Shards that were written to a disk other than their home ([`tenfour_types::Override`]).
+//! - Local copies that a read found damaged.
+//!
+//! Stripes that would survive the fewest further losses come first. If a shard's home disk is full,
+//! the shard stays on another disk, and such shards are spread over different nodes ([`spread`]). A
+//! lost shard is usually reconstructed by a node that has another shard of its stripe ([`help`]).
 //!
 //! **Why it is safe** with concurrent PUTs, overwrites, DELETEs and map changes is explained in
-//! `docs/adr/0005-repair.md`. In short: a scan of the stripe table counts only if every metadata
-//! group had committed the map's fences before it started; shards are immutable and identified by
-//! digest, so storing one twice is idempotent; and both of repair's metadata commands (slots are
-//! complete, shards are home) are checked against the current state, and against the epoch of the
-//! slot's last move, before they apply.
+//! `docs/adr/0005-repair.md`. In short:
 //!
-//! A lost shard is usually reconstructed by a node that has another shard of its stripe ([`help`]).
+//! - A scan of the stripe table counts only if, before it started, every metadata group had
+//!   committed the map change (its fences).
+//! - Shards are immutable and identified by digest, so storing one twice is idempotent.
+//! - Repair sends two metadata commands: one marks slots as complete, and the other marks shards as
+//!   back on their home disks. Before either applies, it is checked against the current state and
+//!   the epoch of the slot's last move.
 //!
 //! Repair keeps no persistent state: after a restart it scans again, and finds the shards that it
-//! already stored. It uses the disk and link capacity that clients leave ([`concurrency`]), and a
-//! bounded amount of memory. It deletes nothing and does not search for damage, which readers and
-//! `scrub` detect.
+//! already stored. It uses a bounded amount of memory, and the disk and link capacity that clients
+//! do not use ([`concurrency`]). Repair deletes nothing. It also does not search for damage;
+//! readers and `scrub` detect that.
 
 mod assignment;
 mod concurrency;
@@ -36,12 +43,12 @@ mod sources;
 mod spread;
 mod work;
 
-pub(crate) use help::Helper;
+pub(crate) use help::ReconstructionHelper;
 
 use crate::OpenDisks;
 use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
-use crate::stripe_table::RowsError;
+use crate::stripe_table::RowFetchError;
 use postponed::PostponedShards;
 use progress::Counters;
 use resources::RepairResources;
@@ -55,18 +62,19 @@ use tenfour_types::Scaled;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Interval between scans for stripes with overrides. A new map triggers a round immediately.
+/// Interval between scans for shards that are not on their home disks. A new cluster map triggers a
+/// round (one repair pass) immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Intervals between scans for shards whose home disks are full: after a scan that found some, and
-/// after a scan that found none.
+/// Intervals between scans for shards whose home disks are full. The first applies after a scan
+/// that moved shards, and the second after a scan that moved none.
 const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
-/// Retry interval while a new map's fences are being committed.
+/// Retry interval while the metadata groups are still committing a map change.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A node's repair task. Dropping it stops the task.
 pub struct Repair {
     counters: Arc<Counters>,
-    helper: Arc<Helper>,
+    helper: Arc<ReconstructionHelper>,
     _task: BackgroundTask,
 }
 
@@ -78,7 +86,7 @@ impl Repair {
     ) -> Self {
         let counters = Arc::<Counters>::default();
         let resources = Arc::new(RepairResources::new(config, &counters));
-        let helper = Helper {
+        let helper = ReconstructionHelper {
             resources: Arc::clone(&resources),
             open_disks: open_disks.clone(),
             metadata: metadata.clone(),
@@ -100,7 +108,7 @@ impl Repair {
     }
 
     /// Returns the handler that reconstructs shards for other nodes.
-    pub(crate) fn helper(&self) -> &Arc<Helper> {
+    pub(crate) fn helper(&self) -> &Arc<ReconstructionHelper> {
         &self.helper
     }
 
@@ -108,14 +116,14 @@ impl Repair {
         self.counters.progress()
     }
 
-    /// Returns the number of disks that the last complete round covered; they have all shards that
-    /// were obtainable then. 0 before the first round.
-    pub fn disks_checked(&self) -> usize {
-        self.counters.disks_checked.load(Ordering::Relaxed)
+    /// Returns the number of disks that the last complete round covered, or 0 before the first
+    /// round. When that round ended, these disks held every shard that could be repaired.
+    pub fn checked_disk_count(&self) -> usize {
+        self.counters.checked_disk_count.load(Ordering::Relaxed)
     }
 }
 
-/// State shared by all rounds.
+/// The repair task's state, shared by all rounds.
 struct Worker {
     config: NodeConfig,
     /// The disks that were open when the round started.
@@ -133,7 +141,7 @@ enum RoundError {
     #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
     #[error("failed to read the stripe table: {0}")]
-    StripeTable(#[from] RowsError),
+    StripeTable(#[from] RowFetchError),
     #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
     #[error("failed to allocate fabric memory for repair: {0}")]
@@ -147,7 +155,7 @@ impl Worker {
         let mut next_spread_at = Instant::now();
         loop {
             self.disks.clone_from(&open_disks.borrow());
-            let disks_in_service = self
+            let in_service_disk_count = self
                 .disks
                 .values()
                 .filter(|store| store.is_in_service())
@@ -162,25 +170,27 @@ impl Worker {
                 }
                 Ok(Outcome::Done | Outcome::Incomplete) => {
                     self.counters
-                        .disks_checked
-                        .store(disks_in_service, Ordering::Relaxed);
+                        .checked_disk_count
+                        .store(in_service_disk_count, Ordering::Relaxed);
                 }
-                Err(error) => tracing::warn!(%error, "repair round failed; will retry"),
+                Err(error) => {
+                    tracing::warn!(%error, "a repair pass over this node's shards failed; will retry");
+                }
             }
             if Instant::now() >= next_spread_at {
-                let shards_spread = spread::spread_shards(&self).await.unwrap_or_else(|error| {
+                let spread_shard_count = spread::spread_shards(&self).await.unwrap_or_else(|error| {
                     tracing::warn!(
                         %error,
-                        "failed to spread shards whose home disks are full; will retry"
+                        "failed to spread shards over more nodes while their assigned disks are full; will retry"
                     );
                     0
                 });
-                let pause = if shards_spread > 0 {
+                let spread_interval = if spread_shard_count > 0 {
                     SPREAD_INTERVALS.0
                 } else {
                     SPREAD_INTERVALS.1
                 };
-                next_spread_at = Instant::now() + pause.scaled();
+                next_spread_at = Instant::now() + spread_interval.scaled();
             }
             self.resources.release_if_idle().await;
             // Wait for a new map, or for the poll interval.

@@ -14,17 +14,17 @@ use tokio::time::Instant;
 /// Minimum interval between connection attempts to a node.
 const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 
-pub(super) struct Peers {
+pub(super) struct PeerConnections {
     domain: Domain,
     hello: Hello,
-    /// Each connection with its creation time. A failed one is replaced after [`RECONNECT_DELAY`],
-    /// since a round may take hours.
+    /// Each node's connection, with its creation time. A round may take hours, so a failed
+    /// connection is replaced after [`RECONNECT_DELAY`].
     connections: tokio::sync::Mutex<HashMap<NodeId, (Instant, PeerCell)>>,
 }
 
 type PeerCell = Arc<tokio::sync::OnceCell<Option<Peer>>>;
 
-impl Peers {
+impl PeerConnections {
     pub(super) fn new(config: &NodeConfig, domain: Domain) -> Self {
         let hello = Hello {
             cluster: config.cluster,
@@ -40,29 +40,33 @@ impl Peers {
 
     /// Returns a live connection to `node`, connecting if necessary.
     pub(super) async fn get(&self, node: NodeId, map: &ClusterMap) -> Option<PeerCell> {
-        let (link, failed_link) = {
-            let mut links = self.connections.lock().await;
-            let (created_at, link) = links
+        let (peer_cell, failed_peer_cell) = {
+            let mut connections = self.connections.lock().await;
+            let (created_at, peer_cell) = connections
                 .entry(node)
                 .or_insert_with(|| (Instant::now(), PeerCell::default()));
-            let has_failed = link
+            let has_failed = peer_cell
                 .get()
                 .is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
             let should_reconnect = has_failed && created_at.elapsed() >= RECONNECT_DELAY.scaled();
-            let failed_link = should_reconnect.then(|| {
+            let failed_peer_cell = should_reconnect.then(|| {
                 *created_at = Instant::now();
-                std::mem::take(link)
+                std::mem::take(peer_cell)
             });
-            (Arc::clone(link), failed_link)
+            (Arc::clone(peer_cell), failed_peer_cell)
         };
-        if let Some(Some(peer)) = failed_link.as_ref().and_then(|link| link.get()) {
+        if let Some(Some(peer)) = failed_peer_cell
+            .as_ref()
+            .and_then(|peer_cell| peer_cell.get())
+        {
             peer.close().await;
         }
-        link.get_or_init(|| self.connect(node, map))
+        peer_cell
+            .get_or_init(|| self.connect(node, map))
             .await
             .as_ref()
             .filter(|peer| peer.is_alive())?;
-        Some(link)
+        Some(peer_cell)
     }
 
     async fn connect(&self, node: NodeId, map: &ClusterMap) -> Option<Peer> {
@@ -70,10 +74,13 @@ impl Peers {
             node,
             ..self.hello.clone()
         };
-        let advertised = &map.nodes.get(&node)?.endpoints;
+        let advertised_endpoints = &map.nodes.get(&node)?.endpoints;
         // Rotate the endpoints, so that different nodes use different links to the same peer.
         let rotation = self.hello.node.0.wrapping_add(node.0) as usize;
-        for endpoint in self.domain.candidate_endpoints(advertised, rotation) {
+        for endpoint in self
+            .domain
+            .candidate_endpoints(advertised_endpoints, rotation)
+        {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
                 Err(error) => {
@@ -91,8 +98,8 @@ impl Peers {
 
     /// Ends all connections.
     pub(super) async fn close(&self) {
-        for (_, (_, link)) in self.connections.lock().await.drain() {
-            if let Some(Some(peer)) = link.get() {
+        for (_, (_, peer_cell)) in self.connections.lock().await.drain() {
+            if let Some(Some(peer)) = peer_cell.get() {
                 peer.close().await;
             }
         }

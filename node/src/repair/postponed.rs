@@ -1,8 +1,11 @@
-//! Postpones shards that a round failed to repair. Retrying means rereading all copies of a slot,
-//! or nine shards of a stripe that needs ten, and usually fails again.
+//! Postpones the retry of shards that a round failed to repair. A retry is expensive and usually
+//! fails again: it rereads all of a slot's shards, or reads nine shards of a stripe only to find no
+//! tenth.
 //!
-//! They are all retried when the map changes or a local disk has space again, and otherwise with
-//! exponential backoff. Shards that become damaged or misplaced meanwhile are not postponed.
+//! All postponed shards are retried when the map changes or a local disk has space again, and
+//! otherwise with exponential backoff. Shards that become damaged or misplaced meanwhile are not
+//! postponed.
+//!
 //! Invariant: a skipped slot is never reported as complete.
 
 use parking_lot::Mutex;
@@ -14,14 +17,15 @@ use tokio::time::Instant;
 
 /// Initial and maximum backoff.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
-/// Maximum number of remembered shards; further misplaced ones are retried in every round.
-const SHARDS_MAX: usize = 1 << 18;
+/// Maximum number of failed shards that are remembered individually. Any further misplaced shards
+/// are retried in every round.
+const TRACKED_SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be repaired.
 #[derive(Default)]
 pub(super) struct FailedShards {
     pub(super) count: u64,
-    /// Their slots, which must not be reported as complete.
+    /// The slots of these shards, which must not be reported as complete.
     pub(super) slots: HashSet<(PlacementGroupId, ShardIndex)>,
     shards: HashSet<(StripeId, ShardIndex)>,
 }
@@ -30,7 +34,7 @@ impl FailedShards {
     pub(super) fn add(&mut self, row: &StripeRow, index: ShardIndex) {
         self.count += 1;
         self.slots.insert((row.group, index));
-        if self.shards.len() < SHARDS_MAX {
+        if self.shards.len() < TRACKED_SHARDS_MAX {
             self.shards.insert((row.id, index));
         }
     }
@@ -78,8 +82,8 @@ impl PostponedShards {
         }
     }
 
-    /// Records the failures of a round that skipped nothing. Failures of other rounds are retried
-    /// in the next round.
+    /// Records the failures of a round, and starts or extends the backoff. Call it only for a round
+    /// that skipped no shards; the failures of other rounds are simply retried in the next round.
     pub(super) fn record(
         &self,
         conditions: RetryConditions,
@@ -112,9 +116,9 @@ mod tests {
 
     #[test]
     fn repeated_failures_back_off_until_conditions_change() {
-        let (postponed, started) = (PostponedShards::default(), Instant::now());
-        let instant_at = |seconds| started + Duration::from_secs(seconds).scaled();
-        let conditions = |epoch, writable_disks: &[u32]| RetryConditions {
+        let (postponed_shards, started_at) = (PostponedShards::default(), Instant::now());
+        let instant_at = |seconds| started_at + Duration::from_secs(seconds).scaled();
+        let make_conditions = |epoch, writable_disks: &[u32]| RetryConditions {
             epoch: Epoch(epoch),
             writable_disks: writable_disks.iter().copied().map(DiskId).collect(),
         };
@@ -123,54 +127,54 @@ mod tests {
                 count: 1,
                 ..FailedShards::default()
             };
-            postponed.record(conditions, failed_shards, instant_at(seconds));
+            postponed_shards.record(conditions, failed_shards, instant_at(seconds));
         };
         let skipped_count = |conditions: &RetryConditions, seconds| {
-            postponed
+            postponed_shards
                 .shards_to_skip(conditions, instant_at(seconds))
                 .count
         };
-        let (unchanged_conditions, mut now) = (conditions(1, &[7]), 0);
-        for backoff in [5, 10, 20, 40, 80, 160, 300, 300] {
-            assert_eq!(skipped_count(&unchanged_conditions, now), 0);
-            record_failure(unchanged_conditions.clone(), now);
+        let (unchanged_conditions, mut now_seconds) = (make_conditions(1, &[7]), 0);
+        for backoff_seconds in [5, 10, 20, 40, 80, 160, 300, 300] {
+            assert_eq!(skipped_count(&unchanged_conditions, now_seconds), 0);
+            record_failure(unchanged_conditions.clone(), now_seconds);
             assert_eq!(
                 (
-                    skipped_count(&unchanged_conditions, now + backoff - 1),
-                    skipped_count(&unchanged_conditions, now + backoff)
+                    skipped_count(&unchanged_conditions, now_seconds + backoff_seconds - 1),
+                    skipped_count(&unchanged_conditions, now_seconds + backoff_seconds)
                 ),
                 (1, 0)
             );
-            now += backoff;
+            now_seconds += backoff_seconds;
         }
-        record_failure(unchanged_conditions.clone(), now);
+        record_failure(unchanged_conditions.clone(), now_seconds);
         assert_eq!(
-            skipped_count(&conditions(1, &[]), now),
+            skipped_count(&make_conditions(1, &[]), now_seconds),
             1,
             "another disk filling up does not trigger a retry"
         );
         assert_eq!(
-            skipped_count(&conditions(1, &[7, 8]), now),
+            skipped_count(&make_conditions(1, &[7, 8]), now_seconds),
             0,
             "a disk with free space triggers a retry"
         );
-        let new_epoch_conditions = conditions(2, &[7]);
-        assert_eq!(skipped_count(&new_epoch_conditions, now), 0);
-        record_failure(new_epoch_conditions.clone(), now);
+        let new_epoch_conditions = make_conditions(2, &[7]);
+        assert_eq!(skipped_count(&new_epoch_conditions, now_seconds), 0);
+        record_failure(new_epoch_conditions.clone(), now_seconds);
         assert_eq!(
             (
-                skipped_count(&new_epoch_conditions, now + 4),
-                skipped_count(&new_epoch_conditions, now + 5)
+                skipped_count(&new_epoch_conditions, now_seconds + 4),
+                skipped_count(&new_epoch_conditions, now_seconds + 5)
             ),
             (1, 0),
             "a new epoch resets the backoff"
         );
-        record_failure(new_epoch_conditions.clone(), now);
-        postponed.record(
+        record_failure(new_epoch_conditions.clone(), now_seconds);
+        postponed_shards.record(
             new_epoch_conditions.clone(),
             FailedShards::default(),
-            instant_at(now),
+            instant_at(now_seconds),
         );
-        assert_eq!(skipped_count(&new_epoch_conditions, now), 0);
+        assert_eq!(skipped_count(&new_epoch_conditions, now_seconds), 0);
     }
 }

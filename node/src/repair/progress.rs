@@ -1,4 +1,4 @@
-//! Repair progress counters, reported in heartbeats and shown by `status`.
+//! Repair progress counters, reported in heartbeats and shown by `tenfour status`.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -12,15 +12,15 @@ pub(super) struct Counters {
     bytes_rebuilt: AtomicU64,
     bytes_read: AtomicU64,
     /// The number of disks that were in service at the start of the last complete round.
-    pub(super) disks_checked: AtomicUsize,
+    pub(super) checked_disk_count: AtomicUsize,
     /// During a round: its start time, and `bytes_rebuilt` at that time.
     round_start: Mutex<Option<(Instant, u64)>>,
 }
 
 impl Counters {
-    /// Starts a round with `shards` to check or repair.
-    pub(super) fn start_round(&self, shards: u64) {
-        self.shards_remaining.store(shards, Ordering::Relaxed);
+    /// Starts a round that has `shard_count` shards to check or repair.
+    pub(super) fn start_round(&self, shard_count: u64) {
+        self.shards_remaining.store(shard_count, Ordering::Relaxed);
         *self.round_start.lock() =
             Some((Instant::now(), self.bytes_rebuilt.load(Ordering::Relaxed)));
     }
@@ -30,13 +30,13 @@ impl Counters {
     }
 
     /// Corrects the number of remaining shards.
-    pub(super) fn set_remaining(&self, shards: u64) {
-        self.shards_remaining.store(shards, Ordering::Relaxed);
+    pub(super) fn set_remaining(&self, shard_count: u64) {
+        self.shards_remaining.store(shard_count, Ordering::Relaxed);
     }
 
-    /// Records that `shards` more shards are now at their homes.
-    pub(super) fn record_shards_at_home(&self, shards: usize) {
-        let subtract = |remaining: u64| Some(remaining.saturating_sub(shards as u64));
+    /// Records that `shard_count` more shards are now on their home disks.
+    pub(super) fn record_shards_at_home(&self, shard_count: usize) {
+        let subtract = |remaining: u64| Some(remaining.saturating_sub(shard_count as u64));
         // Cannot fail: the closure always returns `Some`.
         let _ = self
             .shards_remaining
@@ -59,10 +59,10 @@ impl Counters {
         let bytes_per_second = self
             .round_start
             .lock()
-            .map_or(0, |(started, bytes_at_start)| {
-                let milliseconds = (started.elapsed().as_millis() as u64).max(1);
+            .map_or(0, |(started_at, bytes_at_start)| {
+                let elapsed_ms = (started_at.elapsed().as_millis() as u64).max(1);
                 (bytes_rebuilt - bytes_at_start.min(bytes_rebuilt)).saturating_mul(1000)
-                    / milliseconds
+                    / elapsed_ms
             });
         RepairProgress {
             shards_left: load(&self.shards_remaining),

@@ -1,5 +1,5 @@
-//! Repairs one stripe: each shard that belongs here is found locally, copied, or reconstructed from
-//! ten others, and stored.
+//! Repairs one stripe. Each shard that belongs on this node is found intact locally, copied from
+//! another disk, or reconstructed from ten other shards.
 //!
 //! Invariants: a shard counts as repaired only when its disk has read an intact copy or made one
 //! durable. An intact copy is never overwritten, and data that does not match the digest in the
@@ -27,29 +27,30 @@ use tenfour_types::record::{ShardHeader, header_bytes, record_bytes};
 use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{DiskId, Scaled, ShardIndex, StripeRow};
 
-/// Number of helpers to try before reconstructing a shard locally.
-const HELPER_ATTEMPTS: usize = 2;
+/// Number of helper nodes to try before reconstructing a shard locally.
+const HELPER_ATTEMPTS_MAX: usize = 2;
 
 /// State shared by all stripes of a round.
 pub(super) struct RepairContext {
     pub(super) sources: ShardSources,
     /// Limits the rate of moving shards that are not lost.
-    pub(super) move_limiter: RateLimiter,
+    pub(super) rebalance_limiter: RateLimiter,
     pub(super) helper_loads: HelperLoads,
-    /// Local disks that rejected a shard; they get no more shards in this round.
+    /// Local disks that rejected a shard because they are full or marked out. They get no more
+    /// shards in this round.
     pub(super) rejecting_disks: Mutex<BTreeSet<DiskId>>,
 }
 
 /// Whether a disk already has a shard.
-enum LocalCopy {
+enum LocalCopyStatus {
     Intact,
     Missing,
     /// The disk could not be checked.
     Unknown,
 }
 
-/// Selects the holders to copy a shard from. Poisoned disks may hang, so they are tried only if
-/// reconstruction fails.
+/// Selects which disks a shard may be copied from. Poisoned (failed) disks may hang, so they are
+/// tried only if reconstruction fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SourceDisks {
     Healthy,
@@ -57,32 +58,30 @@ enum SourceDisks {
 }
 
 /// A stripe, and its shards that need repair.
-pub(super) struct Job {
+pub(super) struct RepairJob {
     pub(super) row: StripeRow,
     pub(super) needed_shards: Vec<NeededShard>,
 }
 
-pub(super) struct JobResult {
+pub(super) struct RepairJobResult {
     pub(super) row: StripeRow,
-    /// Shards that are now at their homes.
+    /// Shards that are now on their home disks.
     pub(super) repaired_shards: Vec<NeededShard>,
     pub(super) failed_shards: Vec<NeededShard>,
-    /// The repair's duration, if it indicates the cluster's load.
+    /// The repair's method and duration. `None` if the duration says nothing about the cluster's
+    /// load.
     pub(super) latency: Option<(RepairMethod, Duration)>,
 }
 
-impl Job {
-    pub(super) async fn run(self, context: &RepairContext) -> JobResult {
-        let Self {
-            row,
-            needed_shards: needed,
-        } = self;
+impl RepairJob {
+    pub(super) async fn run(self, context: &RepairContext) -> RepairJobResult {
+        let Self { row, needed_shards } = self;
         let (mut repaired_shards, mut missing_shards, mut failed_shards) =
             (Vec::new(), Vec::new(), Vec::new());
-        for shard_to_repair in needed {
+        for shard_to_repair in needed_shards {
             match context.check_local_copy(&row, shard_to_repair).await {
-                LocalCopy::Intact => repaired_shards.push(shard_to_repair),
-                LocalCopy::Missing
+                LocalCopyStatus::Intact => repaired_shards.push(shard_to_repair),
+                LocalCopyStatus::Missing
                     if !context
                         .rejecting_disks
                         .lock()
@@ -90,7 +89,9 @@ impl Job {
                 {
                     missing_shards.push(shard_to_repair);
                 }
-                LocalCopy::Missing | LocalCopy::Unknown => failed_shards.push(shard_to_repair),
+                LocalCopyStatus::Missing | LocalCopyStatus::Unknown => {
+                    failed_shards.push(shard_to_repair);
+                }
             }
         }
         let (mut lost_shards, mut latency) = (Vec::new(), None);
@@ -99,7 +100,7 @@ impl Job {
             // Shards are copied sequentially, so one record's memory is enough.
             let _reservation = context.sources.pool.reserve(record_memory_bytes).await;
             for shard_to_repair in missing_shards {
-                let started = Instant::now();
+                let started_at = Instant::now();
                 match context
                     .copy_from_holder(&row, shard_to_repair, SourceDisks::Healthy)
                     .await
@@ -113,24 +114,24 @@ impl Job {
                                 &mut failed_shards,
                             )
                             .await;
-                        // Moves of shards that are not lost have their own rate limit, so their
-                        // latency is not a load signal.
+                        // Report no latency for a rebalancing move. Such moves have their own rate
+                        // limit, so their latency does not indicate load.
                         latency = shard_to_repair
                             .override_disk
-                            .map(|_| (RepairMethod::Copied, started.elapsed()));
+                            .map(|_| (RepairMethod::Copied, started_at.elapsed()));
                     }
                     None => lost_shards.push(shard_to_repair),
                 }
             }
-            // Only a single lost shard goes to a helper; several are reconstructed locally from one
-            // read.
+            // Use a helper only for a single lost shard. Several lost shards are reconstructed
+            // locally, which reads the ten inputs only once.
             if let [lost_shard] = lost_shards[..] {
-                let started = Instant::now();
+                let started_at = Instant::now();
                 if let Some(record) = context.reconstruct_on_helper(&row, lost_shard).await {
                     context
                         .store(lost_shard, record, &mut repaired_shards, &mut failed_shards)
                         .await;
-                    latency = Some((RepairMethod::Reconstructed, started.elapsed()));
+                    latency = Some((RepairMethod::Reconstructed, started_at.elapsed()));
                     lost_shards.clear();
                 }
             }
@@ -141,7 +142,7 @@ impl Job {
                 .pool
                 .reserve(input_bytes(&row) + lost_shards.len() * record_memory_bytes)
                 .await;
-            let started = Instant::now();
+            let started_at = Instant::now();
             match context
                 .reconstruct_and_store(
                     &row,
@@ -151,7 +152,7 @@ impl Job {
                 )
                 .await
             {
-                Ok(()) => latency = Some((RepairMethod::Reconstructed, started.elapsed())),
+                Ok(()) => latency = Some((RepairMethod::Reconstructed, started_at.elapsed())),
                 Err(error) => {
                     for shard_to_repair in lost_shards {
                         match context
@@ -173,7 +174,7 @@ impl Job {
                                     stripe = %row.id,
                                     %error,
                                     shard = ?shard_to_repair,
-                                    "failed to repair a stripe; will retry"
+                                    "failed to reconstruct or copy a lost shard; will retry"
                                 );
                                 failed_shards.push(shard_to_repair);
                             }
@@ -187,7 +188,7 @@ impl Job {
             .resources
             .counters
             .record_shards_at_home(repaired_shards.len());
-        JobResult {
+        RepairJobResult {
             row,
             repaired_shards,
             failed_shards,
@@ -197,11 +198,16 @@ impl Job {
 }
 
 impl RepairContext {
-    /// Checks whether the disk already has an intact copy. Such a copy is not tombstoned afterwards
-    /// while a row needs it there (ADR 6).
-    async fn check_local_copy(&self, row: &StripeRow, shard_to_repair: NeededShard) -> LocalCopy {
+    /// Checks whether the home disk already has an intact copy. If it has, garbage collection will
+    /// not tombstone that copy as long as a stripe row needs it there (see
+    /// `docs/adr/0006-garbage-collection.md`).
+    async fn check_local_copy(
+        &self,
+        row: &StripeRow,
+        shard_to_repair: NeededShard,
+    ) -> LocalCopyStatus {
         let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
-            return LocalCopy::Unknown;
+            return LocalCopyStatus::Unknown;
         };
         let key = ShardKey {
             stripe: row.id,
@@ -216,15 +222,16 @@ impl RepairContext {
             .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verification)
             .await
         {
-            Ok(()) => LocalCopy::Intact,
+            Ok(()) => LocalCopyStatus::Intact,
             Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => {
-                LocalCopy::Missing
+                LocalCopyStatus::Missing
             }
-            Err(_) => LocalCopy::Unknown,
+            Err(_) => LocalCopyStatus::Unknown,
         }
     }
 
-    /// Copies a shard from its override disk or the slot's previous disks, and returns its record.
+    /// Copies a shard from another disk that holds it: the disk in its stripe row's placement
+    /// override, or one of its slot's previous disks. Returns the record to store.
     async fn copy_from_holder(
         &self,
         row: &StripeRow,
@@ -252,7 +259,7 @@ impl RepairContext {
             let limiter = if is_urgent {
                 &self.sources.resources.limiter
             } else {
-                &self.move_limiter
+                &self.rebalance_limiter
             };
             let shard = (row, shard_to_repair.index);
             let result = self
@@ -273,45 +280,52 @@ impl RepairContext {
         None
     }
 
-    /// Has a helper reconstruct the lost shard, and returns its record.
+    /// Asks a helper node to reconstruct the lost shard. Returns the record to store.
     async fn reconstruct_on_helper(
         &self,
         row: &StripeRow,
         shard_to_repair: NeededShard,
     ) -> Option<VerifiedRecord<Buffer>> {
-        let (payload_offset, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
+        let (payload_offset, shard_bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
         let ShardSources {
             map,
-            disks: targets,
-            feature_level: level,
+            disks: local_disks,
+            feature_level,
             ..
         } = &self.sources;
         let mut helper_nodes =
-            helper_candidates(*level, map, row, shard_to_repair.index, |store| {
-                targets.contains_key(store)
+            helper_candidates(*feature_level, map, row, shard_to_repair.index, |disk_id| {
+                local_disks.contains_key(disk_id)
             });
-        for _ in 0..HELPER_ATTEMPTS {
-            let guard = self
+        for _ in 0..HELPER_ATTEMPTS_MAX {
+            let helper_guard = self
                 .helper_loads
                 .take_least_busy(&mut helper_nodes, Instant::now())?;
-            let memory = self.sources.pool.lease(record_bytes(bytes)).await.ok()?;
-            let range = payload_offset..payload_offset + bytes;
+            let memory = self
+                .sources
+                .pool
+                .lease(record_bytes(shard_bytes))
+                .await
+                .ok()?;
+            let range = payload_offset..payload_offset + shard_bytes;
             match self
                 .sources
-                .reconstruct_on_node(guard.node, row, shard_to_repair.index, memory, range)
+                .reconstruct_on_node(helper_guard.node, row, shard_to_repair.index, memory, range)
                 .await
             {
                 Ok(memory) => return verify_and_build_record(map, row, shard_to_repair, memory),
-                Err(_) => guard.mark_rejected(Instant::now()),
+                Err(_) => helper_guard.mark_rejected(Instant::now()),
             }
         }
         None
     }
 
-    /// Reconstructs the lost shards from ten others, and stores those that match their digests; the
-    /// rest stay in `lost_shards`. A mismatch from ten verified inputs means that one was already
-    /// wrong when it was checksummed. That is most likely parity, so retries use all data shards
-    /// and different parity each time.
+    /// Reconstructs the lost shards from ten other shards, and stores those that match their
+    /// digests. The rest stay in `lost_shards`.
+    ///
+    /// If ten verified inputs yield a mismatch, one input was already wrong when its checksum was
+    /// computed. That input is most likely a parity shard, so each retry uses all available data
+    /// shards and different parity shards.
     async fn reconstruct_and_store(
         &self,
         row: &StripeRow,
@@ -319,10 +333,10 @@ impl RepairContext {
         repaired_shards: &mut Vec<NeededShard>,
         failed_shards: &mut Vec<NeededShard>,
     ) -> Result<(), FetchError> {
-        let (mut tried_sources, mut unverified_candidates) = (BTreeSet::new(), None);
+        let (mut tried_input_sets, mut candidates_to_reread) = (BTreeSet::new(), None);
         let verified_attempts = iter::once(None)
             .chain((0..PARITY_SHARDS).map(Some))
-            .map(|parity| (parity, VerifyMode::EachShard));
+            .map(|first_parity| (first_parity, VerifyMode::EachShard));
         for (first_parity, verify_mode) in
             iter::once((None, VerifyMode::ResultOnly)).chain(verified_attempts)
         {
@@ -331,9 +345,9 @@ impl RepairContext {
             }
             let lost_indices: Vec<ShardIndex> =
                 lost_shards.iter().map(|shard| shard.index).collect();
-            // Reread the same ten shards with verification, so that a node with a damaged copy
-            // detects the damage.
-            let candidates = match unverified_candidates.take() {
+            // After an unverified attempt, reread the same ten shards with verification, so that a
+            // node with a damaged copy detects the damage.
+            let candidates = match candidates_to_reread.take() {
                 Some(candidates) => candidates,
                 None => {
                     self.sources
@@ -346,14 +360,14 @@ impl RepairContext {
                 .take(row.shape().data_shards())
                 .copied()
                 .collect();
-            if verify_mode == VerifyMode::EachShard && !tried_sources.insert(sources) {
+            if verify_mode == VerifyMode::EachShard && !tried_input_sets.insert(sources) {
                 continue;
             }
             let inputs = self
                 .sources
                 .fetch_inputs(row, &candidates, verify_mode)
                 .await?;
-            unverified_candidates = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
+            candidates_to_reread = (verify_mode == VerifyMode::ResultOnly).then_some(candidates);
             let is_all_data = inputs.iter().all(|input| input.index.is_data());
             let records = self.reconstruct(row, lost_shards, inputs).await?;
             for (shard_to_repair, record) in std::mem::take(lost_shards).into_iter().zip(records) {
@@ -369,7 +383,7 @@ impl RepairContext {
                 tracing::error!(
                     stripe = %row.id,
                     shards = ?lost_shards,
-                    "cannot reconstruct parity: it was already wrong when it was stored"
+                    "cannot rebuild a parity shard: the result does not match the recorded digest, so the original parity was already wrong when it was written"
                 );
                 break;
             }
@@ -381,7 +395,8 @@ impl RepairContext {
         }
     }
 
-    /// Reconstructs the records of the lost shards; `None` for any that does not match its digest.
+    /// Reconstructs the lost shards and returns their records. An entry is `None` if that shard
+    /// does not match its digest.
     async fn reconstruct(
         &self,
         row: &StripeRow,
@@ -428,7 +443,7 @@ impl RepairContext {
         repaired_shards: &mut Vec<NeededShard>,
         failed_shards: &mut Vec<NeededShard>,
     ) {
-        let bytes = record.header().payload_bytes as usize;
+        let payload_bytes = record.header().payload_bytes as usize;
         let Some(store) = self.sources.disks.get(&shard_to_repair.home_disk) else {
             return failed_shards.push(shard_to_repair);
         };
@@ -437,7 +452,10 @@ impl RepairContext {
             .await
         {
             Ok(_durable) => {
-                self.sources.resources.counters.record_rebuilt(bytes);
+                self.sources
+                    .resources
+                    .counters
+                    .record_rebuilt(payload_bytes);
                 repaired_shards.push(shard_to_repair);
             }
             Err(error) => {
@@ -457,19 +475,19 @@ impl RepairContext {
     }
 }
 
-/// Like [`build_record`], for a reconstructed payload; `None` if it does not match the row's
-/// digest.
+/// Like [`build_record`], but first verifies a reconstructed payload. Returns `None` if the payload
+/// does not match the digest in the stripe's row.
 fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
     shard_to_repair: NeededShard,
     memory: Buffer,
 ) -> Option<VerifiedRecord<Buffer>> {
-    let (payload_offset, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
-    let sums = block_sums(memory.get(payload_offset..payload_offset + bytes)?);
+    let (payload_offset, shard_bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
+    let checksums = block_sums(memory.get(payload_offset..payload_offset + shard_bytes)?);
     let table = ShardTable {
-        payload_bytes: bytes as u32,
-        block_sums: sums.to_vec(),
+        payload_bytes: shard_bytes as u32,
+        block_sums: checksums.to_vec(),
     };
     if !matches_digest(row, shard_to_repair.index, &table) {
         tracing::warn!(
@@ -482,8 +500,8 @@ fn verify_and_build_record(
     build_record(map, row, shard_to_repair, memory, &table)
 }
 
-/// Builds the record for a shard's home. `memory` holds the payload after space for the header,
-/// already verified against `table`.
+/// Builds the record to store on a shard's home disk. `memory` holds space for the header, followed
+/// by the payload. The payload must already have been verified against `table`.
 fn build_record(
     map: &ClusterMap,
     row: &StripeRow,

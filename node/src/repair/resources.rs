@@ -1,11 +1,11 @@
-//! Repair's resources: registered memory, peer connections and latency statistics. Local repair
-//! shares them with reconstruction for other nodes, so `repair_memory` and `repair_bandwidth` limit
-//! both together.
+//! Repair's resources: registered memory, peer connections and latency statistics. Local repair and
+//! reconstruction for other nodes share these resources, so the settings `repair_memory` and
+//! `repair_bandwidth` limit their combined use.
 //!
 //! Memory and connections are held only while they are needed.
 
 use super::latency::DiskLatencies;
-use super::peers::Peers;
+use super::peers::PeerConnections;
 use super::progress::Counters;
 use crate::config::NodeConfig;
 use crate::peer::FetchError;
@@ -14,16 +14,16 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_erasure::Codec;
-use tenfour_rdma::{Buffer, Domain, DomainConfig, OpenError, Pool, providers_of};
+use tenfour_rdma::{Buffer, Domain, DomainConfig, OpenError, Pool, all_and_optional_providers};
 use tenfour_types::Scaled;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// A lease should not take this long, since its memory was reserved.
+/// Timeout for leasing a buffer. It should never expire, since the memory was reserved beforehand.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 const PAGE_BYTES: usize = 4096;
-/// Memory and connections are kept this long after helping a node, which is likely to send more
-/// requests.
+/// Memory and connections are kept this long after a reconstruction for another node, since that
+/// node is likely to send more requests.
 const HELPER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct RepairResources {
@@ -39,12 +39,12 @@ pub(super) struct RepairResources {
 struct PoolState {
     pool: Option<Arc<RepairPool>>,
     /// When this node last reconstructed a shard for another node.
-    last_helped: Option<Instant>,
+    last_helped_at: Option<Instant>,
 }
 
 /// Repair's registered memory and peer connections.
 pub(super) struct RepairPool {
-    pub(super) peers: Peers,
+    pub(super) peers: PeerConnections,
     pool: Pool,
     page_permits: Arc<Semaphore>,
     total_pages: usize,
@@ -63,7 +63,7 @@ impl RepairResources {
     }
 
     /// Returns the pool, creating it if necessary.
-    pub(super) fn acquire(&self) -> Result<Arc<RepairPool>, OpenError> {
+    pub(super) fn acquire_pool(&self) -> Result<Arc<RepairPool>, OpenError> {
         let mut state = self.state.lock();
         if let Some(pool) = &state.pool {
             return Ok(Arc::clone(pool));
@@ -73,23 +73,23 @@ impl RepairResources {
         Ok(pool)
     }
 
-    /// Like `acquire`, and records that another node was helped.
-    pub(super) fn acquire_for_helping(&self) -> Result<Arc<RepairPool>, OpenError> {
-        self.state.lock().last_helped = Some(Instant::now());
-        self.acquire()
+    /// Like `acquire_pool`, but for a reconstruction requested by another node. Restarts the idle
+    /// timeout.
+    pub(super) fn acquire_pool_as_helper(&self) -> Result<Arc<RepairPool>, OpenError> {
+        self.state.lock().last_helped_at = Some(Instant::now());
+        self.acquire_pool()
     }
 
-    /// Releases the pool, unless it is in use or was recently used for helping.
+    /// Releases the pool, unless it is in use or recently served a reconstruction for another node.
     pub(super) async fn release_if_idle(&self) {
         let idle_pool = {
             let mut state = self.state.lock();
-            let is_needed = state
-                .last_helped
-                .is_some_and(|last_helped| last_helped.elapsed() < HELPER_IDLE_TIMEOUT.scaled())
-                || state
-                    .pool
-                    .as_ref()
-                    .is_some_and(|pool| Arc::strong_count(pool) > 1);
+            let is_needed = state.last_helped_at.is_some_and(|last_helped_at| {
+                last_helped_at.elapsed() < HELPER_IDLE_TIMEOUT.scaled()
+            }) || state
+                .pool
+                .as_ref()
+                .is_some_and(|pool| Arc::strong_count(pool) > 1);
             if is_needed { None } else { state.pool.take() }
         };
         if let Some(pool) = idle_pool {
@@ -100,29 +100,29 @@ impl RepairResources {
 
 impl RepairPool {
     fn new(config: &NodeConfig) -> Result<Self, OpenError> {
-        let (providers, optional_providers) = providers_of(&config.fabric);
+        let (providers, optional_providers) = all_and_optional_providers(&config.fabric);
         let (name, key) = (
             format!("repair-{}", config.node.0),
             config.cluster_key.clone(),
         );
-        let bytes = config.repair.memory_bytes_for_disks(config.disks.len());
-        let mut domain_config = DomainConfig::with_providers(providers, &name, key, bytes);
+        let pool_bytes = config.repair.memory_bytes_for_disks(config.disks.len());
+        let mut domain_config = DomainConfig::with_providers(providers, &name, key, pool_bytes);
         domain_config.tunables = config.tunables.clone();
         let domain = Domain::open_with_fallback(domain_config, &optional_providers)?;
         let pool = domain.pool().clone();
         // Leave an eighth unreserved, to absorb fragmentation.
-        let pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
-        let memory = Arc::new(Semaphore::new(pages));
+        let total_pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
+        let page_permits = Arc::new(Semaphore::new(total_pages));
         Ok(Self {
-            peers: Peers::new(config, domain),
+            peers: PeerConnections::new(config, domain),
             pool,
-            page_permits: memory,
-            total_pages: pages,
+            page_permits,
+            total_pages,
         })
     }
 
-    /// Waits for a memory reservation. A holder must not reserve more before releasing it, or all
-    /// could deadlock.
+    /// Waits for a memory reservation. A task must release its reservation before it makes another,
+    /// or tasks could deadlock waiting for each other.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.page_permits)
             .acquire_many_owned(self.pages_for_bytes(bytes))

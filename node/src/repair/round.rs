@@ -1,18 +1,22 @@
-//! A repair round: scans this node's part of the stripe table under one map, and repairs what it
-//! finds.
+//! A repair round: one pass that scans this node's part of the stripe table under one cluster map,
+//! and repairs the shards that it finds missing.
 //!
-//! Invariant: a slot is reported as complete only if every row of the last scan has its shard on
-//! the slot's disk, and that scan started after every metadata group had committed the map's fences
-//! (the log entries that record the map change in that group). Rows added meanwhile were written
-//! under this map, to that disk.
+//! Invariant: a slot is reported as complete only if both of these hold:
+//!
+//! - Every stripe row in the last scan has its shard on the slot's disk.
+//! - That scan started after every metadata group had committed the map's fences (the log entries
+//!   that record the map change in that group).
+//!
+//! Rows added after the scan started were written under this map, so their shards are already on
+//! that disk.
 
 mod complete;
 
 pub(super) use complete::DeferredSlots;
 
-use super::assignment::{Assignment, NeededShard};
+use super::assignment::{NeededShard, RepairAssignment};
 use super::postponed::{FailedShards, RetryConditions};
-use super::rebuild::Job;
+use super::rebuild::RepairJob;
 use super::spread::{full_disks, has_space};
 use super::work::RoundScheduler;
 use super::{RoundError, Worker};
@@ -31,7 +35,8 @@ use tokio::time::Instant;
 pub(super) enum Outcome {
     /// Nothing is left to do.
     Done,
-    /// The map's fences are still pending, or a newer map has more urgent work.
+    /// The round must start again: some metadata group has not committed the map change yet, or a
+    /// newer map has more urgent work.
     Retry,
     /// Some shards cannot be repaired now.
     Incomplete,
@@ -55,12 +60,12 @@ impl<'a> Round<'a> {
 
     pub(super) async fn run(self) -> Result<Outcome, RoundError> {
         let worker = self.worker;
-        let mut damaged_jobs = self.damaged_jobs().await?;
+        let mut damage_repair_jobs = self.jobs_for_damaged_copies().await?;
         let has_moving_slots = self.has_moving_slots(&worker.metadata.map());
         if !has_moving_slots {
             worker.deferred_slots.clear();
         }
-        let is_idle = damaged_jobs.is_empty() && !has_moving_slots;
+        let is_idle = damage_repair_jobs.is_empty() && !has_moving_slots;
         if is_idle && self.has_no_overrides().await? {
             return Ok(self.finish(worker.metadata.map().epoch, FailedShards::default()));
         }
@@ -79,13 +84,14 @@ impl<'a> Round<'a> {
             return Ok(Outcome::Retry);
         }
         let assignment = self.assignment(&map);
-        let (mut shard_count, ranks) = self.count_needed_shards(&assignment).await?;
-        shard_count += damaged_jobs
+        let (mut shard_count, urgency_ranks) = self.count_needed_shards(&assignment).await?;
+        shard_count += damage_repair_jobs
             .iter()
             .map(|job| job.needed_shards.len() as u64)
             .sum::<u64>();
         if shard_count == 0 {
-            // The count came from a full scan, which found no row with a possibly missing shard.
+            // A full scan found no stripe that may be missing a shard, so all moving slots are
+            // complete.
             self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full_disks)
                 .await?;
             return Ok(self.finish(map.epoch, FailedShards::default()));
@@ -100,10 +106,10 @@ impl<'a> Round<'a> {
             "repair started"
         );
         let mut scheduler = RoundScheduler::new(worker, &map)?;
-        let result = match scheduler.scan_all_ranks(&assignment, &ranks).await {
+        let result = match scheduler.scan_all_ranks(&assignment, &urgency_ranks).await {
             Ok(()) => {
                 scheduler
-                    .repair_damaged(std::mem::take(&mut damaged_jobs))
+                    .repair_damaged(std::mem::take(&mut damage_repair_jobs))
                     .await
             }
             scan_result => scan_result,
@@ -128,7 +134,7 @@ impl<'a> Round<'a> {
         Ok(self.finish(map.epoch, std::mem::take(&mut scheduler.failed_shards)))
     }
 
-    /// Records the remaining shards, for progress reports and for later rounds.
+    /// Records the shards that remain unrepaired, for progress reports and for later rounds.
     fn finish(&self, epoch: Epoch, failed_shards: FailedShards) -> Outcome {
         let remaining_shards = self.skipped_shards.count + failed_shards.count;
         self.worker.counters.set_remaining(remaining_shards);
@@ -146,8 +152,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn assignment<'m>(&'m self, map: &'m ClusterMap) -> Assignment<'m> {
-        Assignment::new(map, self.healthy_disks()).without_postponed(&self.skipped_shards)
+    fn assignment<'m>(&'m self, map: &'m ClusterMap) -> RepairAssignment<'m> {
+        RepairAssignment::new(map, self.healthy_disks()).without_postponed(&self.skipped_shards)
     }
 
     fn healthy_disks(&self) -> impl Iterator<Item = DiskId> + '_ {
@@ -155,12 +161,12 @@ impl<'a> Round<'a> {
             .disks
             .iter()
             .filter(|(_, store)| store.is_in_service())
-            .map(|(id, _)| *id)
+            .map(|(disk_id, _)| *disk_id)
     }
 
-    /// Returns jobs for local copies that were found damaged, and that their stripes still
-    /// reference.
-    async fn damaged_jobs(&self) -> Result<Vec<Job>, RoundError> {
+    /// Returns repair jobs for the local copies that were found damaged and that a stripe row still
+    /// references. Marks the other damaged copies as unreferenced.
+    async fn jobs_for_damaged_copies(&self) -> Result<Vec<RepairJob>, RoundError> {
         let mut damaged_copies: BTreeMap<StripeId, Vec<(DiskId, ShardKey)>> = BTreeMap::new();
         for disk_id in self.healthy_disks() {
             let keys = self
@@ -187,12 +193,12 @@ impl<'a> Round<'a> {
         for (stripe, copies) in damaged_copies {
             // Shards of a metadata backup have no row, and are not repaired: the next backup
             // replaces them.
-            let has_row = self
+            let may_have_row = self
                 .worker
                 .metadata
                 .index_groups()
                 .contains(&stripe.meta_group);
-            let row = if has_row {
+            let row = if may_have_row {
                 fetch_row(&self.worker.metadata, stripe).await?
             } else {
                 None
@@ -205,7 +211,7 @@ impl<'a> Round<'a> {
                 copies.into_iter().partition(is_referenced);
             for (disk_id, key) in unreferenced_copies {
                 if let Some(store) = self.worker.disks.get(&disk_id) {
-                    // A failing disk reports its own errors.
+                    // Ignore errors here: a failing disk reports them itself.
                     let _ = store
                         .run_blocking(move |store| store.mark_unreferenced(&key))
                         .await;
@@ -220,7 +226,7 @@ impl<'a> Round<'a> {
                 })
                 .collect();
             if let Some(row) = row.filter(|_| !needed_shards.is_empty()) {
-                jobs.push(Job { row, needed_shards });
+                jobs.push(RepairJob { row, needed_shards });
             }
         }
         Ok(jobs)
@@ -230,12 +236,13 @@ impl<'a> Round<'a> {
         !self.assignment(map).moving_slots().is_empty()
     }
 
-    /// Returns whether no shard that belongs here is stored elsewhere, according to the cached map.
+    /// Returns true if, according to the cached map, no shard that belongs on this node is stored
+    /// elsewhere.
     async fn has_no_overrides(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment(&map);
-        let mut rows = assignment.scan_rows(&self.worker.metadata);
-        while let Some(page) = rows.next_page().await? {
+        let mut row_scan = assignment.scan_rows(&self.worker.metadata);
+        while let Some(page) = row_scan.next_page().await? {
             if page
                 .iter()
                 .any(|row| !assignment.needed_shards(row).is_empty())
@@ -246,23 +253,23 @@ impl<'a> Round<'a> {
         Ok(true)
     }
 
-    /// Counts the shards to check or repair, and collects the ranks of their stripes.
+    /// Counts the shards to check or repair, and collects the urgency ranks of their stripes.
     async fn count_needed_shards(
         &self,
-        assignment: &Assignment<'_>,
+        assignment: &RepairAssignment<'_>,
     ) -> Result<(u64, BTreeSet<usize>), RoundError> {
-        let (mut shard_count, mut ranks) = (0, BTreeSet::new());
-        let mut rows = assignment.scan_rows(&self.worker.metadata);
-        while let Some(page) = rows.next_page().await? {
+        let (mut shard_count, mut urgency_ranks) = (0, BTreeSet::new());
+        let mut row_scan = assignment.scan_rows(&self.worker.metadata);
+        while let Some(page) = row_scan.next_page().await? {
             for row in &page {
                 let needed_count = assignment.needed_shards(row).len();
                 if needed_count > 0 {
                     shard_count += needed_count as u64;
-                    ranks.insert(assignment.urgency_rank(row));
+                    urgency_ranks.insert(assignment.urgency_rank(row));
                 }
             }
         }
-        Ok((shard_count, ranks))
+        Ok((shard_count, urgency_ranks))
     }
 }
 
@@ -273,7 +280,7 @@ fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
         .filter(|(_, store)| has_space(&store.status()));
     RetryConditions {
         epoch,
-        writable_disks: writable_disks.map(|(id, _)| *id).collect(),
+        writable_disks: writable_disks.map(|(disk_id, _)| *disk_id).collect(),
     }
 }
 

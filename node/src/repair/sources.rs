@@ -1,8 +1,9 @@
 //! Fetches a stripe's shards from local and remote disks, for copying and reconstruction.
 //!
 //! Invariant: remote data is verified against the digest in the stripe's row before use. The
-//! exception is input to a reconstruction, where verifying the result detects a wrong byte in any
-//! of the ten inputs just as reliably, for a tenth of the work ([`VerifyMode`]).
+//! exception is the input to a reconstruction, where only the result is verified ([`VerifyMode`]).
+//! Verifying the result detects a wrong byte in any of the ten inputs just as reliably, for a tenth
+//! of the work.
 
 use super::resources::{RepairPool, RepairResources};
 use crate::OpenDisks;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::{Codec, reconstruct_shortened, verify_blocks};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
-use tenfour_types::level::VERIFY_AT_READER;
+use tenfour_types::level::VERIFY_AT_READER_LEVEL;
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
 use tenfour_types::shard_service::{ShardRef, ShardTable, ToNode};
@@ -27,7 +28,7 @@ use tenfour_types::{DiskId, Level, NodeId, Scaled, ShardIndex, StripeRow};
 /// unresponsive node.
 const RECONSTRUCT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads shards according to one map.
+/// Reads shards from the disks that one version of the cluster map lists for them.
 pub(super) struct ShardSources {
     pub(super) map: Arc<ClusterMap>,
     pub(super) disks: OpenDisks,
@@ -41,7 +42,8 @@ pub(super) struct FetchedShard {
     pub(super) index: ShardIndex,
     pub(super) memory: Buffer,
     pub(super) range: std::ops::Range<usize>,
-    /// As reported by the holder; it matches the payload only if the shard was verified.
+    /// The block checksums, as reported by the disk's node. They are known to match the payload
+    /// only if the shard was verified.
     pub(super) table: ShardTable,
 }
 
@@ -104,11 +106,11 @@ impl ShardSources {
         let mut ordered_candidates: Vec<ShardIndex> =
             reachability_checks.await.into_iter().flatten().collect();
         let parity_rank = |index: ShardIndex| {
-            let parity = index.get().checked_sub(DATA_SHARDS)?;
-            Some((parity + PARITY_SHARDS - first_parity?) % PARITY_SHARDS)
+            let parity_index = index.get().checked_sub(DATA_SHARDS)?;
+            Some((parity_index + PARITY_SHARDS - first_parity?) % PARITY_SHARDS)
         };
         let now = Instant::now();
-        let slowness = |index: ShardIndex| {
+        let latency_rank = |index: ShardIndex| {
             let holder = self
                 .map
                 .holders(row, index)
@@ -117,7 +119,7 @@ impl ShardSources {
             let holder = holder.filter(|holder| !self.disks.contains_key(holder));
             // Order: local disks, then disks with no recent sample, then by latency.
             holder.map_or(0, |holder| {
-                1 + self.resources.latencies.slowness(holder, now)
+                1 + self.resources.latencies.latency_rank(holder, now)
             })
         };
         ordered_candidates.sort_by_cached_key(|index| {
@@ -125,7 +127,7 @@ impl ShardSources {
                 .map
                 .holders(row, *index)
                 .any(|holder| self.map.is_lost(holder));
-            (may_hang, parity_rank(*index), slowness(*index))
+            (may_hang, parity_rank(*index), latency_rank(*index))
         });
         if ordered_candidates.len() < shape.data_shards() {
             return Err(FetchError::ConnectionLost);
@@ -167,7 +169,7 @@ impl ShardSources {
         Ok(inputs)
     }
 
-    /// Returns whether a holder of the shard is local or can be connected to.
+    /// Returns whether the shard is on a local disk, or on a node that accepts a connection.
     async fn is_reachable(&self, row: &StripeRow, index: ShardIndex) -> bool {
         for holder in self.map.holders(row, index).collect::<Vec<_>>() {
             let is_local = self.disks.contains_key(&holder);
@@ -181,7 +183,7 @@ impl ShardSources {
         false
     }
 
-    /// Fetches a shard from any of its holders.
+    /// Fetches a shard from the first disk that can supply it.
     async fn fetch_from_any(
         &self,
         row: &StripeRow,
@@ -216,55 +218,55 @@ impl ShardSources {
         Err(last_error)
     }
 
-    /// Fetches a shard's payload from one holder's node, into `memory` at offset `start`.
+    /// Fetches a shard's payload from the remote disk `holder`, into `memory` at `payload_offset`.
     pub(super) async fn fetch(
         &self,
         (row, index): (&StripeRow, ShardIndex),
         holder: DiskId,
         mut memory: Buffer,
-        start: usize,
+        payload_offset: usize,
         limiter: &RateLimiter,
         verify_mode: VerifyMode,
     ) -> Result<FetchedShard, FetchError> {
-        let bytes = row.shard_bytes();
+        let shard_bytes = row.shard_bytes();
         let digest = row.digests[index.get()];
         let node = self.map.node_of(holder).ok_or(FetchError::ConnectionLost)?;
-        let link = self
+        let peer_cell = self
             .pool
             .peers
             .get(node, &self.map)
             .await
             .ok_or(FetchError::ConnectionLost)?;
-        let peer = link
+        let peer = peer_cell
             .get()
             .and_then(Option::as_ref)
             .ok_or(FetchError::ConnectionLost)?;
-        limiter.acquire(bytes).await;
+        limiter.acquire(shard_bytes).await;
         let shard = ShardRef {
             stripe: row.id,
             index,
             disk: holder,
             digest,
         };
-        let (range, started) = (start..start + bytes, Instant::now());
-        let mut is_unverified = self.feature_level >= VERIFY_AT_READER;
+        let (range, started_at) = (payload_offset..payload_offset + shard_bytes, Instant::now());
+        let mut skips_remote_verification = self.feature_level >= VERIFY_AT_READER_LEVEL;
         loop {
-            let (epoch, bytes) = (self.map.epoch, bytes as u32);
-            let make_request = |request, into| match is_unverified {
+            let (epoch, bytes) = (self.map.epoch, shard_bytes as u32);
+            let make_request = |request, destination| match skips_remote_verification {
                 true => ToNode::FetchUnverified {
                     epoch,
                     request,
                     shard,
                     offset: 0,
                     bytes,
-                    destination: into,
+                    destination,
                 },
                 false => ToNode::Fetch {
                     request,
                     shard,
                     offset: 0,
                     bytes,
-                    destination: into,
+                    destination,
                 },
             };
             let (buffer, table) = peer
@@ -278,7 +280,7 @@ impl ShardSources {
             {
                 self.resources
                     .latencies
-                    .record(holder, started.elapsed(), Instant::now());
+                    .record(holder, started_at.elapsed(), Instant::now());
                 return Ok(FetchedShard {
                     index,
                     memory: buffer,
@@ -286,16 +288,16 @@ impl ShardSources {
                     table,
                 });
             }
-            if !is_unverified {
+            if !skips_remote_verification {
                 return Err(FetchError::WrongShard);
             }
-            // Fetch again with verification on the node, so that it detects and repairs a damaged
-            // copy.
-            (memory, is_unverified) = (buffer, false);
+            // Fetch again, this time with verification on the remote node, so that the node detects
+            // and repairs a damaged copy.
+            (memory, skips_remote_verification) = (buffer, false);
         }
     }
 
-    /// Has `node` reconstruct a lost shard into `range` of `memory`. The caller must verify the
+    /// Asks `node` to reconstruct a lost shard into `range` of `memory`. The caller must verify the
     /// result.
     pub(super) async fn reconstruct_on_node(
         &self,
@@ -305,28 +307,28 @@ impl ShardSources {
         memory: Buffer,
         range: std::ops::Range<usize>,
     ) -> Result<Buffer, FetchError> {
-        let link = self
+        let peer_cell = self
             .pool
             .peers
             .get(node, &self.map)
             .await
             .ok_or(FetchError::ConnectionLost)?;
-        let peer = link
+        let peer = peer_cell
             .get()
             .and_then(Option::as_ref)
             .ok_or(FetchError::ConnectionLost)?;
-        let bytes = range.len();
-        self.resources.limiter.acquire(bytes).await;
-        let make_request = |request, into| ToNode::Reconstruct {
+        let shard_bytes = range.len();
+        self.resources.limiter.acquire(shard_bytes).await;
+        let make_request = |request, destination| ToNode::Reconstruct {
             request,
             row: Box::new(row.clone()),
             index,
-            destination: into,
+            destination,
         };
         let (memory, _) = peer
             .fetch(memory, range, RECONSTRUCT_TIMEOUT, make_request)
             .await?;
-        self.resources.counters.record_read(bytes);
+        self.resources.counters.record_read(shard_bytes);
         Ok(memory)
     }
 }
@@ -353,13 +355,13 @@ async fn read_local(
         skip_verification: verify_mode == VerifyMode::ResultOnly,
         is_background: true,
     };
-    let read = store.fetch_async(options, full_range, memory);
+    let read_future = store.fetch_async(options, full_range, memory);
     let FetchedBlocks {
         memory,
         range,
         table,
     } = store
-        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), read)
+        .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), read_future)
         .await?;
     Ok(FetchedShard {
         index,

@@ -1,17 +1,20 @@
-//! Spreads misplaced shards to other nodes with free space, if their home disks are full and one
-//! node holds too many shards of the stripe. The least redundant stripes come first.
+//! Restores fault tolerance when misplaced shards cannot return to their home disks because those
+//! disks are full. If one node holds too many shards of a stripe, some are moved to other nodes
+//! with free space. The least redundant stripes come first.
 //!
-//! As in all repair, the receiving node creates the copy, with no coordinator: the moves follow
-//! from the stripe's row and the nodes' reported disk usage ([`ClusterMap::respread_misplaced`]).
-//! If two nodes disagree, both make a copy; the first commit wins, and the other copy is garbage.
+//! As in all repair, the receiving node creates the copy, with no coordinator. Every node derives
+//! the moves from the stripe's row and the reported disk usage
+//! ([`ClusterMap::respread_misplaced`]). If two nodes disagree, both make a copy; the first commit
+//! wins, and the other copy is garbage.
 //!
-//! A copy that no row references yet is garbage too. So it is verified again with tombstoning
-//! paused ([`DiskStore::pin`](crate::store::DiskStore::pin)) until the commit returns. A commit
-//! that arrives after its node died may reference a copy that was tombstoned meanwhile; scrub then
-//! finds it missing, and has it rebuilt.
+//! Until the commit, no row references the new copy, so garbage collection could tombstone it. The
+//! node therefore pauses tombstoning ([`crate::store::DiskStore::pin`]), verifies the
+//! copy again, and resumes tombstoning only when the commit returns. If the node dies first, a late
+//! commit may reference a copy that was tombstoned meanwhile. Scrub then finds the shard missing,
+//! and repair rebuilds it.
 
 use super::assignment::NeededShard;
-use super::rebuild::{Job, JobResult, RepairContext};
+use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::work::RoundScheduler;
 use super::{RoundError, Worker};
 use crate::peer::RESPONSE_TIMEOUT;
@@ -23,23 +26,23 @@ use tenfour_metadata_client::api::{
     ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
 use tenfour_placement::ClusterMap;
-use tenfour_types::level::INDEX_COMMANDS;
+use tenfour_types::level::INDEX_COMMAND_COUNTS;
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tenfour_types::shard_service::DiskStatus;
 use tenfour_types::{CommandId, ConfigVersion, DiskId, LeaseId, Scaled, StripeRow};
 
 /// Maximum number of stripes spread per scan.
 const BATCH_STRIPES: usize = 1024;
-/// A disk has space if more than 1/N of it, plus `FREE_SHARDS_MIN` shards, is free. That margin is
-/// reserved for shards whose home is this disk.
+/// A disk has space if its free bytes exceed `1 / FREE_SPACE_DIVISOR` of its capacity plus
+/// `FREE_SHARDS_MIN` shards. That margin is reserved for the shards whose home is this disk.
 const FREE_SPACE_DIVISOR: u64 = 16;
 const FREE_SHARDS_MIN: u64 = 4;
 
-pub(super) fn has_space(disk: &DiskStatus) -> bool {
-    let free_bytes = disk.capacity_bytes.saturating_sub(disk.used_bytes);
-    disk.healthy
+pub(super) fn has_space(status: &DiskStatus) -> bool {
+    let free_bytes = status.capacity_bytes.saturating_sub(status.used_bytes);
+    status.healthy
         && free_bytes
-            > disk.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
+            > status.capacity_bytes / FREE_SPACE_DIVISOR + FREE_SHARDS_MIN * RECORD_BYTES_MAX as u64
 }
 
 /// Returns the disks that their nodes report as full or unhealthy.
@@ -51,9 +54,10 @@ pub(super) fn full_disks(status: &ClusterStatus) -> BTreeSet<DiskId> {
         .collect()
 }
 
-/// Scans the stripes with overrides once. Returns the number of shards spread to this node.
+/// Scans the stripes with misplaced shards once. Returns the number of shards that were moved to
+/// this node.
 pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> {
-    if worker.metadata.level() < INDEX_COMMANDS.level_of(&spread_command(Vec::new())) {
+    if worker.metadata.level() < INDEX_COMMAND_COUNTS.level_of(&spread_command(Vec::new())) {
         return Ok(0);
     }
     let ClusterResponse::Status(status) =
@@ -72,7 +76,7 @@ pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> 
             .get(disk)
             .is_some_and(|store| !store.is_poisoned())
     };
-    // If all disks have space, shards go to their homes instead.
+    // If all disks have space, normal repair returns the shards to their home disks instead.
     if disk_statuses().all(has_space) || !writable_disks.iter().any(is_local) {
         return Ok(0);
     }
@@ -82,23 +86,23 @@ pub(super) async fn spread_shards(worker: &Worker) -> Result<usize, RoundError> 
     }
     tracing::info!(
         stripes = jobs.len(),
-        "spreading shards whose home disks are full over more nodes"
+        "spreading shards over more nodes, because their assigned disks are full"
     );
     let mut scheduler = RoundScheduler::new(worker, &status.map)?;
-    let mut shards_spread = 0;
+    let mut spread_shard_count = 0;
     for job in jobs {
-        let JobResult {
+        let RepairJobResult {
             row,
-            repaired_shards: repaired,
+            repaired_shards,
             ..
         } = job.run(scheduler.context()).await;
-        for shard in repaired {
-            shards_spread +=
+        for shard in repaired_shards {
+            spread_shard_count +=
                 usize::from(commit_override(worker, scheduler.context(), &row, shard).await?);
         }
     }
     scheduler.close().await;
-    Ok(shards_spread)
+    Ok(spread_shard_count)
 }
 
 /// Returns the stripes with shards to spread to this node, least redundant first.
@@ -107,16 +111,17 @@ async fn jobs_to_spread(
     map: &ClusterMap,
     writable_disks: &BTreeSet<DiskId>,
     is_local: impl Fn(&DiskId) -> bool,
-) -> Result<Vec<Job>, RoundError> {
+) -> Result<Vec<RepairJob>, RoundError> {
     let mut candidates = Vec::new();
-    for group in worker.metadata.index_groups() {
+    for meta_group in worker.metadata.index_groups() {
         let mut cursor = None;
         loop {
             let query = IndexQuery::StripesWithOverrides {
                 after: cursor,
                 limit: STRIPES_MAX as u32,
             };
-            let IndexResponse::Stripes(rows) = worker.metadata.query(group, query).await?.response
+            let IndexResponse::Stripes(rows) =
+                worker.metadata.query(meta_group, query).await?.response
             else {
                 return Err(RoundError::UnexpectedResponse);
             };
@@ -137,22 +142,23 @@ async fn jobs_to_spread(
                 if !needed_shards.is_empty() {
                     candidates.push((
                         map.redundancy(&row).node_tolerance,
-                        Job { row, needed_shards },
+                        RepairJob { row, needed_shards },
                     ));
                 }
             }
             // Bound memory by keeping only the least redundant stripes.
             if candidates.len() > BATCH_STRIPES {
-                candidates.sort_by_key(|(survives, _)| *survives);
+                candidates.sort_by_key(|(node_tolerance, _)| *node_tolerance);
                 candidates.truncate(BATCH_STRIPES);
             }
         }
     }
-    candidates.sort_by_key(|(survives, _)| *survives);
+    candidates.sort_by_key(|(node_tolerance, _)| *node_tolerance);
     Ok(candidates.into_iter().map(|(_, job)| job).collect())
 }
 
-/// Commits a shard's new disk to its row, provided that the copy is still intact.
+/// Records a shard's new disk in its stripe row, provided that the new copy is still intact.
+/// Returns whether the row was updated.
 async fn commit_override(
     worker: &Worker,
     context: &RepairContext,
@@ -182,7 +188,9 @@ async fn commit_override(
     let result = store
         .with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verification)
         .await;
-    let Ok(_pin) = result else { return Ok(false) };
+    let Ok(_tombstoning_block) = result else {
+        return Ok(false);
+    };
     let command = spread_command(vec![(
         DisplacedShard {
             stripe: row.id,
@@ -191,12 +199,12 @@ async fn commit_override(
         },
         disk,
     )]);
-    let id = CommandId {
+    let command_id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
     };
     let envelope = Envelope {
-        id,
+        id: command_id,
         config: ConfigVersion(u64::MAX),
         command,
     };
@@ -206,7 +214,7 @@ async fn commit_override(
             tracing::warn!(
                 stripe = %row.id,
                 refusal = %error,
-                "failed to record the new location of a spread shard"
+                "failed to record the new location of a shard that was moved to this node"
             );
         })
         .is_ok())

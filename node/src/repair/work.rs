@@ -1,10 +1,10 @@
 //! Schedules a round's stripe repairs concurrently, within the concurrency limit.
 
-use super::assignment::{Assignment, NeededShard};
+use super::assignment::{NeededShard, RepairAssignment};
 use super::concurrency::ConcurrencyLimit;
 use super::help::HelperLoads;
 use super::postponed::FailedShards;
-use super::rebuild::{Job, JobResult, RepairContext};
+use super::rebuild::{RepairContext, RepairJob, RepairJobResult};
 use super::sources::ShardSources;
 use super::{RoundError, Worker};
 use crate::rate_limiter::RateLimiter;
@@ -19,27 +19,31 @@ use tenfour_placement::ClusterMap;
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
-/// Number of overrides to collect before clearing them in one command.
-const CLEAR_OVERRIDES_BATCH: usize = 128;
-/// Maximum number of urgent stripes remembered as done. The final scan rechecks any others.
+/// Number of overrides (row entries for shards that were not on their home disk) that are cleared
+/// in one metadata command.
+const CLEAR_OVERRIDES_BATCH_SIZE: usize = 128;
+/// Maximum number of stripes that are remembered as handled by an earlier scan. Stripes beyond this
+/// limit are checked again by the final scan.
 const SEEN_STRIPES_MAX: usize = 1 << 20;
-/// Interval for picking up an operator's change of the rebalance rate during a scan.
+/// Interval at which a scan checks whether an operator has changed the rebalance rate.
 const RATE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct RoundScheduler<'a> {
     worker: &'a Worker,
     context: Arc<RepairContext>,
     concurrency: ConcurrencyLimit,
-    jobs: JoinSet<JobResult>,
+    jobs: JoinSet<RepairJobResult>,
     /// Sum of the shard sizes of the stripes being repaired.
     bytes_in_flight: usize,
-    /// Per metadata group: shards that are home, but still have overrides.
+    /// Shards that are back on their home disks but whose rows still have an override, by metadata
+    /// group.
     overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
     pub(super) failed_shards: FailedShards,
     rate_refreshed_at: Option<Instant>,
     /// Epoch of the newest map that was checked for new losses.
     checked_epoch: Epoch,
-    /// More shards were lost during the round, so it ends early and completes no slots.
+    /// Set if more shards were lost during the round. The round then ends early and reports no
+    /// slots as complete.
     pub(super) is_superseded: bool,
 }
 
@@ -50,13 +54,13 @@ impl<'a> RoundScheduler<'a> {
             map: Arc::clone(map),
             disks: worker.disks.clone(),
             resources: Arc::clone(&worker.resources),
-            pool: worker.resources.acquire()?,
+            pool: worker.resources.acquire_pool()?,
             feature_level: worker.metadata.level(),
         };
-        let move_limiter = RateLimiter::new(config.repair.rebalance_bytes_per_second);
+        let rebalance_limiter = RateLimiter::new(config.repair.rebalance_bytes_per_second);
         let context = RepairContext {
             sources,
-            move_limiter,
+            rebalance_limiter,
             helper_loads: HelperLoads::default(),
             rejecting_disks: Mutex::default(),
         };
@@ -81,11 +85,12 @@ impl<'a> RoundScheduler<'a> {
         &self.context
     }
 
-    /// Scans the stripe table once for each rank except the least urgent, most urgent first. A
-    /// final scan covers all ranks, since a row's rank may have changed.
+    /// Repairs stripes in order of urgency, by scanning the stripe table once per urgency rank. The
+    /// scan for the last rank covers all remaining stripes, since a stripe's rank may have changed
+    /// meanwhile.
     pub(super) async fn scan_all_ranks(
         &mut self,
-        assignment: &Assignment<'_>,
+        assignment: &RepairAssignment<'_>,
         ranks: &BTreeSet<usize>,
     ) -> Result<(), RoundError> {
         let mut seen_stripes = HashSet::new();
@@ -98,35 +103,37 @@ impl<'a> RoundScheduler<'a> {
 
     async fn scan(
         &mut self,
-        assignment: &Assignment<'_>,
+        assignment: &RepairAssignment<'_>,
         rank: Option<usize>,
         seen_stripes: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
-        let mut rows = assignment.scan_rows(&self.worker.metadata);
+        let mut row_scan = assignment.scan_rows(&self.worker.metadata);
         while !self.has_new_losses(assignment)
-            && let Some(page) = rows.next_page().await?
+            && let Some(page) = row_scan.next_page().await?
         {
             self.refresh_rebalance_rate().await;
             for row in page {
                 let needed_shards = assignment.needed_shards(&row);
-                let is_due = rank.is_none_or(|rank| assignment.urgency_rank(&row) == rank)
+                let is_selected = rank.is_none_or(|rank| assignment.urgency_rank(&row) == rank)
                     && !seen_stripes.contains(&row.id);
-                if needed_shards.is_empty() || !is_due {
+                if needed_shards.is_empty() || !is_selected {
                     continue;
                 }
                 if rank.is_some() && seen_stripes.len() < SEEN_STRIPES_MAX {
                     seen_stripes.insert(row.id);
                 }
                 let rank = rank.unwrap_or_else(|| assignment.urgency_rank(&row));
-                self.start_job(Job { row, needed_shards }, rank).await?;
+                self.start_job(RepairJob { row, needed_shards }, rank)
+                    .await?;
             }
         }
         self.drain().await
     }
 
-    /// Returns whether the newest map has lost shards for this node that the round does not cover.
-    /// Those shards must not wait for the end of the round, which may be hours away.
-    fn has_new_losses(&mut self, assignment: &Assignment<'_>) -> bool {
+    /// Returns whether the newest map shows newly lost shards that this node must repair and that
+    /// this round does not cover. Their repair must not wait for the end of the round, which may be
+    /// hours away.
+    fn has_new_losses(&mut self, assignment: &RepairAssignment<'_>) -> bool {
         let map = self.worker.metadata.map();
         if map.epoch > self.checked_epoch {
             self.checked_epoch = map.epoch;
@@ -151,7 +158,7 @@ impl<'a> RoundScheduler<'a> {
             .await
         {
             let configured_rate = self.worker.config.repair.rebalance_bytes_per_second;
-            self.context.move_limiter.set_rate(
+            self.context.rebalance_limiter.set_rate(
                 rebalancing
                     .limits
                     .bytes_per_second
@@ -161,14 +168,14 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Rebuilds damaged copies in place.
-    pub(super) async fn repair_damaged(&mut self, jobs: Vec<Job>) -> Result<(), RoundError> {
+    pub(super) async fn repair_damaged(&mut self, jobs: Vec<RepairJob>) -> Result<(), RoundError> {
         for job in jobs {
             self.start_job(job, 0).await?;
         }
         self.drain().await
     }
 
-    /// Waits for all jobs.
+    /// Waits for all jobs, and clears the remaining overrides of repaired shards.
     async fn drain(&mut self) -> Result<(), RoundError> {
         while let Some(job_result) = self.jobs.join_next().await {
             self.finish_job(job_result.ok()).await?;
@@ -177,27 +184,28 @@ impl<'a> RoundScheduler<'a> {
     }
 
     /// Starts a job once the concurrency limit for its rank allows.
-    async fn start_job(&mut self, job: Job, rank: usize) -> Result<(), RoundError> {
-        let bytes = job.row.shard_bytes();
+    async fn start_job(&mut self, job: RepairJob, rank: usize) -> Result<(), RoundError> {
+        let shard_bytes = job.row.shard_bytes();
         while !self
             .concurrency
-            .can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes)
+            .can_start(rank, self.jobs.len(), self.bytes_in_flight + shard_bytes)
         {
             let job_result = self.jobs.join_next().await.and_then(Result::ok);
             self.finish_job(job_result).await?;
         }
-        self.bytes_in_flight += bytes;
+        self.bytes_in_flight += shard_bytes;
         let context = Arc::clone(&self.context);
         self.jobs.spawn(async move { job.run(&context).await });
         Ok(())
     }
 
-    async fn finish_job(&mut self, job_result: Option<JobResult>) -> Result<(), RoundError> {
-        // After a panic the affected slots are unknown, so the round must complete none.
-        let Some(JobResult {
+    async fn finish_job(&mut self, job_result: Option<RepairJobResult>) -> Result<(), RoundError> {
+        // After a panic, it is unknown which slots are affected, so the round must report no slot
+        // as complete.
+        let Some(RepairJobResult {
             row,
-            repaired_shards: repaired,
-            failed_shards: failed,
+            repaired_shards,
+            failed_shards,
             latency,
         }) = job_result
         else {
@@ -208,14 +216,14 @@ impl<'a> RoundScheduler<'a> {
             self.concurrency
                 .record_latency(method, row.shard_bytes(), duration, Instant::now());
         }
-        if !failed.is_empty() && fetch_row(&self.worker.metadata, row.id).await?.is_none() {
+        if !failed_shards.is_empty() && fetch_row(&self.worker.metadata, row.id).await?.is_none() {
             // The object was deleted meanwhile, along with its shards.
             return Ok(());
         }
-        for NeededShard { index, .. } in &failed {
+        for NeededShard { index, .. } in &failed_shards {
             self.failed_shards.add(&row, *index);
         }
-        let stale_override = |shard: NeededShard| {
+        let to_stale_override = |shard: NeededShard| {
             shard.override_disk.map(|disk| DisplacedShard {
                 stripe: row.id,
                 index: shard.index,
@@ -225,31 +233,32 @@ impl<'a> RoundScheduler<'a> {
         self.overrides_to_clear
             .entry(row.id.meta_group)
             .or_default()
-            .extend(repaired.into_iter().filter_map(stale_override));
-        self.clear_overrides(CLEAR_OVERRIDES_BATCH).await
+            .extend(repaired_shards.into_iter().filter_map(to_stale_override));
+        self.clear_overrides(CLEAR_OVERRIDES_BATCH_SIZE).await
     }
 
-    /// Clears the overrides of repaired shards, for each group that has at least `min_batch`.
-    async fn clear_overrides(&mut self, min_batch: usize) -> Result<(), RoundError> {
+    /// Clears the overrides of repaired shards, in each metadata group that has at least
+    /// `min_batch_size` of them to clear.
+    async fn clear_overrides(&mut self, min_batch_size: usize) -> Result<(), RoundError> {
         for (&group, shards) in &mut self.overrides_to_clear {
-            if shards.len() < min_batch {
+            if shards.len() < min_batch_size {
                 continue;
             }
             let command = IndexCommand::ClearOverrides {
                 epoch: self.context.sources.map.epoch,
                 shards: std::mem::take(shards),
             };
-            let id = CommandId {
+            let command_id = CommandId {
                 lease: LeaseId(0),
                 sequence: 0,
             };
             let envelope = Envelope {
-                id,
+                id: command_id,
                 config: ConfigVersion(u64::MAX),
                 command,
             };
             if let Err(error) = self.worker.metadata.commit(group, envelope).await? {
-                tracing::warn!(%group, refusal = %error, "failed to clear overrides; will retry");
+                tracing::warn!(%group, refusal = %error, "failed to record that repaired shards are back on their assigned disks; will retry");
             }
         }
         Ok(())

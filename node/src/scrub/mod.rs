@@ -2,14 +2,15 @@
 //! stripe needs the shard.
 //!
 //! Each disk has its own scrubber. A cycle first compares the stripe table with the disk's index,
-//! to find missing shards, and then reads every indexed copy, to find damaged ones. Findings are
-//! marked on the disk ([`DiskStore::damaged_keys`]) for repair. A scheduled cycle is spread over
-//! most of [`ScrubConfig::cycle`]; a cycle that an operator requested runs as fast as
-//! [`ScrubConfig::bytes_per_second`] allows. While a disk serves requests, scrub takes at most a
-//! quarter of its time.
+//! to find missing shards. It then reads every indexed copy, to find damaged ones. Bad shards are
+//! marked in the disk's store ([`DiskStore::damaged_keys`]), where repair picks them up.
 //!
-//! Scrub writes only a checkpoint, from which a restart resumes. Invariant: the checkpoint is never
-//! past a finding that has not been repaired.
+//! A scheduled cycle is spread over most of [`ScrubConfig::cycle`]. A cycle that an operator
+//! requested runs as fast as [`ScrubConfig::bytes_per_second`] allows. While a disk serves
+//! requests, scrub takes at most a quarter of the disk's time.
+//!
+//! Scrub writes only a checkpoint, from which it resumes after a restart. Invariant: the checkpoint
+//! never advances past a bad shard that has not been repaired.
 
 mod progress;
 mod scrubber;
@@ -30,13 +31,13 @@ use tenfour_rdma::Buffer;
 use tenfour_types::DiskId;
 use tokio::sync::watch;
 
-/// A node's scrubbers. Dropping it stops them.
+/// A node's scrubbers. Dropping this value stops them.
 pub struct Scrub {
-    /// Dropped first, since the scrubbers wait on `latest_request`.
+    /// Dropped first, since the scrubbers wait on `latest_request_number`.
     _scrubbers: BackgroundTask,
     open_disks: watch::Receiver<OpenDisks>,
     counters: Arc<Counters>,
-    latest_request: watch::Sender<u64>,
+    latest_request_number: watch::Sender<u64>,
 }
 
 impl Scrub {
@@ -45,14 +46,15 @@ impl Scrub {
         open_disks: watch::Receiver<OpenDisks>,
         metadata: &Metadata,
     ) -> Self {
-        let (counters, latest_request) = (Arc::<Counters>::default(), watch::Sender::new(0));
+        let (counters, latest_request_number) = (Arc::<Counters>::default(), watch::Sender::new(0));
         let spawner = ScrubberSpawner {
             config: config.scrub,
             metadata: metadata.clone(),
             counters: Arc::clone(&counters),
-            latest_request: latest_request.subscribe(),
+            latest_request_number: latest_request_number.subscribe(),
         };
-        // Register the disks now, so that they count as not having completed any request.
+        // Register the disks now, so that no scrub request is reported as complete before their
+        // scrubbers have started.
         open_disks
             .borrow()
             .keys()
@@ -61,34 +63,36 @@ impl Scrub {
             _scrubbers: BackgroundTask::spawn(spawner.run(open_disks.clone())),
             open_disks,
             counters,
-            latest_request,
+            latest_request_number,
         }
     }
 
-    /// Sets the number of the latest scrub request. A disk that has not seen it starts a cycle
-    /// immediately.
+    /// Sets the number of the latest scrub request from an operator. Each disk that has not seen
+    /// this number starts a cycle immediately.
     pub fn request_cycle(&self, request_number: u64) {
-        self.latest_request.send_if_modified(|current| {
-            std::mem::replace(current, request_number.max(*current)) < request_number
-        });
+        self.latest_request_number
+            .send_if_modified(|current_number| {
+                std::mem::replace(current_number, request_number.max(*current_number))
+                    < request_number
+            });
     }
 
     pub fn progress(&self) -> ScrubProgress {
         let disks = self.open_disks.borrow().clone();
-        let is_serving = |id| {
+        let is_serving = |disk_id| {
             disks
-                .get(&id)
+                .get(&disk_id)
                 .is_some_and(|store: &Arc<DiskStore<Buffer>>| !store.is_poisoned())
         };
         let disks_in_service = disks.values().filter(|store| !store.is_poisoned());
-        let pending_repairs = disks_in_service
+        let pending_repair_count = disks_in_service
             .map(|store| store.damaged_keys().len() as u64)
             .sum();
         ScrubProgress {
-            pending_rebuilds: pending_repairs,
+            pending_rebuilds: pending_repair_count,
             ..self
                 .counters
-                .progress(*self.latest_request.borrow(), is_serving)
+                .progress(*self.latest_request_number.borrow(), is_serving)
         }
     }
 }
@@ -98,7 +102,7 @@ struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,
     counters: Arc<Counters>,
-    latest_request: watch::Receiver<u64>,
+    latest_request_number: watch::Receiver<u64>,
 }
 
 impl ScrubberSpawner {
@@ -106,15 +110,15 @@ impl ScrubberSpawner {
         let mut scrubbers: BTreeMap<DiskId, BackgroundTask> = BTreeMap::new();
         loop {
             let disks = open_disks.borrow_and_update().clone();
-            for (id, store) in disks {
-                scrubbers.entry(id).or_insert_with(|| {
+            for (disk_id, store) in disks {
+                scrubbers.entry(disk_id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
                     let scrubber = Scrubber::new(
                         store,
                         metadata,
                         self.config,
                         counters,
-                        self.latest_request.clone(),
+                        self.latest_request_number.clone(),
                     );
                     BackgroundTask::spawn(scrubber.run())
                 });

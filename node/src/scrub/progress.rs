@@ -1,4 +1,4 @@
-//! Scrub progress and findings, reported in heartbeats and shown by `status`.
+//! Scrub progress and findings, reported in heartbeats and shown by `tenfour status`.
 
 use super::state::{Phase, ScrubState};
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ pub(super) enum Finding {
     Damaged,
     /// The disk returned an error.
     Unreadable,
-    /// The stripe table expects it here, but the index does not list it.
+    /// The stripe table places the shard on this disk, but the disk's index does not list it.
     Missing,
 }
 
@@ -26,15 +26,15 @@ struct DiskCounters {
     bytes_to_read: u64,
     intact: u64,
     damaged: u64,
-    unreadable: u64,
+    unreadable_count: u64,
     missing: u64,
 }
 
 impl Counters {
     /// Records a disk's scrub state, and the total size of its copies.
     pub(super) fn set_state(&self, disk: DiskId, state: ScrubState, bytes_to_read: u64) {
-        let mut by_disk = self.0.lock();
-        let disk_counters = by_disk.entry(disk).or_default();
+        let mut counters_by_disk = self.0.lock();
+        let disk_counters = counters_by_disk.entry(disk).or_default();
         (disk_counters.state, disk_counters.bytes_to_read) = (state, bytes_to_read);
     }
 
@@ -43,40 +43,40 @@ impl Counters {
     }
 
     pub(super) fn record_finding(&self, disk: DiskId, finding: Finding) {
-        let mut by_disk = self.0.lock();
-        let disk_counters = by_disk.entry(disk).or_default();
+        let mut counters_by_disk = self.0.lock();
+        let disk_counters = counters_by_disk.entry(disk).or_default();
         match finding {
             Finding::Damaged => disk_counters.damaged += 1,
-            Finding::Unreadable => disk_counters.unreadable += 1,
+            Finding::Unreadable => disk_counters.unreadable_count += 1,
             Finding::Missing => disk_counters.missing += 1,
         }
     }
 
-    /// Sums the counters of all disks. Only disks in service count towards completing a request.
-    /// The caller fills in the number of shards that await repair.
+    /// Sums the counters of all disks. A scrub request is complete once all disks in service have
+    /// completed it. The caller fills in the number of shards that await repair.
     pub(super) fn progress(
         &self,
-        latest_request: u64,
+        latest_request_number: u64,
         is_serving: impl Fn(DiskId) -> bool,
     ) -> ScrubProgress {
-        let by_disk = self.0.lock();
+        let counters_by_disk = self.0.lock();
         let mut total = ScrubProgress {
-            completed_request: latest_request,
+            completed_request: latest_request_number,
             ended_seconds_ago: Some(0),
             ..ScrubProgress::default()
         };
-        for (disk, disk_counters) in by_disk.iter() {
+        for (disk, disk_counters) in counters_by_disk.iter() {
             total.intact += disk_counters.intact;
             total.damaged += disk_counters.damaged;
-            total.unreadable += disk_counters.unreadable;
+            total.unreadable += disk_counters.unreadable_count;
             total.missing += disk_counters.missing;
             if !is_serving(*disk) {
                 continue;
             }
             let state = &disk_counters.state;
-            total.completed_request = total.completed_request.min(state.completed_request);
+            total.completed_request = total.completed_request.min(state.completed_request_number);
             let age_s = state
-                .ended_s
+                .last_cycle_end_s
                 .map(|ended_s| state.uptime_s.saturating_sub(ended_s));
             total.ended_seconds_ago = total
                 .ended_seconds_ago
@@ -131,17 +131,17 @@ mod tests {
             ),
             (10, 40, 1)
         );
-        let first_disk_only = counters.progress(3, |disk| disk == DiskId(1));
+        let first_disk_progress = counters.progress(3, |disk| disk == DiskId(1));
         assert_eq!(
             (
-                first_disk_only.completed_request,
-                first_disk_only.disks_in_progress,
-                first_disk_only.ended_seconds_ago
+                first_disk_progress.completed_request,
+                first_disk_progress.disks_in_progress,
+                first_disk_progress.ended_seconds_ago
             ),
             (3, 0, Some(0))
         );
         assert_eq!(
-            first_disk_only.missing, 1,
+            first_disk_progress.missing, 1,
             "findings on a lost disk still count"
         );
     }

@@ -9,12 +9,12 @@ use tenfour_types::DiskId;
 
 /// The checkpoint's key in the index.
 pub(super) const STATE_KEY: &str = "scrub";
-const VERSION: u8 = 2;
+const FORMAT_VERSION: u8 = 2;
 
 /// The phase of a scrub cycle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Phase {
-    /// The stripe table is compared with the index.
+    /// The stripe table is being compared with the disk's index.
     CompareTable,
     /// The copies are being verified in key order. Holds the key of the last one verified, if any.
     VerifyCopies(Option<ShardKey>),
@@ -30,67 +30,71 @@ pub(super) struct ScrubState {
     /// The disk's current uptime.
     pub(super) uptime_s: u64,
     /// When the current cycle started.
-    pub(super) started_s: u64,
+    pub(super) cycle_start_s: u64,
     /// When the last cycle ended.
-    pub(super) ended_s: Option<u64>,
+    pub(super) last_cycle_end_s: Option<u64>,
     /// The number of the latest operator request that this cycle covers.
     pub(super) request_number: u64,
     /// The number of the latest operator request that was completed.
-    pub(super) completed_request: u64,
+    pub(super) completed_request_number: u64,
     /// Bytes that the cycle has read.
     pub(super) bytes_read: u64,
-    /// The cycle reads only copies with a lower sequence, which existed when it started. Otherwise
-    /// it would never finish if writes outpace it.
+    /// The cycle reads only copies whose sequence number is below this limit, that is, copies that
+    /// existed when it started. Otherwise the cycle would never finish if writes outpace it.
     pub(super) sequence_limit: u64,
 }
 
 /// Delay before a disk's first cycle, so as not to compete with startup.
 const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
-/// The first cycle is staggered by up to 1/N of the period. Otherwise disks that start together
-/// would scan the metadata together in every cycle.
-const FIRST_CYCLE_SPREAD: u32 = 5;
+/// Each disk's first cycle is further delayed by up to `1 / FIRST_CYCLE_SPREAD_DIVISOR` of the
+/// period. Otherwise disks that start together would scan the metadata at the same time in every
+/// cycle.
+const FIRST_CYCLE_SPREAD_DIVISOR: u32 = 5;
 
 impl ScrubState {
     /// Returns whether a cycle should start, on request or on schedule.
     pub(super) fn is_due(
         &self,
         disk: DiskId,
-        latest_request: u64,
-        cycle: Option<Duration>,
+        latest_request_number: u64,
+        cycle_period: Option<Duration>,
     ) -> bool {
-        let is_scheduled = |cycle: Duration| match self.ended_s {
-            Some(_) => self.uptime_s >= self.started_s + cycle.as_secs(),
-            None => self.uptime_s >= first_cycle_delay(disk, cycle).as_secs(),
+        let is_scheduled = |cycle_period: Duration| match self.last_cycle_end_s {
+            Some(_) => self.uptime_s >= self.cycle_start_s + cycle_period.as_secs(),
+            None => self.uptime_s >= first_cycle_delay(disk, cycle_period).as_secs(),
         };
-        latest_request > self.request_number
-            || (self.phase == Phase::Idle && cycle.is_some_and(is_scheduled))
+        latest_request_number > self.request_number
+            || (self.phase == Phase::Idle && cycle_period.is_some_and(is_scheduled))
     }
 
-    pub(super) fn start_cycle(&mut self, latest_request: u64, next_sequence: u64) {
-        (self.phase, self.started_s, self.request_number) =
-            (Phase::CompareTable, self.uptime_s, latest_request);
+    pub(super) fn start_cycle(&mut self, latest_request_number: u64, next_sequence: u64) {
+        (self.phase, self.cycle_start_s, self.request_number) =
+            (Phase::CompareTable, self.uptime_s, latest_request_number);
         (self.bytes_read, self.sequence_limit) = (0, next_sequence);
     }
 
     pub(super) fn finish_cycle(&mut self) {
-        (self.phase, self.ended_s, self.completed_request) =
-            (Phase::Idle, Some(self.uptime_s), self.request_number);
+        (
+            self.phase,
+            self.last_cycle_end_s,
+            self.completed_request_number,
+        ) = (Phase::Idle, Some(self.uptime_s), self.request_number);
     }
 
     /// Returns whether the running cycle was requested by an operator.
     pub(super) fn is_requested(&self) -> bool {
-        self.phase != Phase::Idle && self.request_number > self.completed_request
+        self.phase != Phase::Idle && self.request_number > self.completed_request_number
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
-        let ended_s = self.ended_s.unwrap_or(u64::MAX);
-        let mut out = vec![VERSION];
+        let last_cycle_end_s = self.last_cycle_end_s.unwrap_or(u64::MAX);
+        let mut out = vec![FORMAT_VERSION];
         for number in [
             self.uptime_s,
-            self.started_s,
-            ended_s,
+            self.cycle_start_s,
+            last_cycle_end_s,
             self.request_number,
-            self.completed_request,
+            self.completed_request_number,
             self.bytes_read,
             self.sequence_limit,
         ] {
@@ -99,9 +103,9 @@ impl ScrubState {
         match self.phase {
             Phase::Idle => out.push(0),
             Phase::CompareTable => out.push(1),
-            Phase::VerifyCopies(after) => {
+            Phase::VerifyCopies(cursor) => {
                 out.push(2);
-                out.extend(after.into_iter().flat_map(ShardKey::to_bytes));
+                out.extend(cursor.into_iter().flat_map(ShardKey::to_bytes));
             }
         }
         out
@@ -109,7 +113,7 @@ impl ScrubState {
 
     /// Returns `None` unless `bytes` is a valid checkpoint of this version.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let (&VERSION, mut rest) = bytes.split_first()? else {
+        let (&FORMAT_VERSION, mut rest) = bytes.split_first()? else {
             return None;
         };
         let mut next_u64 = || {
@@ -117,8 +121,8 @@ impl ScrubState {
             rest = tail;
             Some(u64::from_le_bytes(*number))
         };
-        let (uptime_s, started_s, raw_ended_s) = (next_u64()?, next_u64()?, next_u64()?);
-        let (request, completed_request, bytes_read, sequence_limit) =
+        let (uptime_s, cycle_start_s, raw_ended_s) = (next_u64()?, next_u64()?, next_u64()?);
+        let (request_number, completed_request_number, bytes_read, sequence_limit) =
             (next_u64()?, next_u64()?, next_u64()?, next_u64()?);
         let phase = match rest.split_first()? {
             (0, []) => Phase::Idle,
@@ -127,26 +131,27 @@ impl ScrubState {
             (2, key) => Phase::VerifyCopies(Some(ShardKey::from_bytes(key)?)),
             _ => return None,
         };
-        let ended_s = Some(raw_ended_s).filter(|ended| *ended != u64::MAX);
+        let last_cycle_end_s = Some(raw_ended_s).filter(|end_s| *end_s != u64::MAX);
         Some(Self {
             phase,
             uptime_s,
-            started_s,
-            ended_s,
-            request_number: request,
-            completed_request,
+            cycle_start_s,
+            last_cycle_end_s,
+            request_number,
+            completed_request_number,
             bytes_read,
             sequence_limit,
         })
     }
 }
 
-/// Staggers disks by multiples of the golden ratio, whose fractional parts are evenly spread for
-/// any number of disks.
-fn first_cycle_delay(disk: DiskId, cycle: Duration) -> Duration {
+/// Returns the delay before a disk's first cycle. The delays are staggered by multiplying the disk
+/// id by the golden ratio: the fractional parts are evenly spread for any number of disks.
+fn first_cycle_delay(disk: DiskId, cycle_period: Duration) -> Duration {
     let fraction = disk.0.wrapping_mul(0x9e37_79b9);
-    FIRST_CYCLE_DELAY.min(cycle)
-        + (cycle / FIRST_CYCLE_SPREAD).mul_f64(f64::from(fraction) / f64::from(u32::MAX))
+    FIRST_CYCLE_DELAY.min(cycle_period)
+        + (cycle_period / FIRST_CYCLE_SPREAD_DIVISOR)
+            .mul_f64(f64::from(fraction) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]
@@ -177,7 +182,7 @@ mod tests {
             let state = ScrubState {
                 phase,
                 uptime_s: 9,
-                started_s: 5,
+                cycle_start_s: 5,
                 request_number: 2,
                 sequence_limit: 1 << 40,
                 ..ScrubState::default()
@@ -198,7 +203,7 @@ mod tests {
         };
         assert!(
             !state.is_due(FIRST_DISK, 0, day),
-            "the target has just started"
+            "no cycle should be due right after the disk starts"
         );
         state.uptime_s = 600;
         assert!(state.is_due(FIRST_DISK, 0, day) && !state.is_due(FIRST_DISK, 0, None));
@@ -206,16 +211,19 @@ mod tests {
         state.uptime_s = 90_000;
         assert!(
             !state.is_due(FIRST_DISK, 0, day),
-            "the cycle is still running"
+            "no new cycle should be due while one is running"
         );
         assert!(
             state.is_due(FIRST_DISK, 1, None),
-            "a request covers all current data, so the cycle restarts"
+            "a request should restart the cycle, since it must cover all current data"
         );
         state.start_cycle(1, 1);
         assert!(state.is_requested() && !state.is_due(FIRST_DISK, 1, day));
         state.finish_cycle();
-        assert_eq!((state.completed_request, state.is_requested()), (1, false));
+        assert_eq!(
+            (state.completed_request_number, state.is_requested()),
+            (1, false)
+        );
         state.uptime_s += 86_399;
         assert!(!state.is_due(FIRST_DISK, 1, day));
         state.uptime_s += 1;
@@ -236,7 +244,7 @@ mod tests {
             .min();
         assert!(
             min_spread > Some(3600),
-            "50 disks start within {min_spread:?} s"
+            "the first cycles are too close together: 50 disks start within {min_spread:?} s"
         );
     }
 }

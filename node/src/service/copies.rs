@@ -1,10 +1,10 @@
-//! Lists a disk's copies page by page, for restoring the metadata.
+//! Lists a disk's shard copies page by page, for use during a metadata restore.
 
 use super::responses::{PendingResponse, StorageResponse};
 use crate::store::{DiskStore, Page, ShardKey, StoredCopy};
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{COPIES_MAX, Copies, CopyKey};
+use tenfour_types::shard_service::{COPIES_PER_PAGE_MAX, Copies, CopyKey};
 
 /// Maximum number of pending page requests per peer.
 pub(super) const PENDING_PAGES_MAX: usize = 64;
@@ -12,18 +12,18 @@ pub(super) const PENDING_PAGES_MAX: usize = 64;
 /// Looks up a page of copies in a background task, since the disk may be slow.
 pub(super) fn list_page(
     store: Arc<DiskStore<Buffer>>,
-    after: Option<CopyKey>,
+    cursor: Option<CopyKey>,
     limit: u16,
     request_id: u32,
     pending_response: PendingResponse,
 ) {
-    let (after, limit) = (
-        after.map(ShardKey::from),
-        usize::from(limit.clamp(1, COPIES_MAX)),
+    let (cursor, limit) = (
+        cursor.map(ShardKey::from),
+        usize::from(limit.clamp(1, COPIES_PER_PAGE_MAX)),
     );
     tokio::spawn(async move {
         let page = store
-            .run_blocking(move |store| store.copies(after, limit))
+            .run_blocking(move |store| store.copies(cursor, limit))
             .await;
         let result = page.and_then(|page| page).map(to_response);
         pending_response.send(StorageResponse::Copies { request_id, result });

@@ -1,22 +1,26 @@
 //! Rejects requests that were made with an outdated cluster map.
 //!
-//! This does not protect data: shards are found by name and digest, and the metadata groups correct
-//! commits made with an old map. It only saves work, since repair would have to move a shard stored
-//! on a slot's former disk. Few requests are therefore rejected, and most epochs (a node went down
-//! or returned, a slot completed, other nodes' slots moved) reject none:
+//! The check is not needed to protect data: shards are found by name and digest, and the metadata
+//! groups correct commits made with an old map. It only saves work, since repair would have to move
+//! a shard that was stored on a slot's former disk.
 //!
-//! - A *store* is rejected if its disk lost a slot or stopped taking shards since the sender's
-//!   epoch.
+//! Few requests are therefore rejected. Most map changes cause no rejections at all, for example
+//! when a node goes down or returns, a slot's move completes, or other nodes' slots move.
+//!
+//! - A *store* is rejected if its disk has lost a slot or stopped accepting shards since the
+//!   sender's epoch.
 //! - A *fetch* of an existing shard is never rejected.
 //! - A *fetch* of an absent shard gets an error that distinguishes a missing shard from a moved
 //!   slot.
-//! - A request for an unknown (replaced) disk is rejected if the sender's map is older than ours.
+//! - A request for an unknown (replaced) disk is rejected if the sender's map is older than this
+//!   node's.
 //!
 //! Invariant: a sender whose map is as new as this node's is never rejected as stale, so one map
 //! refresh and retry suffices.
 //!
-//! A disk serves no requests if it or its node is marked out. A poisoned disk accepts no writes;
-//! shards that can still be read from it are verified like any other, and may be the last copy.
+//! A disk serves no requests if the disk or its node is marked out. A poisoned disk accepts no
+//! writes, but still serves reads: its shards are verified like any others, and may be the last
+//! copies.
 
 use parking_lot::RwLock;
 use std::collections::HashMap;
@@ -35,7 +39,7 @@ pub(crate) struct EpochCheck {
 struct LatestMap {
     map: Arc<ClusterMap>,
     /// The epoch in which each disk last lost a slot, or stopped accepting new shards.
-    slot_lost_at: HashMap<DiskId, Epoch>,
+    slot_loss_epochs: HashMap<DiskId, Epoch>,
 }
 
 impl EpochCheck {
@@ -48,10 +52,10 @@ impl EpochCheck {
 
     /// Checks whether a sender at this epoch may store a record on the disk.
     pub(super) fn check_store(&self, disk: DiskId, sender_epoch: Epoch) -> Result<(), ShardError> {
-        let latest = self.latest_map.read();
-        match latest.is_stale_sender(disk, sender_epoch) {
+        let latest_map = self.latest_map.read();
+        match latest_map.is_stale_sender(disk, sender_epoch) {
             true => Err(ShardError::StaleEpoch),
-            false if latest.is_out(self.node, disk) || latest.map.is_lost(disk) => {
+            false if latest_map.is_out(self.node, disk) || latest_map.map.is_lost(disk) => {
                 Err(ShardError::DiskOut)
             }
             false => Ok(()),
@@ -70,10 +74,10 @@ impl EpochCheck {
         disk: DiskId,
         sender_epoch: Epoch,
     ) -> ShardError {
-        let latest = self.latest_map.read();
+        let latest_map = self.latest_map.read();
         let is_stale = match error {
-            ShardError::UnknownDisk => sender_epoch < latest.map.epoch,
-            ShardError::NotFound => latest.is_stale_sender(disk, sender_epoch),
+            ShardError::UnknownDisk => sender_epoch < latest_map.map.epoch,
+            ShardError::NotFound => latest_map.is_stale_sender(disk, sender_epoch),
             _ => false,
         };
         if is_stale {
@@ -92,23 +96,27 @@ impl EpochCheck {
         if map.epoch <= self.epoch() {
             return;
         }
-        let mut latest = self.latest_map.write();
-        if map.epoch <= latest.map.epoch {
+        let mut latest_map = self.latest_map.write();
+        if map.epoch <= latest_map.map.epoch {
             return;
         }
-        for disk in self.disks_losing_slots(&latest.map, map) {
-            latest.slot_lost_at.insert(disk, map.epoch);
+        for disk in self.disks_losing_slots(&latest_map.map, map) {
+            latest_map.slot_loss_epochs.insert(disk, map.epoch);
         }
-        latest.map = Arc::clone(map);
+        latest_map.map = Arc::clone(map);
     }
 
     /// Returns the local disks that lost a slot, or stopped accepting new shards, between two maps.
-    /// After a restart there is no old map, so the sources of moving slots are used.
+    /// After a restart there is no old map. A disk then counts as having lost a slot if the slot is
+    /// still moving away from it.
     fn disks_losing_slots(&self, old_map: &ClusterMap, new_map: &ClusterMap) -> Vec<DiskId> {
         let is_local = |disk: &DiskId| new_map.node_of(*disk) == Some(self.node);
         let mut disks: Vec<DiskId> = match old_map.epoch {
             Epoch(0) => {
-                let slots = new_map.groups.iter().flat_map(|row| &row.slots);
+                let slots = new_map
+                    .groups
+                    .iter()
+                    .flat_map(|placement_group| &placement_group.slots);
                 slots.flat_map(|slot| &slot.sources).copied().collect()
             }
             _ => diff(&old_map.groups, &new_map.groups)
@@ -116,17 +124,14 @@ impl EpochCheck {
                 .map(|slot_move| slot_move.from)
                 .collect(),
         };
-        let accepts_new_shards = |map: &ClusterMap, id| {
+        let accepts_new_shards = |map: &ClusterMap, disk_id| {
             map.disks
-                .get(id)
+                .get(disk_id)
                 .is_some_and(|disk| disk.state == DiskState::Up)
         };
-        disks.extend(
-            new_map
-                .disks
-                .keys()
-                .filter(|id| accepts_new_shards(old_map, id) && !accepts_new_shards(new_map, id)),
-        );
+        disks.extend(new_map.disks.keys().filter(|disk_id| {
+            accepts_new_shards(old_map, disk_id) && !accepts_new_shards(new_map, disk_id)
+        }));
         disks.retain(is_local);
         disks
     }
@@ -134,9 +139,9 @@ impl EpochCheck {
 
 impl LatestMap {
     fn is_stale_sender(&self, disk: DiskId, sender_epoch: Epoch) -> bool {
-        self.slot_lost_at
+        self.slot_loss_epochs
             .get(&disk)
-            .is_some_and(|slot_lost_at| sender_epoch < *slot_lost_at)
+            .is_some_and(|loss_epoch| sender_epoch < *loss_epoch)
     }
 
     fn is_out(&self, node: NodeId, disk: DiskId) -> bool {
@@ -160,12 +165,12 @@ mod tests {
     const LOCAL_DISK: DiskId = DiskId(1);
 
     /// Builds a cluster in which each node has one disk with the same id.
-    fn cluster(nodes: u32) -> ClusterMap {
+    fn cluster(node_count: u32) -> ClusterMap {
         let mut map = ClusterMap {
             epoch: Epoch(5),
             ..ClusterMap::default()
         };
-        (1..=nodes).for_each(|id| add_node(&mut map, id));
+        (1..=node_count).for_each(|id| add_node(&mut map, id));
         map.groups = plan(&map, 16);
         map
     }
@@ -204,7 +209,7 @@ mod tests {
         assert_eq!(
             epoch_check.check_store(LOCAL_DISK, Epoch(1)),
             Ok(()),
-            "no slot is known to have moved"
+            "an old sender should be accepted while no slot has moved"
         );
         advance_epoch(&epoch_check, &mut map, |map| {
             map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
@@ -249,7 +254,7 @@ mod tests {
         );
         epoch_check.set_map(&Arc::new(cluster(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is ignored");
-        // After a restart, moving slots are found in the map.
+        // After a restart, the check finds the moved slots in the map itself.
         let restarted_check = EpochCheck::new(NodeId(1));
         restarted_check.set_map(&Arc::new(map));
         assert_eq!(
@@ -283,7 +288,7 @@ mod tests {
         });
         assert!(
             !epoch_check.can_serve_reads(LOCAL_DISK),
-            "a target is out if its node is"
+            "a disk should serve no reads while its node is marked out"
         );
     }
 }

@@ -1,15 +1,15 @@
-//! Accepts connections from peers that prove the cluster key and name this cluster and node, if
-//! memory is available.
+//! Accepts connections. A peer is admitted if it proves that it has the cluster key, its `Hello`
+//! names this cluster and node, and staging memory is available.
 
 use super::NodeState;
 use super::session::{Session, wait_for_stop};
-use super::staging::{STAGING_BYTES_MIN, Staging};
+use super::staging::{STAGING_BYTES_MIN, StagingMemory};
 use crate::StartError;
 use crate::config::{NodeConfig, REPAIR_BYTES_MIN};
 use std::sync::Arc;
 use tenfour_rdma::{
     AcceptError, Domain, DomainConfig, Endpoint, IncomingConnection, Listener, MESSAGE_BYTES_MAX,
-    providers_of,
+    all_and_optional_providers,
 };
 use tenfour_types::record::RECORD_BYTES_MAX;
 use tenfour_types::shard_service::{FromNode, Hello};
@@ -17,17 +17,19 @@ use tenfour_types::{Epoch, Remote, Wire};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-/// Maximum number of connections per endpoint: all gateways and, during a large repair, most other
-/// nodes.
+/// Maximum number of connections per endpoint. It must allow for all gateways and, during a large
+/// repair, most other nodes.
 const CONNECTIONS_MAX: usize = 2048;
 
 /// Validates the configuration.
 pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
-    let mut ids: Vec<_> = config.disks.iter().map(|disk| disk.id).collect();
-    ids.sort_unstable();
-    ids.dedup();
-    if ids.len() != config.disks.len() {
-        return Err(StartError::Config("duplicate disk (target) id"));
+    let mut disk_ids: Vec<_> = config.disks.iter().map(|disk| disk.id).collect();
+    disk_ids.sort_unstable();
+    disk_ids.dedup();
+    if disk_ids.len() != config.disks.len() {
+        return Err(StartError::Config(
+            "two disks of the node are configured with the same id",
+        ));
     }
     if config.fabric.is_empty() {
         return Err(StartError::Config("no fabric endpoint is configured"));
@@ -44,7 +46,7 @@ pub(crate) fn validate_config(config: &NodeConfig) -> Result<(), StartError> {
     }
     if slots_message_bytes(config.slots_per_peer) > MESSAGE_BYTES_MAX {
         return Err(StartError::Config(
-            "too many slots per peer: their grants must fit in one 16 KiB message",
+            "too many staging slots per peer: their grants must fit in one 16 KiB message",
         ));
     }
     if (1..REPAIR_BYTES_MIN).contains(&config.repair.memory_bytes) {
@@ -89,39 +91,39 @@ impl Listeners {
     ) -> Result<Self, StartError> {
         let name = format!("node-{}", config.node.0);
         let key = config.cluster_key.clone();
-        let (providers, optional_providers) = providers_of(&config.fabric);
+        let (providers, optional_providers) = all_and_optional_providers(&config.fabric);
         let mut domain_config =
             DomainConfig::with_providers(providers, &name, key, config.staging_bytes);
         domain_config.tunables = config.tunables.clone();
-        let staging = Staging::new(Domain::open_with_fallback(
+        let staging = StagingMemory::new(Domain::open_with_fallback(
             domain_config,
             &optional_providers,
         )?);
         let (stop_sender, stop_receiver) = watch::channel(false);
-        let mut this = Self {
+        let mut listener_set = Self {
             endpoints: Vec::new(),
             tasks: Vec::new(),
             stop_sender,
         };
-        let listeners = staging.domain.listen_all(&config.fabric).await;
+        let listen_result = staging.domain.listen_all(&config.fabric).await;
         let listeners =
-            listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
+            listen_result.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
         for listener in listeners {
-            this.endpoints.push(listener.local_endpoint());
-            let accept_task = accept_loop(
+            listener_set.endpoints.push(listener.local_endpoint());
+            let accept_future = accept_loop(
                 Arc::clone(node_state),
                 staging.clone(),
                 listener,
                 stop_receiver.clone(),
             );
-            this.tasks.push(tokio::spawn(accept_task));
+            listener_set.tasks.push(tokio::spawn(accept_future));
         }
-        if this.endpoints.is_empty() {
+        if listener_set.endpoints.is_empty() {
             return Err(StartError::Config(
-                "failed to listen on any fabric endpoint",
+                "the node could not listen on any of its fabric endpoints",
             ));
         }
-        Ok(this)
+        Ok(listener_set)
     }
 
     /// Stops the listeners and closes their connections.
@@ -129,7 +131,7 @@ impl Listeners {
         self.stop_sender.send_replace(true);
         for task in self.tasks {
             if task.await.is_err() {
-                tracing::error!("a listener panicked");
+                tracing::error!("a listener task of the shard service panicked");
             }
         }
     }
@@ -137,7 +139,7 @@ impl Listeners {
 
 async fn accept_loop(
     node_state: Arc<NodeState>,
-    staging: Staging,
+    staging: StagingMemory,
     mut listener: Listener,
     mut stop_receiver: watch::Receiver<bool>,
 ) {
@@ -147,7 +149,7 @@ async fn accept_loop(
             incoming = listener.accept() => incoming,
             join_result = sessions.join_next(), if !sessions.is_empty() => {
                 if let Some(Err(error)) = join_result {
-                    tracing::error!(%error, "a session panicked");
+                    tracing::error!(%error, "the task that serves a peer connection panicked");
                 }
                 continue;
             }
@@ -163,11 +165,13 @@ async fn accept_loop(
                 ));
             }
             Ok(incoming) => {
-                tracing::warn!("rejected a connection: too many connections");
+                tracing::warn!(
+                    "rejected a peer: the shard service has reached its connection limit"
+                );
                 sessions.spawn(incoming.reject());
             }
             Err(AcceptError::Stopped) => {
-                tracing::error!(endpoint = %listener.local_endpoint(), "the listener stopped");
+                tracing::error!(endpoint = %listener.local_endpoint(), "the shard service's listener stopped; this endpoint accepts no more connections");
                 break;
             }
         }
@@ -179,7 +183,7 @@ async fn accept_loop(
 /// Admits or rejects a peer, and runs its session.
 async fn serve_peer(
     node_state: Arc<NodeState>,
-    staging: Staging,
+    staging: StagingMemory,
     incoming: IncomingConnection,
     mut stop_receiver: watch::Receiver<bool>,
 ) {
@@ -200,7 +204,7 @@ async fn serve_peer(
             return incoming.reject().await;
         }
         Err(error) => {
-            tracing::warn!(%error, "rejected a peer with a malformed hello");
+            tracing::warn!(%error, "rejected a peer whose handshake message is malformed");
             return incoming.reject().await;
         }
     };
@@ -209,12 +213,14 @@ async fn serve_peer(
     } else {
         0
     }) else {
-        tracing::warn!("rejected a peer: no staging memory is left");
+        tracing::warn!("rejected a peer's connection: this node has no free staging memory");
         return incoming.reject().await;
     };
     let connection = match incoming.accept(hello.to_bytes()).await {
         Ok(connection) => connection,
-        Err(error) => return tracing::debug!(%error, "failed to establish a connection"),
+        Err(error) => {
+            return tracing::debug!(%error, "failed to accept a peer's connection to the shard service");
+        }
     };
     let slot_buffers = tokio::select! {
         memory = reservation.lease_buffers(connection.pool()) => memory,
@@ -241,14 +247,14 @@ mod tests {
     use tenfour_types::{ClusterId, NodeId};
 
     #[tokio::test]
-    async fn new_peer_gets_slot_once_memory_is_free() {
+    async fn new_peer_waits_for_memory_and_then_gets_a_staging_slot() {
         let key = ClusterKey::from_bytes([3; 32]);
-        let open = |name, bytes| {
+        let open_domain = |name, bytes| {
             Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), bytes)).unwrap()
         };
         let (staging, client) = (
-            Staging::new(open("node", STAGING_BYTES_MIN)),
-            open("client", 1 << 20),
+            StagingMemory::new(open_domain("node", STAGING_BYTES_MIN)),
+            open_domain("client", 1 << 20),
         );
         let pool = staging.domain.pool().clone();
         let leased_buffers: Vec<_> =
@@ -262,7 +268,7 @@ mod tests {
             .unwrap();
         let endpoint = listener.local_endpoint();
         let (stop_sender, stop_receiver) = watch::channel(false);
-        let server_task = async {
+        let server_future = async {
             serve_peer(
                 node_state,
                 staging,
@@ -271,7 +277,7 @@ mod tests {
             )
             .await;
         };
-        let client_task = async {
+        let client_future = async {
             let hello = Hello {
                 cluster: config.cluster,
                 node: config.node,
@@ -289,7 +295,7 @@ mod tests {
             stop_sender.send_replace(true);
             received
         };
-        let ((), received) = tokio::join!(server_task, client_task);
+        let ((), received) = tokio::join!(server_future, client_future);
         let Ok(Received::Message(message)) = received else {
             panic!("{received:?}")
         };

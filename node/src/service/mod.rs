@@ -1,8 +1,10 @@
 //! The shard service, which gateways and repairing nodes use (`tenfour_types::shard_service`).
 //!
-//! Each connection has one task, to whose queue the disk threads send their results. Staging memory
-//! is divided among peers as they connect. Invariant: whatever a peer sends, and however it fails,
-//! its slots return to the pool and other peers are unaffected.
+//! Each connection has one task. The disk threads send their results to that task's queue. Staging
+//! memory is divided among peers as they connect.
+//!
+//! Invariant: whatever a peer sends, and however it fails, its staging slots return to the pool and
+//! other peers are unaffected.
 
 mod copies;
 mod epoch_check;
@@ -18,7 +20,7 @@ pub use staging::STAGING_BYTES_MIN;
 use crate::OpenDisks;
 use crate::config::NodeConfig;
 use crate::disk_state::{DiskOpenState, DiskOpenStates};
-use crate::repair::Helper;
+use crate::repair::ReconstructionHelper;
 use crate::store::DiskStore;
 use epoch_check::EpochCheck;
 use parking_lot::RwLock;
@@ -38,13 +40,13 @@ pub(crate) struct NodeState {
     pub(crate) disk_states: watch::Sender<DiskOpenStates>,
     pub(crate) epoch_check: EpochCheck,
     /// Reconstructs shards for other nodes, while repair is running.
-    helper: RwLock<Weak<Helper>>,
+    reconstructor: RwLock<Weak<ReconstructionHelper>>,
     /// The topology that the metadata service reported last.
     topology: RwLock<Option<Arc<Topology>>>,
     cluster: ClusterId,
     node: NodeId,
     slots_per_peer: u16,
-    /// Serve only metadata restores.
+    /// Whether the node serves only metadata backups, for a restore.
     backups_only: bool,
 }
 
@@ -79,7 +81,7 @@ impl NodeState {
             configured_statuses,
             disk_states,
             epoch_check: EpochCheck::new(node),
-            helper: RwLock::default(),
+            reconstructor: RwLock::default(),
             topology: RwLock::default(),
             cluster,
             node,
@@ -90,11 +92,11 @@ impl NodeState {
 
     /// Starts serving a disk.
     pub(crate) fn add_disk(&self, store: DiskStore<Buffer>) {
-        let id = store.id();
+        let disk_id = store.id();
         self.open_disks
-            .send_modify(|open_disks| drop(open_disks.insert(id, Arc::new(store))));
+            .send_modify(|open_disks| drop(open_disks.insert(disk_id, Arc::new(store))));
         self.disk_states
-            .send_modify(|disk_states| drop(disk_states.remove(&id)));
+            .send_modify(|disk_states| drop(disk_states.remove(&disk_id)));
     }
 
     /// Resolves when any disk is open.
@@ -116,13 +118,13 @@ impl NodeState {
         self.open_disks.borrow().clone()
     }
 
-    pub(crate) fn disk(&self, id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
-        self.open_disks.borrow().get(&id).cloned()
+    pub(crate) fn disk(&self, disk_id: DiskId) -> Option<Arc<DiskStore<Buffer>>> {
+        self.open_disks.borrow().get(&disk_id).cloned()
     }
 
-    /// Enables reconstruction for other nodes, for as long as `helper` lives.
-    pub(crate) fn set_helper(&self, helper: &Arc<Helper>) {
-        *self.helper.write() = Arc::downgrade(helper);
+    /// Enables reconstruction for other nodes, for as long as `reconstructor` lives.
+    pub(crate) fn set_reconstructor(&self, reconstructor: &Arc<ReconstructionHelper>) {
+        *self.reconstructor.write() = Arc::downgrade(reconstructor);
     }
 
     /// Returns the last topology from the metadata service or, if there has been none since
@@ -141,13 +143,14 @@ impl NodeState {
         *self.topology.write() = Some(topology);
     }
 
-    fn helper(&self) -> Option<Arc<Helper>> {
-        self.helper.read().upgrade()
+    fn reconstructor(&self) -> Option<Arc<ReconstructionHelper>> {
+        self.reconstructor.read().upgrade()
     }
 
-    /// Returns the error for a disk that is not open; retryable if the disk is still opening.
-    fn unavailable_error(&self, id: DiskId) -> ShardError {
-        match self.disk_states.borrow().get(&id) {
+    /// Returns the error for a request to a disk that is not open. The error is retryable if the
+    /// disk is still opening.
+    fn unavailable_error(&self, disk_id: DiskId) -> ShardError {
+        match self.disk_states.borrow().get(&disk_id) {
             Some(DiskOpenState::Opening(_)) => ShardError::Overloaded,
             _ => ShardError::UnknownDisk,
         }

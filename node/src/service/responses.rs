@@ -1,4 +1,4 @@
-//! Results that storage threads and the reconstruction helper send back to a connection.
+//! Results that storage threads and reconstruction tasks send back to a connection's task.
 
 use crate::store::{FetchedBlocks, StoreOutcome};
 use bytes::Bytes;
@@ -72,12 +72,13 @@ impl ShardWrite {
     }
 }
 
-/// A response that a storage thread must send. Dropping it unsent reports `JobDropped`.
+/// A response that a storage thread must send. If it is dropped without being sent, the session
+/// receives `JobDropped` instead.
 pub(super) struct PendingResponse(Option<mpsc::UnboundedSender<StorageResponse>>);
 
 impl PendingResponse {
-    pub(super) fn new(responses: &mpsc::UnboundedSender<StorageResponse>) -> Self {
-        Self(Some(responses.clone()))
+    pub(super) fn new(response_tx: &mpsc::UnboundedSender<StorageResponse>) -> Self {
+        Self(Some(response_tx.clone()))
     }
 
     /// Ends a job that needs no response, because the storage thread has answered the peer itself.
@@ -86,17 +87,17 @@ impl PendingResponse {
     }
 
     pub(super) fn send(mut self, response: StorageResponse) {
-        if let Some(responses) = self.0.take() {
+        if let Some(response_tx) = self.0.take() {
             // Fails only if the session has ended.
-            drop(responses.send(response));
+            drop(response_tx.send(response));
         }
     }
 }
 
 impl Drop for PendingResponse {
     fn drop(&mut self) {
-        if let Some(responses) = self.0.take() {
-            drop(responses.send(StorageResponse::JobDropped));
+        if let Some(response_tx) = self.0.take() {
+            drop(response_tx.send(StorageResponse::JobDropped));
         }
     }
 }

@@ -38,14 +38,15 @@ use tokio::sync::{mpsc, watch};
 /// rejected.
 const FETCHES_MAX: usize = 256;
 /// Maximum number of concurrent verify requests per peer. Further ones are rejected.
-const VERIFIES_MAX: usize = 4;
+const VERIFY_REQUESTS_MAX: usize = 4;
 /// Maximum number of shards per verify request, as set by the protocol.
 const VERIFY_SHARDS_MAX: usize = 256;
-/// Maximum number of send completions that are kept without being awaited. The peer's next message
-/// confirms those sends more cheaply than waiting would.
+/// Maximum number of send completions that are kept without being awaited. Awaiting each one would
+/// cost more, and the peer's next message confirms those sends anyway.
 const DEFERRED_COMPLETIONS_MAX: usize = 16;
-/// Largest fetch whose completion may be deferred, since that also holds its buffer.
-const DEFERRED_BYTES_MAX: usize = 64 << 10;
+/// Size of the largest fetch whose completion may be deferred. A deferred completion keeps the
+/// fetch's buffer allocated.
+const DEFERRED_FETCH_BYTES_MAX: usize = 64 << 10;
 
 /// Largest fetch that a reader thread posts over `tcp`, where posting copies and encrypts the data.
 const DIRECT_TCP_BYTES_MAX: u32 = 64 << 10;
@@ -65,15 +66,16 @@ pub(super) struct Session {
     slots: Vec<Option<Grant<Open>>>,
     response_tx: mpsc::UnboundedSender<StorageResponse>,
     response_rx: mpsc::UnboundedReceiver<StorageResponse>,
-    /// Fetches waiting for memory, in order. `pending_lease` is for the first one.
+    /// Fetches that are waiting for memory, in arrival order. `pending_lease` is the memory request
+    /// of the first one.
     waiting_fetches: VecDeque<FetchRequest>,
     pending_lease: Option<LeaseFuture>,
     /// Shared with the reader threads, which complete most fetches themselves.
     fetches_in_flight: Arc<AtomicUsize>,
     listings_in_flight: usize,
-    pending_verifies: HashMap<u32, PendingVerify>,
+    pending_verify_requests: HashMap<u32, PendingVerify>,
     deferred_completions: VecDeque<Completion<()>>,
-    /// The peer is a repairing node, whose reads have lower priority than clients'.
+    /// Whether the peer is a repairing node, whose reads have lower priority than those of clients.
     is_background: bool,
 }
 
@@ -86,7 +88,7 @@ enum SessionError {
     Connection(#[from] tenfour_rdma::ConnectionError),
     #[error("fabric operation failed: {0}")]
     Operation(#[from] tenfour_rdma::OperationError),
-    #[error("memory grant failed: {0}")]
+    #[error("failed to grant the peer a staging slot: {0}")]
     Grant(#[from] tenfour_rdma::GrantError),
     #[error("a storage thread died while handling a request from this peer")]
     JobDropped,
@@ -100,8 +102,8 @@ impl Session {
         reservation: SlotReservation,
         is_background: bool,
     ) -> Self {
-        // The channel is unbounded, but each entry belongs to a slot, a fetch or a verified shard,
-        // all of which are limited.
+        // The channel is unbounded, but cannot grow without limit: each entry belongs to a slot, a
+        // fetch or a shard being verified, and their numbers are all limited.
         let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             node_state,
@@ -115,14 +117,14 @@ impl Session {
             pending_lease: None,
             fetches_in_flight: Arc::default(),
             listings_in_flight: 0,
-            pending_verifies: HashMap::new(),
+            pending_verify_requests: HashMap::new(),
             deferred_completions: VecDeque::new(),
             is_background,
         }
     }
 
     /// Serves the peer until it disconnects or violates the protocol, or the node stops.
-    /// `slot_buffers` back the peer's slots.
+    /// `slot_buffers` are the memory for the peer's staging slots.
     pub(super) async fn run(
         mut self,
         slot_buffers: Vec<Buffer>,
@@ -137,14 +139,14 @@ impl Session {
                 tracing::warn!(
                     connection = self.connection.id(),
                     end = %error,
-                    "closing a connection"
+                    "closing a peer's connection after a protocol violation"
                 );
             }
             Err(error) => {
                 tracing::debug!(
                     connection = self.connection.id(),
                     end = %error,
-                    "connection closed"
+                    "a peer's connection to the shard service closed"
                 );
             }
             Ok(()) => {}
@@ -192,8 +194,8 @@ impl Session {
     fn grant(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
         // Clear the header, so that a stale record is not mistaken for one that the peer claims to
         // have written.
-        if let Some(head) = buffer.get_mut(..TABLE_OFFSET) {
-            head.fill(0);
+        if let Some(header) = buffer.get_mut(..TABLE_OFFSET) {
+            header.fill(0);
         }
         let result = self
             .connection
@@ -203,16 +205,20 @@ impl Session {
 
     /// Handles a record written to a slot: revokes the grant, verifies the record and passes it to
     /// the disk.
-    async fn on_record(&mut self, immediate: u32, bytes: u32) -> Result<(), SessionError> {
-        let slot = u16::try_from(immediate).map_err(|_| SessionError::Protocol("no such slot"))?;
-        let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);
+    async fn on_record(&mut self, immediate: u32, written_bytes: u32) -> Result<(), SessionError> {
+        let slot_index = u16::try_from(immediate)
+            .map_err(|_| SessionError::Protocol("the staging slot number is out of range"))?;
+        let grant = self
+            .slots
+            .get_mut(usize::from(slot_index))
+            .and_then(Option::take);
         let grant = grant.ok_or(SessionError::Protocol(
-            "write to a slot that was not granted",
+            "write to a staging slot that was not granted",
         ))?;
         let memory = grant.seal().await.into_buffer();
-        let record = match VerifiedRecord::verify(memory, bytes as usize) {
+        let record = match VerifiedRecord::verify(memory, written_bytes as usize) {
             Ok(record) => record,
-            Err((memory, error)) => return self.on_stored(slot, memory, Err(error)).await,
+            Err((memory, error)) => return self.on_stored(slot_index, memory, Err(error)).await,
         };
         let (disk_id, sender_epoch) = (record.header().disk, record.header().epoch);
         let Some(store) = self.node_state.disk(disk_id) else {
@@ -221,20 +227,27 @@ impl Session {
                 disk_id,
                 sender_epoch,
             );
-            return self.on_stored(slot, record.into_memory(), Err(error)).await;
+            return self
+                .on_stored(slot_index, record.into_memory(), Err(error))
+                .await;
         };
         if let Err(error) = self
             .node_state
             .epoch_check
             .check_store(disk_id, sender_epoch)
         {
-            return self.on_stored(slot, record.into_memory(), Err(error)).await;
+            return self
+                .on_stored(slot_index, record.into_memory(), Err(error))
+                .await;
         }
         let pending_response = self.new_pending_response();
         store.store(
             record,
             Box::new(move |outcome| {
-                pending_response.send(StorageResponse::Stored { slot, outcome });
+                pending_response.send(StorageResponse::Stored {
+                    slot: slot_index,
+                    outcome,
+                });
             }),
         );
         Ok(())
@@ -248,21 +261,22 @@ impl Session {
             } => self.on_stored(slot, memory, result).await,
             StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
             StorageResponse::Reconstructed {
-                request_id: request,
-                destination: into,
+                request_id,
+                destination,
                 result,
-            } => self.on_reconstructed(request, into, result).await,
+            } => self.on_reconstructed(request_id, destination, result).await,
             StorageResponse::Verified {
-                request_id: request,
+                request_id,
                 position,
                 result,
-            } => self.on_verified(request, position, result).await,
-            StorageResponse::Copies {
-                request_id: request,
-                result,
-            } => {
+            } => self.on_verified(request_id, position, result).await,
+            StorageResponse::Copies { request_id, result } => {
                 self.listings_in_flight = self.listings_in_flight.saturating_sub(1);
-                self.send(&FromNode::Copies { request, result }).await
+                self.send(&FromNode::Copies {
+                    request: request_id,
+                    result,
+                })
+                .await
             }
             StorageResponse::JobDropped => Err(SessionError::JobDropped),
         }
@@ -272,20 +286,20 @@ impl Session {
         PendingResponse::new(&self.response_tx)
     }
 
-    /// Responds to a store, and includes the slot's next grant.
+    /// Responds to a shard write. The response includes the slot's next grant.
     async fn on_stored(
         &mut self,
-        slot: u16,
+        slot_index: u16,
         memory: Buffer,
         result: Result<Durable, ShardError>,
     ) -> Result<(), SessionError> {
         let grant = self.grant(memory)?;
         let next_remote = grant.remote();
-        if let Some(entry) = self.slots.get_mut(usize::from(slot)) {
+        if let Some(entry) = self.slots.get_mut(usize::from(slot_index)) {
             *entry = Some(grant);
         }
         self.send(&FromNode::Stored {
-            slot,
+            slot: slot_index,
             result: result.map(|_durable: Durable| ()),
             next_grant: next_remote,
         })
@@ -301,7 +315,7 @@ impl Session {
                 shard,
                 offset,
                 bytes,
-                destination: into,
+                destination,
             } => {
                 let (epoch, skip_verification) = (None, false);
                 self.fetch(FetchRequest {
@@ -309,7 +323,7 @@ impl Session {
                     shard,
                     offset,
                     bytes,
-                    destination: into,
+                    destination,
                     epoch,
                     skip_verification,
                 })
@@ -321,7 +335,7 @@ impl Session {
                 shard,
                 offset,
                 bytes,
-                destination: into,
+                destination,
             } => {
                 let (epoch, skip_verification) = (Some(epoch), false);
                 self.fetch(FetchRequest {
@@ -329,7 +343,7 @@ impl Session {
                     shard,
                     offset,
                     bytes,
-                    destination: into,
+                    destination,
                     epoch,
                     skip_verification,
                 })
@@ -341,7 +355,7 @@ impl Session {
                 shard,
                 offset,
                 bytes,
-                destination: into,
+                destination,
             } => {
                 let (epoch, skip_verification) = (Some(epoch), true);
                 self.fetch(FetchRequest {
@@ -349,7 +363,7 @@ impl Session {
                     shard,
                     offset,
                     bytes,
-                    destination: into,
+                    destination,
                     epoch,
                     skip_verification,
                 })
@@ -359,8 +373,11 @@ impl Session {
                 request,
                 row,
                 index,
-                destination: into,
-            } => self.reconstruct_for_peer(request, *row, index, into).await,
+                destination,
+            } => {
+                self.reconstruct_for_peer(request, *row, index, destination)
+                    .await
+            }
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
                 let statuses = self.node_state.statuses();
@@ -371,12 +388,12 @@ impl Session {
                 .await
             }
             ToNode::Topology { request, offset } => {
-                let encoded = self
+                let topology_bytes = self
                     .node_state
                     .topology()
                     .map(|topology| topology.to_bytes())
                     .unwrap_or_default();
-                let chunk = encoded
+                let chunk = topology_bytes
                     .into_iter()
                     .skip(offset as usize)
                     .take(TOPOLOGY_CHUNK_BYTES)
@@ -385,18 +402,18 @@ impl Session {
             }
             ToNode::ListCopies {
                 request,
-                disk: target,
+                disk: disk_id,
                 after,
                 limit,
             } => {
-                let error = match self.node_state.disk(target) {
+                let error = match self.node_state.disk(disk_id) {
                     Some(store) if self.listings_in_flight < PENDING_PAGES_MAX => {
                         self.listings_in_flight += 1;
                         list_page(store, after, limit, request, self.new_pending_response());
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
-                    None => self.node_state.unavailable_error(target),
+                    None => self.node_state.unavailable_error(disk_id),
                 };
                 self.send(&FromNode::Copies {
                     request,
@@ -454,13 +471,16 @@ impl Session {
         }
     }
 
-    async fn on_leased(&mut self, memory: Result<Buffer, LeaseError>) -> Result<(), SessionError> {
+    async fn on_leased(
+        &mut self,
+        lease_result: Result<Buffer, LeaseError>,
+    ) -> Result<(), SessionError> {
         self.pending_lease = None;
         let Some(fetch) = self.waiting_fetches.pop_front() else {
             return Ok(());
         };
         self.request_memory();
-        match memory {
+        match lease_result {
             Ok(memory) => {
                 self.start_read(fetch, memory);
                 Ok(())
@@ -517,7 +537,7 @@ impl Session {
         }
     }
 
-    /// WRITEs the fetched bytes to the peer, then sends `Fetched`.
+    /// Writes the fetched bytes into the peer's memory, then sends `Fetched`.
     async fn send_shard(
         &mut self,
         request: u32,
@@ -536,7 +556,7 @@ impl Session {
     async fn post_shard(&mut self, write: ShardWrite) -> Result<(), SessionError> {
         let bytes = write.bytes();
         let completion = write.post(&self.connection).await?;
-        if bytes <= DEFERRED_BYTES_MAX {
+        if bytes <= DEFERRED_FETCH_BYTES_MAX {
             self.defer_completion(completion);
         }
         Ok(())
@@ -547,12 +567,12 @@ impl Session {
         fetch: &FetchRequest,
         error: ShardError,
     ) -> Result<(), SessionError> {
-        let refined_error = |epoch| {
+        let refine_error = |epoch| {
             self.node_state
                 .epoch_check
                 .refine_error(error, fetch.shard.disk, epoch)
         };
-        let result = Err(fetch.epoch.map_or(error, refined_error));
+        let result = Err(fetch.epoch.map_or(error, refine_error));
         self.send(&FromNode::Fetched {
             request: fetch.request_id,
             result,
@@ -560,19 +580,26 @@ impl Session {
         .await
     }
 
-    async fn verify(&mut self, request: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
-        if shards.len() > VERIFY_SHARDS_MAX || self.pending_verifies.contains_key(&request) {
+    async fn verify(&mut self, request_id: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
+        if shards.len() > VERIFY_SHARDS_MAX
+            || self.pending_verify_requests.contains_key(&request_id)
+        {
             return Err(SessionError::Protocol(
-                "verify request is too long or has a duplicate id",
+                "a verify request lists too many shards or reuses a request id",
             ));
         }
-        if shards.is_empty() || self.pending_verifies.len() >= VERIFIES_MAX {
+        if shards.is_empty() || self.pending_verify_requests.len() >= VERIFY_REQUESTS_MAX {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
-            return self.send(&FromNode::Verified { request, results }).await;
+            return self
+                .send(&FromNode::Verified {
+                    request: request_id,
+                    results,
+                })
+                .await;
         }
         let results = vec![Err(ShardError::UnknownDisk); shards.len()];
-        self.pending_verifies.insert(
-            request,
+        self.pending_verify_requests.insert(
+            request_id,
             PendingVerify {
                 results,
                 remaining: shards.len(),
@@ -597,7 +624,7 @@ impl Session {
                     );
                 }
                 pending_response.send(StorageResponse::Verified {
-                    request_id: request,
+                    request_id,
                     position,
                     result,
                 });
@@ -612,11 +639,11 @@ impl Session {
 
     async fn on_verified(
         &mut self,
-        request: u32,
+        request_id: u32,
         position: usize,
         result: Result<(), ShardError>,
     ) -> Result<(), SessionError> {
-        let Some(pending_verify) = self.pending_verifies.get_mut(&request) else {
+        let Some(pending_verify) = self.pending_verify_requests.get_mut(&request_id) else {
             return Ok(());
         };
         if let Some(entry) = pending_verify.results.get_mut(position) {
@@ -627,11 +654,15 @@ impl Session {
             return Ok(());
         }
         let results = self
-            .pending_verifies
-            .remove(&request)
+            .pending_verify_requests
+            .remove(&request_id)
             .map(|pending_verify| pending_verify.results)
             .unwrap_or_default();
-        self.send(&FromNode::Verified { request, results }).await
+        self.send(&FromNode::Verified {
+            request: request_id,
+            results,
+        })
+        .await
     }
 
     async fn send(&mut self, message: &FromNode) -> Result<(), SessionError> {

@@ -7,50 +7,55 @@ use tenfour_rdma::{Buffer, Domain, LeaseError, Pool};
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// Minimum size of the registered memory: enough for a slot and a fetch of the largest shard.
+/// Minimum size of the registered memory: four times what one staging slot and one fetch buffer
+/// need for the largest shard.
 pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(SHARD_BYTES_MAX));
 
-/// The registered memory and its number of free staging slots. The last quarter of the slots is
-/// handed out one per peer, so that late peers can still connect when there is no longer enough for
-/// a full allowance.
+/// The registered memory and its number of free staging slots. Once only a quarter of the slots is
+/// free, each new peer gets a single slot, so that peers that connect late are still served.
 #[derive(Clone)]
-pub(super) struct Staging {
+pub(super) struct StagingMemory {
     pub(super) domain: Domain,
-    free_slots: Arc<AtomicUsize>,
+    free_slot_count: Arc<AtomicUsize>,
     single_slot_threshold: usize,
 }
 
-impl Staging {
+impl StagingMemory {
     pub(super) fn new(domain: Domain) -> Self {
-        let slots = domain.pool().capacity_bytes() / 4 * 3 / RECORD_BYTES_MAX;
+        let slot_count = domain.pool().capacity_bytes() / 4 * 3 / RECORD_BYTES_MAX;
         Self {
             domain,
-            free_slots: Arc::new(AtomicUsize::new(slots)),
-            single_slot_threshold: slots / 4,
+            free_slot_count: Arc::new(AtomicUsize::new(slot_count)),
+            single_slot_threshold: slot_count / 4,
         }
     }
 
     /// Reserves up to `max_slots` slots, and at least one unless `max_slots` is zero. Returns
-    /// `None` if none is free.
+    /// `None` if no slot is free.
     pub(super) fn reserve(&self, max_slots: u16) -> Option<SlotReservation> {
-        let mut slots = 0;
-        let result =
-            self.free_slots
-                .fetch_update(Ordering::AcqRel, Ordering::Acquire, |free_slots| {
-                    slots = usize::from(max_slots)
-                        .min(free_slots.saturating_sub(self.single_slot_threshold).max(1));
-                    free_slots.checked_sub(slots)
-                });
+        let mut slot_count = 0;
+        let result = self.free_slot_count.fetch_update(
+            Ordering::AcqRel,
+            Ordering::Acquire,
+            |free_slot_count| {
+                slot_count = usize::from(max_slots).min(
+                    free_slot_count
+                        .saturating_sub(self.single_slot_threshold)
+                        .max(1),
+                );
+                free_slot_count.checked_sub(slot_count)
+            },
+        );
         result.ok().map(|_| SlotReservation {
             staging: self.clone(),
-            slot_count: slots,
+            slot_count,
         })
     }
 }
 
 /// A peer's share of the staging memory, released on drop.
 pub(super) struct SlotReservation {
-    staging: Staging,
+    staging: StagingMemory,
     slot_count: usize,
 }
 
@@ -74,7 +79,7 @@ impl SlotReservation {
 impl Drop for SlotReservation {
     fn drop(&mut self) {
         self.staging
-            .free_slots
+            .free_slot_count
             .fetch_add(self.slot_count, Ordering::AcqRel);
     }
 }

@@ -1,7 +1,8 @@
-//! Async wrappers for a disk's store: jobs on its storage threads, and blocking access to its index
-//! and directory.
+//! Async wrappers around `DiskStore`, both for jobs that run on its storage threads and for
+//! blocking access to its index and directory.
 //!
-//! Invariant: a job that gets no response because its thread is gone was not executed.
+//! Invariant: if a job gets no response because its storage thread has exited, the job was not
+//! executed.
 
 use super::appender::commit::{Durable, StoreOutcome};
 use super::reader::{FetchRange, FetchedBlocks};
@@ -26,7 +27,9 @@ impl<M: RecordMemory> DiskStore<M> {
         operation: impl Future<Output = Result<T, ShardError>>,
     ) -> Result<T, ShardError> {
         let mut operation = pin!(operation);
-        while u128::from(self.view.health().timing.busy_ms()) < stall_timeout.as_millis() {
+        while u128::from(self.view.health().timers.oldest_operation_age_ms())
+            < stall_timeout.as_millis()
+        {
             if let Ok(response) =
                 timeout(stall_timeout / POLLS_PER_TIMEOUT, operation.as_mut()).await
             {
@@ -55,10 +58,10 @@ impl<M: RecordMemory> DiskStore<M> {
         memory: M,
     ) -> Result<FetchedBlocks<M>, ShardError> {
         let (sender, receiver) = oneshot::channel();
-        let forward = |result: Result<_, (M, ShardError)>| {
+        let send_result = |result: Result<_, (M, ShardError)>| {
             drop(sender.send(result.map_err(|(_, error)| error)));
         };
-        self.fetch_with(options, range, memory, Box::new(forward));
+        self.fetch_with(options, range, memory, Box::new(send_result));
         receiver.await.unwrap_or(Err(ShardError::DiskOut))
     }
 
@@ -81,7 +84,7 @@ impl<M: RecordMemory> DiskStore<M> {
         receiver.await.unwrap_or(Err(ShardError::DiskOut))
     }
 
-    /// Runs an operation that may block on the disk in the blocking thread pool.
+    /// Runs `operation`, which may block on disk I/O, in tokio's blocking thread pool.
     pub async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
         operation: impl FnOnce(&Self) -> T + Send + 'static,

@@ -1,16 +1,16 @@
 //! The compactor thread: empties segments with little live data, so that they can be reused.
 //!
-//! `space` selects victims only if fewer segments will be in use afterwards, so compaction
-//! terminates. Live records are read, verified and appended again (`moves`); tombstones that are
-//! still needed move too, and the rest are dropped. I/O is rate-limited unless the disk is nearly
-//! full.
+//! The `space` module selects segments to empty (victims) only if fewer segments will be in use
+//! afterwards, so compaction terminates. Live records are read, verified and appended again (see
+//! `moves`). Tombstones that are still needed are appended again too, and the rest are dropped. I/O
+//! is rate-limited unless the disk is nearly full.
 //!
-//! While the index is incomplete, liveness is unknown, so the thread scans segments into the index
-//! instead (`backfill`).
+//! While the index is incomplete, the live records cannot be identified, so the thread scans
+//! segments into the index instead (see `backfill`).
 //!
-//! Invariant: a segment that could not be emptied is not retried until it has fewer live records,
-//! or half of the segments have been reused, by which time about half of its tombstones are
-//! obsolete.
+//! Invariant: a segment that could not be emptied is retried only once it has fewer live records,
+//! or once half of the disk's segments have been reused. In the second case, about half of the
+//! segment's tombstones have become obsolete.
 
 mod backfill;
 
@@ -39,21 +39,23 @@ pub(super) struct Compactor<D: Disk, M> {
     shared: Arc<Shared<D>>,
     engine: D::Engine,
     queue: Arc<Queue<AppendJob<M>>>,
-    /// Incomplete compaction attempts, by segment generation.
-    attempts: HashMap<u64, Attempt>,
-    /// Tombstones still to be written for records that moved before an error. Without them, a
-    /// rebuilt index would resurrect the old copies once the new ones are deleted. The victim's own
-    /// tombstones are not included, since the next scan finds them again.
+    /// Compaction attempts that did not empty their segment, by segment generation.
+    attempts: HashMap<u64, IncompleteAttempt>,
+    /// Unwritten tombstones for the old copies of records that were moved before an error. Without
+    /// these tombstones, an index rebuild would resurrect the old copies once the new ones are
+    /// deleted. Tombstones stored in the victim segment are not included, since the next scan finds
+    /// them again.
     pending_tombstones: Vec<Tombstone>,
     /// Since when a dead segment has needed only a checkpoint to become free.
     awaits_checkpoint_since: Option<Instant>,
 }
 
-struct Attempt {
+struct IncompleteAttempt {
     /// Number of live records that remained.
     live_records: u64,
-    /// The attempt is repeated in any case once the log's next segment order has passed this value.
-    retry_at_order: u64,
+    /// The segment is retried, even if `live_records` has not decreased, once the order (log
+    /// position) of the next new segment exceeds this value.
+    retry_after_order: u64,
 }
 
 /// The contents of a segment that must be appended again.
@@ -142,12 +144,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
         self.attempts
-            .retain(|generation, _| state.generations.contains(generation));
+            .retain(|generation, _| state.live_generations.contains(generation));
         let should_retry = |generation, live_records| {
-            let has_changed = |attempt: &Attempt| {
-                live_records < attempt.live_records || state.next_order > attempt.retry_at_order
+            let is_retry_due = |attempt: &IncompleteAttempt| {
+                live_records < attempt.live_records || state.next_order > attempt.retry_after_order
             };
-            self.attempts.get(&generation).is_none_or(has_changed)
+            self.attempts.get(&generation).is_none_or(is_retry_due)
         };
         state.select_victims(&self.shared.space, should_retry)
     }
@@ -167,7 +169,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 tombstones.extend(
                     self.pending_tombstones
                         .drain(..)
-                        .filter(|tombstone| state.generations.contains(&tombstone.generation)),
+                        .filter(|tombstone| state.live_generations.contains(&tombstone.generation)),
                 );
             }
             let move_result = self.evacuate_segment(header, records, &mut tombstones);
@@ -178,25 +180,25 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
         let state = self.shared.space.lock();
         self.shared.space.publish_dead_bytes(&state);
-        let remaining = state
+        let remaining_segment = state
             .segments
             .get(&header.number)
             .filter(|segment| segment.header.generation_id == header.generation_id);
-        if let Some(segment) = remaining {
-            let retry_at_order = state.next_order + state.segments.len() as u64 / 2;
+        if let Some(segment) = remaining_segment {
+            let retry_after_order = state.next_order + state.segments.len() as u64 / 2;
             self.attempts.insert(
                 header.generation_id,
-                Attempt {
+                IncompleteAttempt {
                     live_records: segment.live_stats.records,
-                    retry_at_order,
+                    retry_after_order,
                 },
             );
         }
         Ok(())
     }
 
-    /// Appends the records again, and writes `tombstones` along with those for the old copies.
-    /// After an error, `tombstones` holds the unwritten ones.
+    /// Appends the records to the log again, then writes `tombstones` and the tombstones for the
+    /// records' old copies. After an error, `tombstones` holds those that were not written.
     fn evacuate_segment(
         &mut self,
         header: &SegmentHeader,
@@ -205,25 +207,28 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     ) -> Result<(), ShardError> {
         let mut records = records.into_iter().peekable();
         while records.peek().is_some() {
-            let mut moves = MoveBatch::default();
-            let mut bytes = 0;
+            let mut move_batch = MoveBatch::default();
+            let mut batch_bytes = 0;
             while let Some((key, row)) = records.next_if(|(_, row)| {
-                let next_bytes = record_bytes(row.payload_bytes as usize) as u32;
-                bytes == 0 || bytes + next_bytes <= self.shared.space.move_batch_bytes()
+                let next_record_bytes = record_bytes(row.payload_bytes as usize) as u32;
+                batch_bytes == 0
+                    || batch_bytes + next_record_bytes <= self.shared.space.move_batch_bytes()
             }) {
-                bytes += record_bytes(row.payload_bytes as usize) as u32;
-                moves.records.extend(self.read_record(header, key, row));
+                batch_bytes += record_bytes(row.payload_bytes as usize) as u32;
+                move_batch
+                    .records
+                    .extend(self.read_record(header, key, row));
             }
             if tombstones.len() >= TOMBSTONES_MAX {
-                moves.tombstones.clone_from(tombstones);
+                move_batch.tombstones.clone_from(tombstones);
             }
-            let has_tombstones = !moves.tombstones.is_empty();
-            let old_copies = self.submit_moves(moves)?;
+            let has_tombstones = !move_batch.tombstones.is_empty();
+            let old_copy_tombstones = self.submit_moves(move_batch)?;
             if has_tombstones {
                 tombstones.clear();
             }
-            tombstones.extend(old_copies);
-            self.throttle(u64::from(bytes));
+            tombstones.extend(old_copy_tombstones);
+            self.throttle(u64::from(batch_bytes));
         }
         self.submit_moves(MoveBatch {
             records: Vec::new(),
@@ -244,12 +249,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 
     /// Scans a segment's record headers for live records and needed tombstones.
     fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
-        let generations = self.shared.space.lock().generations.clone();
+        let live_generations = self.shared.space.lock().live_generations.clone();
         let (file, generation) = self
             .shared
             .open_segment(header.number)
             .map_err(|_| ShardError::Disk)?;
-        let length = self
+        let file_bytes = self
             .shared
             .disk
             .length(&file)
@@ -261,7 +266,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let mut scanner = SegmentScanner::new(
             &mut self.engine,
             file.as_ref(),
-            length,
+            file_bytes,
             *header,
             FIRST_RECORD_OFFSET,
             false,
@@ -278,14 +283,14 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                         .records
                         .extend(row.filter(is_current).map(|row| (key, row)));
                 }
-                Entry::Tombstones(entries) => {
-                    let is_needed = |entry: &Tombstone| {
-                        entry.generation != header.generation_id
-                            && generations.contains(&entry.generation)
+                Entry::Tombstones(tombstones) => {
+                    let is_needed = |tombstone: &Tombstone| {
+                        tombstone.generation != header.generation_id
+                            && live_generations.contains(&tombstone.generation)
                     };
                     live_contents
                         .tombstones
-                        .extend(entries.into_iter().filter(is_needed));
+                        .extend(tombstones.into_iter().filter(is_needed));
                 }
                 Entry::Torn(_) => {}
             }
@@ -293,16 +298,17 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         Ok(live_contents)
     }
 
-    /// Reads and verifies a record. A damaged or unreadable one stays in place, marked for repair.
+    /// Reads and verifies a record. A damaged or unreadable record is left in place and marked for
+    /// repair.
     fn read_record(
         &mut self,
         header: &SegmentHeader,
         key: ShardKey,
         row: IndexRow,
     ) -> Option<MovedRecord> {
-        let bytes = record_bytes(row.payload_bytes as usize);
+        let record_len = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;
-        let mut memory = AlignedBuffer::zeroed(bytes);
+        let mut memory = AlignedBuffer::zeroed(record_len);
         let result = read_one(&mut self.engine, &file, u64::from(row.offset), &mut memory);
         if let Err(error) = &result {
             tracing::warn!(
@@ -311,7 +317,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 "failed to read a record for compaction"
             );
         }
-        match result.map(|()| VerifiedRecord::verify(memory, bytes)) {
+        match result.map(|()| VerifiedRecord::verify(memory, record_len)) {
             Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),
             _ if self.shared.locate(&key) == Ok(row) => {
                 self.shared.index.mark_damaged(key);
@@ -321,24 +327,27 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    fn submit_moves(&self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
-        if moves.records.is_empty() && moves.tombstones.is_empty() {
+    fn submit_moves(&self, move_batch: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
+        if move_batch.records.is_empty() && move_batch.tombstones.is_empty() {
             return Ok(Vec::new());
         }
         let (sender, receiver) = sync_channel(1);
         self.queue
-            .push(AppendJob::Move(moves, sender))
+            .push(AppendJob::Move(move_batch, sender))
             .map_err(|_| ShardError::Overloaded)?;
         receiver.recv().map_err(|_| ShardError::DiskOut)?
     }
 
     fn throttle(&self, bytes: u64) {
         let (bytes_per_second, mut state) = (
-            self.shared.space.compaction_rate.load(Ordering::Relaxed),
+            self.shared
+                .space
+                .compaction_bytes_per_second
+                .load(Ordering::Relaxed),
             self.shared.space.lock(),
         );
-        let milliseconds = (bytes * 1000).checked_div(bytes_per_second).unwrap_or(0);
-        let deadline = Instant::now() + Duration::from_millis(milliseconds);
+        let delay_ms = (bytes * 1000).checked_div(bytes_per_second).unwrap_or(0);
+        let deadline = Instant::now() + Duration::from_millis(delay_ms);
         while Instant::now() < deadline
             && !state.is_nearly_full(&self.shared.space)
             && !state.is_stopping

@@ -18,11 +18,13 @@ pub enum OpenError {
     #[error("the directory already contains disk {disk}")]
     Exists { disk: DiskId },
     /// Creation failed because the directory has segments but no superblock.
-    #[error("the directory contains segments but no superblock; refusing to initialise it")]
+    #[error(
+        "the disk's directory contains segment files but no superblock; refusing to initialise it"
+    )]
     NotEmpty,
     /// Both copies of the superblock are damaged.
     #[error(
-        "both copies of the superblock are damaged: take the disk out and give it a new target id"
+        "both copies of the disk's superblock are damaged: take the disk out and give it a new target id"
     )]
     SuperblockDamaged,
     /// The directory belongs to another cluster.
@@ -40,9 +42,9 @@ pub enum OpenError {
     /// Another process has the disk open.
     #[error("the disk is in use by another process")]
     InUse,
-    /// Written by a newer version.
+    /// The disk was written by a newer version of tenfour.
     #[error(
-        "unsupported format version {found}: this version of tenfour reads 1 to {newest_supported}"
+        "unsupported format version {found}: this version of tenfour reads disk format versions 1 to {newest_supported}"
     )]
     UnsupportedVersion {
         found: u16,
@@ -53,7 +55,7 @@ pub enum OpenError {
     #[error("{0}")]
     InvalidSettings(&'static str),
     /// The index could not be opened, even after a rebuild.
-    #[error("failed to open the index: {0}")]
+    #[error("failed to open the disk's shard index: {0}")]
     Index(#[from] fjall::Error),
     #[error("disk I/O error: {0}")]
     Disk(#[from] io::Error),
@@ -71,10 +73,10 @@ impl OpenError {
     }
 
     /// Returns whether a known disk's data is missing or damaged, so that its shards must be
-    /// rebuilt elsewhere. A foreign directory, or a problem that an operator can fix, is not a
-    /// loss. A read-only file system counts as a loss, as it does for an open disk, since it
-    /// usually follows disk errors.
-    pub fn is_loss(&self) -> bool {
+    /// rebuilt elsewhere. Problems that an operator can fix, such as a directory of another disk or
+    /// cluster, are not losses. A read-only file system does count as a loss (as it does on a
+    /// running disk), because it usually results from disk errors.
+    pub fn is_data_loss(&self) -> bool {
         match self {
             Self::Missing | Self::SuperblockDamaged => true,
             Self::Disk(error) | Self::Index(fjall::Error::Io(error)) => {

@@ -1,9 +1,10 @@
-//! This crate's fuzz targets, for arbitrary bytes on a disk or in a staging slot. Ordinary tests
-//! replay them over `fuzz/corpus`.
+//! Fuzz targets that feed arbitrary bytes to the decoders for on-disk data and staging slots. The
+//! unit tests replay `fuzz/corpus` through them.
 //!
 //! Each function accepts any input, panics if an invariant is violated, and returns whether the
-//! input decoded. Where a checksum would reject nearly all inputs, they are also tried with
-//! corrected checksums: random corruption does not produce such inputs, but our own bugs can.
+//! input decoded. Where a checksum would reject nearly all inputs, each input is also tried with
+//! corrected checksums. Random corruption does not produce bad data with a valid checksum, but our
+//! own bugs can.
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, VerifiedRecord, decode_tombstones, encode_tombstones};
@@ -77,7 +78,8 @@ pub fn index(bytes: &[u8]) -> bool {
     row.is_some() | checkpoint.is_some() | summary.is_some()
 }
 
-/// Fuzzes the verification of a record in a staging slot, which precedes any other use of it.
+/// Fuzzes record verification, which is the first thing a node does with a record in a staging
+/// slot.
 pub fn record(bytes: &[u8]) -> bool {
     let try_verify = |bytes: &[u8]| {
         let parsed_header = ShardHeader::read(bytes, crc64).ok();
@@ -88,12 +90,12 @@ pub fn record(bytes: &[u8]) -> bool {
             Ok(record) => {
                 assert_eq!(Some(*record.header()), parsed_header);
                 let record_bytes = record.header().record_bytes();
-                let (start, bytes) = (STAMP_BYTES, record.into_memory());
+                let (stamp_end, bytes) = (STAMP_BYTES, record.into_memory());
                 assert!(
                     VerifiedRecord::verify(bytes.clone(), record_bytes).is_ok(),
                     "a verified record must verify again"
                 );
-                bytes.len() > start
+                bytes.len() > stamp_end
             }
             Err((memory, _)) => {
                 assert_eq!(memory, bytes, "a rejected record must not be modified");
@@ -105,17 +107,20 @@ pub fn record(bytes: &[u8]) -> bool {
 }
 
 fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
-    let Ok(sums) = header.read_table(bytes) else {
+    let Ok(block_crcs) = header.read_table(bytes) else {
         return;
     };
-    let mut reencoded = vec![0; header_bytes(header.payload_bytes as usize)];
-    assert!(header.write(&sums, crc64, &mut reencoded));
-    assert_eq!(ShardHeader::read(&reencoded, crc64).as_ref(), Ok(header));
-    assert_eq!(header.read_table(&reencoded), Ok(sums));
+    let mut reencoded_header = vec![0; header_bytes(header.payload_bytes as usize)];
+    assert!(header.write(&block_crcs, crc64, &mut reencoded_header));
+    assert_eq!(
+        ShardHeader::read(&reencoded_header, crc64).as_ref(),
+        Ok(header)
+    );
+    assert_eq!(header.read_table(&reencoded_header), Ok(block_crcs));
 }
 
-/// Fuzzes the segment scanner. The input supplies the start of each block, unchanged and with
-/// corrected checksums.
+/// Fuzzes the segment scanner. The input supplies the first bytes of each block. The segment is
+/// scanned both unchanged and with corrected checksums.
 pub fn scan(bytes: &[u8]) -> bool {
     let build_file = |digest_source: Option<DigestSource>| {
         let mut file = vec![0; FIRST_RECORD_OFFSET as usize];
@@ -144,13 +149,13 @@ pub fn scan(bytes: &[u8]) -> bool {
 }
 
 /// Scans a segment with these contents, checks the scanner's invariants, and returns the records.
-fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
+fn scan_and_check(contents: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
     let Ok(file_handle) = disk.create("segment") else {
         return Vec::new();
     };
-    disk.corrupt("segment", |bytes| bytes.extend_from_slice(file));
-    let (segment_bytes, file_bytes) = (file.len() as u32 - 1, file.len() as u64);
+    disk.corrupt("segment", |bytes| bytes.extend_from_slice(contents));
+    let (segment_bytes, file_bytes) = (contents.len() as u32 - 1, contents.len() as u64);
     let header = SegmentHeader {
         generation_id: GENERATION,
         order: 1,
@@ -199,7 +204,7 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
         } else {
             Some(scanned_record.sequence)
         };
-        check_entry(&scanned_record, file, verify_payloads);
+        check_entry(&scanned_record, contents, verify_payloads);
         records.push(scanned_record);
     }
     records
@@ -231,16 +236,16 @@ fn check_entry(scanned_record: &ScannedRecord, file: &[u8], verify_payloads: boo
 }
 
 /// Corrects the trailing CRC-64 of the 64-byte blocks at the given offsets.
-fn with_block_crcs(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
-    let mut bytes = bytes.to_vec();
-    for start in blocks {
-        let Some(block) = bytes.get_mut(*start..start + 64) else {
+fn with_block_crcs(bytes: &[u8], block_offsets: &[usize]) -> Vec<u8> {
+    let mut corrected_bytes = bytes.to_vec();
+    for block_offset in block_offsets {
+        let Some(block) = corrected_bytes.get_mut(*block_offset..block_offset + 64) else {
             continue;
         };
         let (body, crc) = block.split_at_mut(56);
         crc.copy_from_slice(&crc64(body).to_le_bytes());
     }
-    bytes
+    corrected_bytes
 }
 
 /// The source from which a record's digest is recomputed.
@@ -255,44 +260,49 @@ enum DigestSource {
 fn with_valid_checksums(bytes: &[u8], digest_source: DigestSource) -> Vec<u8> {
     let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
-        let count = record.get(74..76).map_or(0, |count| {
+        let tombstone_count = record.get(74..76).map_or(0, |count| {
             usize::from(count[0]) | usize::from(count[1]) << 8
         });
         let crc = record
-            .get(TABLE_OFFSET..TABLE_OFFSET + count * 56)
+            .get(TABLE_OFFSET..TABLE_OFFSET + tombstone_count * 56)
             .map(crc64);
         if let (Some(crc), Some(dest)) = (crc, record.get_mut(88..96)) {
             dest.copy_from_slice(&crc.to_le_bytes());
         }
     } else if let Ok(header) = ShardHeader::read(&record, crc64) {
-        let (payload_bytes, start) = (
+        let (payload_bytes, payload_offset) = (
             header.payload_bytes as usize,
             header_bytes(header.payload_bytes as usize),
         );
         let payload = record
-            .get(start..start + payload_bytes)
+            .get(payload_offset..payload_offset + payload_bytes)
             .filter(|_| digest_source == DigestSource::Payload);
-        let sums = payload.map(tenfour_erasure::block_sums);
-        let sums = sums
+        let checksums = payload.map(tenfour_erasure::block_sums);
+        let checksums = checksums
             .iter()
-            .flat_map(|sums| sums.iter())
+            .flat_map(|checksums| checksums.iter())
             .flat_map(|sum| sum.to_le_bytes());
         record
             .iter_mut()
             .skip(TABLE_OFFSET)
-            .zip(sums)
+            .zip(checksums)
             .for_each(|(dest, byte)| *dest = byte);
-        let blocks = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
+        let block_count = payload_bytes.div_ceil(CRC_BLOCK_BYTES);
         let table = record
-            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * blocks)
+            .get(TABLE_OFFSET..TABLE_OFFSET + 8 * block_count)
             .unwrap_or_default();
-        let sums: Vec<u64> = table
+        let checksums: Vec<u64> = table
             .as_chunks::<8>()
             .0
             .iter()
             .map(|sum| u64::from_le_bytes(*sum))
             .collect();
-        let digest = shard_digest(header.stripe, header.index, header.payload_bytes, &sums);
+        let digest = shard_digest(
+            header.stripe,
+            header.index,
+            header.payload_bytes,
+            &checksums,
+        );
         record
             .iter_mut()
             .skip(STAMP_BYTES + 40)
@@ -328,10 +338,10 @@ mod tests {
 
     /// A record of the smallest shard, whose payload repeats one byte.
     fn shard(index: usize, fill_byte: u8, sequence: u64) -> Vec<u8> {
-        let bytes = vec![fill_byte; SHARD_BYTES_MIN];
-        let sums = tenfour_erasure::block_sums(&bytes);
+        let payload = vec![fill_byte; SHARD_BYTES_MIN];
+        let checksums = tenfour_erasure::block_sums(&payload);
         let (index, payload_bytes) = (ShardIndex::new(index).unwrap(), SHARD_BYTES_MIN as u32);
-        let digest = shard_digest(stripe(), index, payload_bytes, &sums);
+        let digest = shard_digest(stripe(), index, payload_bytes, &checksums);
         let header = ShardHeader {
             stripe: stripe(),
             index,
@@ -341,8 +351,8 @@ mod tests {
             digest,
         };
         let mut record = vec![0; header_bytes(SHARD_BYTES_MIN)];
-        assert!(header.write(&sums, crc64, &mut record));
-        record.extend(bytes);
+        assert!(header.write(&checksums, crc64, &mut record));
+        record.extend(payload);
         with_stamp(record, sequence)
     }
 
@@ -357,7 +367,7 @@ mod tests {
         record
     }
 
-    fn tombstones(count: u64, sequence: u64) -> Vec<u8> {
+    fn tombstone_record(count: u64, sequence: u64) -> Vec<u8> {
         let index = ShardIndex::new(13).unwrap();
         let key = ShardKey {
             stripe: stripe(),
@@ -423,24 +433,24 @@ mod tests {
             offset: 8192,
             next_sequence: 78,
         };
-        let checkpoint = |generations_below, gap| {
+        let encode_checkpoint = |headers_below_order, gap| {
             Checkpoint {
                 disk_generation: 9,
                 position,
-                generations_below,
+                headers_below_order,
                 gap,
             }
             .to_bytes()
         };
-        let live = LiveStats {
+        let live_stats = LiveStats {
             order: 4,
             records: 5,
             bytes: 6,
         };
-        let summary = |header| {
+        let encode_summary = |header| {
             SegmentSummary {
                 segment: 5,
-                live_stats: live,
+                live_stats,
                 header,
                 tombstoned_generations: vec![GENERATION, 3],
             }
@@ -448,11 +458,11 @@ mod tests {
         };
         let seeds = [
             ("row", row.to_bytes()),
-            ("position", checkpoint(None, None)),
-            ("position-with-headers", checkpoint(Some(7), None)),
+            ("position", encode_checkpoint(None, None)),
+            ("position-with-headers", encode_checkpoint(Some(7), None)),
             (
                 "position-with-gap",
-                checkpoint(
+                encode_checkpoint(
                     Some(7),
                     Some(Gap {
                         first_order: 1,
@@ -461,8 +471,8 @@ mod tests {
                     }),
                 ),
             ),
-            ("noted", summary(None)),
-            ("noted-with-header", summary(Some(header()))),
+            ("noted", encode_summary(None)),
+            ("noted-with-header", encode_summary(Some(header()))),
         ];
         replay("node_index", index, &seeds);
     }
@@ -472,38 +482,39 @@ mod tests {
         let seeds = [("first", shard(0, 0, 3)), ("last", shard(13, 7, u64::MAX))];
         replay("node_record", record, &seeds);
         assert!(
-            !record(&tombstones(2, 3)),
+            !record(&tombstone_record(2, 3)),
             "a tombstone must not verify as a shard"
         );
     }
 
     #[test]
     fn segments_are_scanned_without_overlap() {
-        let input = |blocks: &[Vec<u8>]| -> Vec<u8> {
+        let to_fuzz_input = |blocks: &[Vec<u8>]| -> Vec<u8> {
             blocks
                 .iter()
                 .flat_map(|block| block.get(..INPUT_BYTES_PER_BLOCK).unwrap())
                 .copied()
                 .collect()
         };
-        // Add one extra block, since the last one lies beyond the segment's end.
+        // End each input with an extra record, because the last block lies beyond the segment's end
+        // and is not scanned.
         let (empty_block, last_record) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
         let two_shards = [shard(0, 0, 3), shard(13, 0, 4), last_record.clone()];
         let mixed_records = [
             shard(0, 0, 3),
             empty_block,
-            tombstones(1, 5),
+            tombstone_record(1, 5),
             shard(2, 9, 6),
             shard(3, 0, 5),
             shard(4, 0, 7),
             last_record,
         ];
         let seeds = [
-            ("two", input(&two_shards)),
-            ("mixed", input(&mixed_records)),
+            ("two", to_fuzz_input(&two_shards)),
+            ("mixed", to_fuzz_input(&mixed_records)),
             (
                 "tombstones",
-                input(&[tombstones(0, 9), two_shards[0].clone()]),
+                to_fuzz_input(&[tombstone_record(0, 9), two_shards[0].clone()]),
             ),
         ];
         replay("node_scan", scan, &seeds);

@@ -6,10 +6,12 @@
 //! 65536  a second copy
 //! ```
 //!
-//! Each generation is recorded here durably before its segment header is written. Invariant: while
-//! the file exists, every new generation is recorded in it, and a recreated file starts with the
-//! newest generation. So if it contains a checkpoint's last generation and all later orders, it
-//! lists every generation started since.
+//! Each generation (one use of a recycled segment file) is recorded here durably before its segment
+//! header is written.
+//!
+//! Invariant: while the file exists, every new generation is recorded in it, and a recreated file
+//! starts with the newest generation. So a journal that contains a checkpoint's last generation,
+//! and every later order without a break, lists all generations started since that checkpoint.
 
 use super::errors::is_out_of_descriptors;
 use super::segment::SegmentHeader;
@@ -20,10 +22,10 @@ use std::io::{self, ErrorKind};
 const FILE_NAME: &str = "lives";
 const HEADER_BYTES: usize = 64;
 const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
-/// Ring size: many times the number of generations that start between two checkpoints.
+/// Ring size. It is much larger than the number of generations that start between two checkpoints.
 const RING_ENTRIES: usize = 1024;
 const RING_BYTES: usize = RING_ENTRIES * HEADER_BYTES;
-const COPIES: usize = 2;
+const COPY_COUNT: usize = 2;
 
 pub(super) struct GenerationJournal<F> {
     file: F,
@@ -42,18 +44,18 @@ impl<F> GenerationJournal<F> {
         }
     }
 
-    /// Opens the journal for writing, recreating it if it lacks the generation of `newest_header`.
-    /// If that fails, the file is removed.
+    /// Opens the journal for writing. If the journal is missing or lacks `newest_header`, it is
+    /// recreated. If recreating fails, the file is removed.
     pub(super) fn open<D: Disk<File = F>>(
         disk: &D,
         engine: &mut D::Engine,
         newest_header: &SegmentHeader,
     ) -> io::Result<Self> {
-        let existing = Self::read(disk, newest_header.disk_generation)?;
-        if let Some(existing) = existing.filter(|existing| {
+        let existing_journal = Self::read(disk, newest_header.disk_generation)?;
+        if let Some(journal) = existing_journal.filter(|existing| {
             existing.header_for_order(newest_header.order) == Some(newest_header)
         }) {
-            return Ok(existing);
+            return Ok(journal);
         }
         remove(disk)?;
         Self::create(disk, engine, newest_header).or_else(|error| remove(disk).and(Err(error)))
@@ -71,7 +73,7 @@ impl<F> GenerationJournal<F> {
         engine.write(
             &journal.file,
             0,
-            &[&AlignedBuffer::zeroed(COPIES * RING_BYTES)],
+            &[&AlignedBuffer::zeroed(COPY_COUNT * RING_BYTES)],
         )?;
         disk.flush_dir()?;
         journal.record(engine, newest_header)?;
@@ -88,28 +90,28 @@ impl<F> GenerationJournal<F> {
         if let Some(entry) = self.ring.get_mut(position) {
             *entry = Some(*header);
         }
-        let first_in_block = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
+        let block_start_position = position / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
         let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
         for (bytes, entry) in block
             .chunks_exact_mut(HEADER_BYTES)
-            .zip(self.ring.iter().skip(first_in_block))
+            .zip(self.ring.iter().skip(block_start_position))
         {
             if let Some(entry) = entry {
                 bytes.copy_from_slice(&entry.to_bytes());
             }
         }
-        for copy in 0..COPIES {
+        for copy_index in 0..COPY_COUNT {
             engine.write(
                 &self.file,
-                (copy * RING_BYTES + first_in_block * HEADER_BYTES) as u64,
+                (copy_index * RING_BYTES + block_start_position * HEADER_BYTES) as u64,
                 &[&block],
             )?;
         }
         engine.flush(&self.file)
     }
 
-    /// Returns the segments in which generation `order - 1` or a later one may have started, or
-    /// `None` if the journal does not cover them all.
+    /// Returns the numbers of the segments that may have started a generation of order `order - 1`
+    /// or later. Returns `None` if the journal does not cover all of those generations.
     pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
         let newest_order = self
             .ring
@@ -137,7 +139,7 @@ fn ring_position(order: u64) -> usize {
     (order % RING_ENTRIES as u64) as usize
 }
 
-/// Returns whether a journal may exist.
+/// Returns false only if the journal file is known not to exist.
 pub(super) fn exists<D: Disk>(disk: &D) -> bool {
     !disk
         .identity(FILE_NAME)
@@ -157,20 +159,26 @@ fn try_read<D: Disk>(
     disk_generation: u64,
 ) -> io::Result<Option<GenerationJournal<D::File>>> {
     let (file, mut engine) = (disk.open(FILE_NAME)?, disk.engine()?);
-    let mut read_copy = |copy: usize| {
+    let mut read_copy = |copy_index: usize| {
         let mut ring = AlignedBuffer::zeroed(RING_BYTES);
-        read_one(&mut engine, &file, (copy * RING_BYTES) as u64, &mut ring).map(|()| ring)
+        read_one(
+            &mut engine,
+            &file,
+            (copy_index * RING_BYTES) as u64,
+            &mut ring,
+        )
+        .map(|()| ring)
     };
     let copies = [read_copy(0), read_copy(1)];
     let mut ring = Vec::with_capacity(RING_ENTRIES);
-    for start in (0..RING_BYTES).step_by(HEADER_BYTES) {
+    for entry_offset in (0..RING_BYTES).step_by(HEADER_BYTES) {
         let valid_entries = copies.iter().flatten().filter_map(|copy| {
-            let bytes = copy.get(start..start + HEADER_BYTES)?;
+            let bytes = copy.get(entry_offset..entry_offset + HEADER_BYTES)?;
             let header = SegmentHeader::from_bytes(bytes)
                 .filter(|header| header.disk_generation == disk_generation);
             (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
         });
-        // If the copies differ, a write was interrupted: take the newer one.
+        // If the two copies differ, a write was interrupted, so take the newer entry.
         let newest_entry = valid_entries.max_by_key(|header| header.map(|header| header.order));
         let Some(newest_entry) = newest_entry else {
             return Ok(None);
@@ -185,7 +193,7 @@ mod tests {
     use super::*;
     use crate::disk::{Faults, FaultyDisk};
 
-    const GENERATION: u64 = 77;
+    const DISK_GENERATION: u64 = 77;
 
     fn header(order: u64) -> SegmentHeader {
         let number = (order % 10) as u32;
@@ -193,14 +201,14 @@ mod tests {
             generation_id: order << 7,
             order,
             min_sequence: 0,
-            disk_generation: GENERATION,
+            disk_generation: DISK_GENERATION,
             segment_bytes: 8 << 20,
             number,
         }
     }
 
     fn segments_since(disk: &FaultyDisk, order: u64) -> Option<Vec<u32>> {
-        let journal = GenerationJournal::read(disk, GENERATION).unwrap()?;
+        let journal = GenerationJournal::read(disk, DISK_GENERATION).unwrap()?;
         Some(journal.segments_since(order)?.into_iter().collect())
     }
 
@@ -246,7 +254,7 @@ mod tests {
             segments_since(&disk, 46).map(|segments| segments.len()),
             Some(10)
         );
-        // Simulate an earlier version that started a generation without recording it.
+        // Simulate an older release, which started generations without journaling them.
         drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());
         assert_eq!(
             (segments_since(&disk, 1069), segments_since(&disk, 2001)),
@@ -262,16 +270,18 @@ mod tests {
         let mut journal = GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap();
         journal.record(&mut engine, &header(6)).unwrap();
         let offset = 6 * HEADER_BYTES + 20;
-        for copy in 0..COPIES {
+        for copy_index in 0..COPY_COUNT {
             let damaged_disk = disk.after_power_cut(0, dir.path());
-            damaged_disk.corrupt(FILE_NAME, |bytes| bytes[copy * RING_BYTES + offset] ^= 1);
+            damaged_disk.corrupt(FILE_NAME, |bytes| {
+                bytes[copy_index * RING_BYTES + offset] ^= 1;
+            });
             assert_eq!(
                 segments_since(&damaged_disk, 6),
                 Some(vec![5, 6]),
-                "copy {copy}"
+                "copy {copy_index}"
             );
             damaged_disk.corrupt(FILE_NAME, |bytes| {
-                bytes[(1 - copy) * RING_BYTES + offset] ^= 1;
+                bytes[(1 - copy_index) * RING_BYTES + offset] ^= 1;
             });
             assert_eq!(
                 segments_since(&damaged_disk, 6),
@@ -295,7 +305,7 @@ mod tests {
         assert_eq!(segments_since(&disk, 6), None);
         disk.set_faults(Faults::default());
         assert!(
-            GenerationJournal::read(&disk, GENERATION + 1)
+            GenerationJournal::read(&disk, DISK_GENERATION + 1)
                 .unwrap()
                 .is_none(),
             "the journal belongs to another disk"

@@ -1,8 +1,8 @@
-//! A disk's inventory for scrub and repair: missing shards, copies that must be rebuilt, and small
-//! values that the scrubber keeps across restarts.
+//! The parts of a disk's store that scrub and repair use: missing shards, copies that must be
+//! rebuilt, and small values that the scrubber keeps across restarts.
 //!
-//! Nothing here reads records. Calls may block on index I/O, so make them only where blocking is
-//! allowed. Invariant: an unreadable index takes the disk out of service.
+//! Nothing here reads records. Calls may block on index I/O, so async callers must use
+//! `run_blocking`. Invariant: an unreadable index takes the disk out of service.
 
 use super::DiskStore;
 use super::record::ShardKey;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tenfour_types::shard_service::ShardError;
 
-/// Lets [`DiskStore`] use the shared state independently of the disk type.
+/// Gives [`DiskStore`] access to the shared state without being generic over the disk type.
 pub(super) trait Inventory: Send + Sync {
     fn is_missing(&self, key: &ShardKey) -> Result<bool, ShardError>;
     fn mark_missing(&self, key: ShardKey);
@@ -51,7 +51,7 @@ impl<D: Disk> Inventory for Arc<Shared<D>> {
                 target_id = %self.health.disk_id,
                 name,
                 %error,
-                "failed to save a value in the index"
+                "failed to save a value in the disk's shard index"
             );
         }
     }
@@ -74,29 +74,30 @@ impl<M> DiskStore<M> {
         result.map(|()| keys)
     }
 
-    /// Adds a shard that should be here, but is not, to [`Self::damaged_keys`].
+    /// Adds a shard that this disk should hold, but does not, to [`Self::damaged_keys`].
     pub fn mark_missing(&self, key: ShardKey) {
         self.view.mark_missing(key);
     }
 
-    /// Removes a shard that no stripe references from [`Self::damaged_keys`].
+    /// Removes a shard from [`Self::damaged_keys`] because no stripe references it.
     pub fn mark_unreferenced(&self, key: &ShardKey) {
         self.view.mark_unreferenced(key);
     }
 
-    /// Returns the value last passed to [`Self::save_value`]. It may be older after a power loss,
-    /// and is gone if the index was lost.
+    /// Returns the value last passed to [`Self::save_value`]. After a power loss this may be an
+    /// older value, and after the index was lost it is `None`.
     pub fn load_value(&self, name: &str) -> Option<Vec<u8>> {
         self.view.load_value(name)
     }
 
-    /// Saves a small value for the next start. Best effort: it is dropped if the disk is full.
+    /// Saves a small value that survives a restart. Best effort: the value is dropped if the disk
+    /// is full.
     pub fn save_value(&self, name: &str, value: &[u8]) {
         self.view.save_value(name, value);
     }
 
-    /// Returns a sequence number that separates existing copies, whose
-    /// [`super::StoredCopy::sequence`] is lower, from those stored or moved later.
+    /// Returns the next write sequence number. Every existing copy has a lower
+    /// [`super::StoredCopy::sequence`]; copies stored or moved later do not.
     pub fn next_sequence(&self) -> u64 {
         self.view.next_sequence()
     }

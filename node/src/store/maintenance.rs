@@ -18,40 +18,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_types::bugs::{Bug, is_planted};
 
-const ZEROES_BYTES: usize = 256 << 10;
+const ZERO_BUFFER_BYTES: usize = 256 << 10;
 /// Minimum amount zeroed per flush.
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
-/// Interval between directory checks, and between a full disk's checks for free space.
+/// Interval between directory checks. A full disk rechecks its free space at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long index writes may keep failing with no reported cause, although the index was reopened,
-/// before the index counts as corrupt.
+/// How long writes to a reopened index may keep failing without a reported cause before the index
+/// is considered corrupt.
 const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
     zeroes: AlignedBuffer,
-    /// Separate descriptors for the active and the next segment. The kernel reports a write-back
-    /// error once per descriptor, so zeroing must not consume the error that the appender's flush
-    /// should see.
+    /// Separate descriptors for zeroing the active and the next segment. The kernel reports a
+    /// write-back error only once per descriptor, so with a shared descriptor, zeroing could
+    /// consume an error that the appender's flush must see.
     zeroing_files: Vec<(u32, D::File)>,
     /// Time of the last directory and free space check.
-    last_check: Instant,
+    last_check_at: Instant,
     /// When checkpoint writes started failing despite free space.
     index_failing_since: Option<Instant>,
     rebuild_limiter: RebuildLimiter,
-    /// `None` while no checkpoint relies on it, or if the disk has no space for it.
+    /// `None` if no checkpoint relies on the journal, or if the disk has no space for it.
     journal: Option<GenerationJournal<D::File>>,
     /// Number of the next segment whose header is checked.
-    next_header_check: u32,
+    next_segment_to_check: u32,
     releaser: SegmentReleaser,
 }
 
-enum Task {
+enum MaintenanceTask {
     Stop,
     PeriodicCheck,
     RebuildIndex,
-    Zero {
+    ZeroRange {
         segment_number: u32,
         start: u32,
         end: u32,
@@ -63,23 +63,23 @@ enum Task {
 impl<D: Disk> Maintenance<D> {
     pub(super) fn new(shared: Arc<Shared<D>>) -> io::Result<Self> {
         let engine = shared.disk.engine()?;
-        let (zeroes, files, last_check) = (
-            AlignedBuffer::zeroed(ZEROES_BYTES),
+        let (zeroes, zeroing_files, last_check_at) = (
+            AlignedBuffer::zeroed(ZERO_BUFFER_BYTES),
             Vec::new(),
             Instant::now(),
         );
         let rebuild_limiter = RebuildLimiter::default();
-        let (index_failing_since, journal, next_header_check) = (None, None, 0);
+        let (index_failing_since, journal, next_segment_to_check) = (None, None, 0);
         Ok(Self {
             shared,
             engine,
             zeroes,
-            zeroing_files: files,
-            last_check,
+            zeroing_files,
+            last_check_at,
             index_failing_since,
             rebuild_limiter,
             journal,
-            next_header_check,
+            next_segment_to_check,
             releaser: SegmentReleaser::default(),
         })
     }
@@ -87,20 +87,20 @@ impl<D: Disk> Maintenance<D> {
     pub(super) fn run(mut self) {
         loop {
             let result = match self.next_task() {
-                Task::Stop => return self.shut_down(),
-                Task::PeriodicCheck => self.periodic_check(),
-                Task::RebuildIndex => self.rebuild_index(),
-                Task::Zero {
-                    segment_number: number,
+                MaintenanceTask::Stop => return self.shut_down(),
+                MaintenanceTask::PeriodicCheck => self.periodic_check(),
+                MaintenanceTask::RebuildIndex => self.rebuild_index(),
+                MaintenanceTask::ZeroRange {
+                    segment_number,
                     start: start_offset,
                     end: end_offset,
-                } => self.zero_range(number, start_offset, end_offset),
-                Task::PrepareSegment => self.prepare_next_segment(),
-                Task::Checkpoint(frozen_rows) => self.checkpoint(frozen_rows),
+                } => self.zero_range(segment_number, start_offset, end_offset),
+                MaintenanceTask::PrepareSegment => self.prepare_next_segment(),
+                MaintenanceTask::Checkpoint(frozen_rows) => self.write_checkpoint(frozen_rows),
             };
             match result {
                 Ok(()) => {}
-                // The task failed before it changed anything, so it is picked again.
+                // The task failed before it changed anything, so `next_task` will return it again.
                 Err(error) if is_out_of_descriptors(&error) => {
                     tracing::warn!(
                         target_id = %self.shared.health.disk_id,
@@ -121,18 +121,19 @@ impl<D: Disk> Maintenance<D> {
     }
 
     /// Waits for the next task. Zeroing space that the appender will soon need has priority.
-    fn next_task(&mut self) -> Task {
+    fn next_task(&mut self) -> MaintenanceTask {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
             state.withdraw_unwritten_space();
             let zero_ahead_bytes = state.zero_ahead_bytes();
-            let urgent_task = zero_step(&state.active_head, zero_ahead_bytes / 2);
-            let is_broken = self.shared.index.is_broken();
-            let is_checkpoint_pending =
-                state.pending_checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
+            let urgent_task = next_zeroing_task(&state.active_head, zero_ahead_bytes / 2);
+            let is_index_broken = self.shared.index.is_broken();
+            let is_checkpoint_pending = state.pending_checkpoint.is_some()
+                && !state.is_checkpoint_blocked
+                && !is_index_broken;
             if state.is_stopping && !is_checkpoint_pending {
-                return Task::Stop;
+                return MaintenanceTask::Stop;
             }
             if !state.is_stopping {
                 if let Some(task) = urgent_task {
@@ -148,52 +149,53 @@ impl<D: Disk> Maintenance<D> {
                     state.is_full
                 };
                 if state.next_head.is_none() && needs_next_segment && !is_full {
-                    return Task::PrepareSegment;
+                    return MaintenanceTask::PrepareSegment;
                 }
-                if is_broken
+                if is_index_broken
                     && !state.is_appending
                     && self.rebuild_limiter.can_start(Instant::now())
                 {
                     state.is_rebuilding = true;
-                    return Task::RebuildIndex;
+                    return MaintenanceTask::RebuildIndex;
                 }
             }
             if is_checkpoint_pending && let Some(frozen_rows) = state.pending_checkpoint.take() {
-                return Task::Checkpoint(frozen_rows);
+                return MaintenanceTask::Checkpoint(frozen_rows);
             }
-            let background_step = zero_step(&state.active_head, zero_ahead_bytes)
-                .or_else(|| zero_step(&state.next_head, zero_ahead_bytes / 2));
-            if let Some(task) = background_step {
+            let background_task = next_zeroing_task(&state.active_head, zero_ahead_bytes)
+                .or_else(|| next_zeroing_task(&state.next_head, zero_ahead_bytes / 2));
+            if let Some(task) = background_task {
                 return task;
             }
             // Run the check on schedule, however often the thread is woken.
-            if self.last_check.elapsed() >= CHECK_INTERVAL {
-                self.last_check = Instant::now();
+            if self.last_check_at.elapsed() >= CHECK_INTERVAL {
+                self.last_check_at = Instant::now();
                 state.clear_full();
                 state.is_checkpoint_blocked = false;
-                return Task::PeriodicCheck;
+                return MaintenanceTask::PeriodicCheck;
             }
             space
                 .maintenance_wakeup
-                .wait_until(&mut state, self.last_check + CHECK_INTERVAL);
+                .wait_until(&mut state, self.last_check_at + CHECK_INTERVAL);
         }
     }
 
     fn periodic_check(&mut self) -> io::Result<()> {
         self.shared.check_dir().map_err(io::Error::other)?;
-        self.check_header()?;
+        self.check_next_segment_header()?;
         self.releaser.run(&self.shared, &mut self.engine)?;
         self.shared.update_free_segments()
     }
 
-    /// Checks one segment's header per call, in rotation, if startup no longer reads them all.
-    /// Rewrites the header if both copies are bad, since an index rebuild would miss the segment.
-    fn check_header(&mut self) -> io::Result<()> {
+    /// Checks one segment's header per call, in rotation, and rewrites the header if both its
+    /// copies are bad. An index rebuild would otherwise miss the segment. The check is needed only
+    /// if checkpoints include the headers, because startup then no longer reads them all.
+    fn check_next_segment_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
             let mut segments = state
                 .segments
-                .range(self.next_header_check..)
+                .range(self.next_segment_to_check..)
                 .chain(&state.segments);
             segments
                 .next()
@@ -201,7 +203,7 @@ impl<D: Disk> Maintenance<D> {
                 .map(|(_, segment)| segment.header)
         };
         let Some(header) = header else { return Ok(()) };
-        self.next_header_check = header.number.saturating_add(1);
+        self.next_segment_to_check = header.number.saturating_add(1);
         let files = match self.shared.disk.open(&file_name(header.number)) {
             Err(error) if is_out_of_descriptors(&error) => return Err(error),
             // Reads of the segment's shards will detect the error.
@@ -211,7 +213,7 @@ impl<D: Disk> Maintenance<D> {
         let read_results = SegmentHeader::read(&mut self.engine, &files);
         if !read_results
             .iter()
-            .any(|stored_header| matches!(stored_header, Ok(Some(stored)) if *stored == header))
+            .any(|read_result| matches!(read_result, Ok(Some(stored)) if *stored == header))
         {
             tracing::warn!(
                 target_id = %self.shared.health.disk_id,
@@ -221,7 +223,8 @@ impl<D: Disk> Maintenance<D> {
             let write_result = files
                 .iter()
                 .try_for_each(|file| header.write(&mut self.engine, file));
-            // Some filesystems need free space to overwrite data. The next cycle retries.
+            // Some filesystems need free space to overwrite data. The write is retried when this
+            // segment is next checked.
             return write_result.or_else(|error| {
                 if is_no_space(&error) {
                     Ok(())
@@ -238,7 +241,7 @@ impl<D: Disk> Maintenance<D> {
             tracing::warn!(
                 target_id = %self.shared.health.disk_id,
                 %error,
-                "failed to remove a damaged index"
+                "failed to remove the disk's damaged shard index at shutdown"
             );
         }
     }
@@ -246,8 +249,10 @@ impl<D: Disk> Maintenance<D> {
     fn rebuild_index(&mut self) -> io::Result<()> {
         let result = self.rebuild_limiter.try_rebuild(&self.shared);
         self.shared.space.lock().is_rebuilding = false;
-        (self.index_failing_since, self.last_check) = (None, Instant::now());
-        result.map_err(|error| io::Error::other(format!("rebuilding the index: {error}")))
+        (self.index_failing_since, self.last_check_at) = (None, Instant::now());
+        result.map_err(|error| {
+            io::Error::other(format!("failed to rebuild the shard index: {error}"))
+        })
     }
 
     fn zero_range(&mut self, number: u32, start_offset: u32, end_offset: u32) -> io::Result<()> {
@@ -284,7 +289,7 @@ impl<D: Disk> Maintenance<D> {
             }
             result => result,
         };
-        let zeroed_up_to = match write_result {
+        let zeroed_end_result = match write_result {
             Ok(()) => Ok(end_offset),
             Err(error) if is_no_space(&error) => Err(()),
             Err(error) => return Err(error),
@@ -292,16 +297,16 @@ impl<D: Disk> Maintenance<D> {
         let mut state = self.shared.space.lock();
         state.has_unwritten_space |= is_unwritten;
         let State {
-            active_head: active,
-            next_head: next,
+            active_head,
+            next_head,
             ..
         } = &mut *state;
-        for head in [active, next]
+        for head in [active_head, next_head]
             .into_iter()
             .flatten()
             .filter(|head| head.segment_number == number)
         {
-            match zeroed_up_to {
+            match zeroed_end_result {
                 Ok(end_offset) => head.zeroed_end = head.zeroed_end.max(end_offset),
                 Err(()) => head.limit_offset = head.zeroed_end,
             }
@@ -310,24 +315,25 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Prepares the next segment, by recycling a dead one or creating a file. A crash here leaves a
-    /// file with no valid header and no records, which the next start removes.
+    /// Prepares the next segment, by recycling one without live records or creating a file. A crash
+    /// here leaves a file with no valid header and no records, which the next startup removes.
     fn prepare_next_segment(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
         shared.update_file_capacity()?;
         self.open_journal()?;
-        let (recycled_number, number, order, min_sequence, free_segments, wants_spare) = {
+        let (recycled_number, number, order, min_sequence, free_segment_count, wants_spare) = {
             let mut state = shared.space.lock();
             let wants_spare = std::mem::take(&mut state.needs_spare);
-            let spare_segments = if wants_spare {
+            let spare_segment_count = if wants_spare {
                 0
             } else {
                 shared.space.spare_segments()
             };
             let recyclable_segments = state.recyclable_segments();
-            let free_segments = state.free_segments_with(&shared.space, &recyclable_segments);
-            state.free_segment_count = state.free_segment_count.max(free_segments);
-            if free_segments <= spare_segments {
+            let free_segment_count =
+                state.count_free_segments_with(&shared.space, &recyclable_segments);
+            state.free_segment_count = state.free_segment_count.max(free_segment_count);
+            if free_segment_count <= spare_segment_count {
                 drop(state);
                 self.mark_full(wants_spare);
                 return Ok(());
@@ -343,7 +349,7 @@ impl<D: Disk> Maintenance<D> {
                 recycled_number.unwrap_or(unused_number),
                 state.next_order,
                 state.next_sequence,
-                free_segments,
+                free_segment_count,
                 wants_spare,
             )
         };
@@ -364,12 +370,13 @@ impl<D: Disk> Maintenance<D> {
             None => self.create_segment(&header),
         });
         if result.is_err() {
-            // Skip this order, which may already be in the journal. It is consumed only now, so
-            // checkpoints taken meanwhile report it as not yet started.
+            // Skip this order, since it may already be in the journal. `next_order` is incremented
+            // only after the attempt, so that checkpoints taken meanwhile report the generation as
+            // not yet started.
             shared.space.lock().next_order += 1;
         }
         match result {
-            Ok(head) => self.publish_segment(header, head, free_segments - 1),
+            Ok(head) => self.publish_segment(header, head, free_segment_count - 1),
             Err(error) if is_no_space(&error) => {
                 let name = file_name(number);
                 if recycled_number.is_none() && shared.disk.list()?.contains(&name) {
@@ -385,8 +392,8 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    /// Opens the generation journal if checkpoints rely on it, or it already exists. Without space
-    /// for it, the next start reads all headers.
+    /// Opens the generation journal if checkpoints rely on it or it already exists. If there is no
+    /// space for the journal, the next startup reads all segment headers instead.
     fn open_journal(&mut self) -> io::Result<()> {
         if self.journal.is_some() {
             return Ok(());
@@ -417,62 +424,69 @@ impl<D: Disk> Maintenance<D> {
         if !is_planted(Bug::DirectoryNotFsynced)
             && let Err(error) = shared.disk.flush_dir()
         {
-            // Remove the file, which would block the retry.
+            // Remove the file, or the retry would fail to create it.
             if is_out_of_descriptors(&error) {
                 shared.disk.remove(&name)?;
             }
             return Err(error);
         }
-        let (start, limit) = (FIRST_RECORD_OFFSET, header.segment_bytes);
+        let (start_offset, limit_offset) = (FIRST_RECORD_OFFSET, header.segment_bytes);
         Ok(WriteHead {
             segment_number: header.number,
             file: Arc::new(file),
-            end_offset: start,
-            zeroed_end: start,
-            limit_offset: limit,
+            end_offset: start_offset,
+            zeroed_end: start_offset,
+            limit_offset,
         })
     }
 
     fn recycle_segment(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let (file, _) = self.shared.open_segment(header.number)?;
-        let length = u32::try_from(self.shared.disk.length(&file)?).unwrap_or(u32::MAX);
+        let file_bytes = u32::try_from(self.shared.disk.length(&file)?).unwrap_or(u32::MAX);
         header.write(&mut self.engine, &file)?;
-        let zeroed_up_to = length.min(header.segment_bytes).max(FIRST_RECORD_OFFSET);
+        let zeroed_end = file_bytes
+            .min(header.segment_bytes)
+            .max(FIRST_RECORD_OFFSET);
         Ok(WriteHead {
             segment_number: header.number,
             file,
             end_offset: FIRST_RECORD_OFFSET,
-            zeroed_end: zeroed_up_to,
+            zeroed_end,
             limit_offset: header.segment_bytes,
         })
     }
 
-    /// Hands a prepared segment to the appender. `free_segments` is the number of other free
+    /// Hands a prepared segment to the appender. `free_segment_count` is the number of other free
     /// segments.
-    fn publish_segment(&self, header: SegmentHeader, head: WriteHead<D::File>, free_segments: u64) {
+    fn publish_segment(
+        &self,
+        header: SegmentHeader,
+        head: WriteHead<D::File>,
+        free_segment_count: u64,
+    ) {
         let mut state = self.shared.space.lock();
         let was_released = state.released_segments.remove(&header.number);
         let is_new = !state.start_generation(header) || was_released;
         state.creatable_files -= u64::from(is_new).min(state.creatable_files);
         state.cache_file(header.number, Arc::clone(&head.file));
         state.next_head = Some(head);
-        state.free_segment_count = free_segments;
+        state.free_segment_count = free_segment_count;
         self.shared.space.space_ready.notify_all();
     }
 
     fn mark_full(&self, is_completely_full: bool) {
         let mut state = self.shared.space.lock();
         if !state.is_full {
-            tracing::warn!(target_id = %self.shared.health.disk_id, "no space for another segment");
+            tracing::warn!(target_id = %self.shared.health.disk_id, "the disk is full: no space for another segment");
         }
         state.is_full = true;
         state.is_completely_full |= is_completely_full;
         self.shared.space.space_ready.notify_all();
     }
 
-    /// Writes rows to the index. If the disk is full they stay in memory, which is safe since they
-    /// can be recovered from the segments.
-    fn checkpoint(&mut self, frozen_rows: FrozenRows) -> io::Result<()> {
+    /// Writes frozen rows to the index files. If the disk is full, the rows stay in memory, which
+    /// is safe because they can be recovered from the segments.
+    fn write_checkpoint(&mut self, frozen_rows: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal() {
             tracing::warn!(
@@ -510,7 +524,7 @@ impl<D: Disk> Maintenance<D> {
         };
         if self
             .index_failing_since
-            .is_some_and(|since| !is_transient(&error, since.elapsed()))
+            .is_some_and(|failing_since| !is_transient(&error, failing_since.elapsed()))
         {
             self.shared.mark_index_broken(&error);
             return false;
@@ -518,7 +532,7 @@ impl<D: Disk> Maintenance<D> {
         tracing::warn!(
             target_id = %self.shared.health.disk_id,
             %error,
-            "failed to write the index; reopening it"
+            "failed to write a checkpoint to the disk's shard index; reopening the index"
         );
         if self.index_failing_since.is_none() || is_out_of_descriptors(&error) {
             self.index_failing_since = Some(Instant::now());
@@ -527,16 +541,17 @@ impl<D: Disk> Maintenance<D> {
     }
 }
 
-/// Returns whether an index that still fails after reopening may recover. fjall does not report its
-/// threads' errors, which may have been a lack of file descriptors.
-fn is_transient(error: &fjall::Error, failing_for: Duration) -> bool {
+/// Returns whether an index that still fails after reopening may yet recover. fjall hides the
+/// errors of its background threads, so an unexplained failure may be only a temporary lack of file
+/// descriptors.
+fn is_transient(error: &fjall::Error, failure_duration: Duration) -> bool {
     let is_unexplained = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
-    is_out_of_descriptors(error) || (is_unexplained && failing_for < INDEX_RECOVERY_TIMEOUT)
+    is_out_of_descriptors(error) || (is_unexplained && failure_duration < INDEX_RECOVERY_TIMEOUT)
 }
 
 /// Returns the next range to zero, if fewer than `ahead_bytes` bytes are ready. The first step is
 /// small, since the appender may be waiting for it.
-fn zero_step<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<Task> {
+fn next_zeroing_task<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<MaintenanceTask> {
     let head = head.as_ref()?;
     let goal_offset = head
         .end_offset
@@ -545,18 +560,18 @@ fn zero_step<F>(head: &Option<WriteHead<F>>, ahead_bytes: u32) -> Option<Task> {
     if head.zeroed_end >= goal_offset {
         return None;
     }
-    let step_max = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
+    let max_step_bytes = ZERO_STEP_BYTES_MIN.max(ahead_bytes / 4);
     let step_bytes = head
         .zeroed_end
         .saturating_sub(head.end_offset)
-        .clamp(ZERO_STEP_BYTES_MIN, step_max);
+        .clamp(ZERO_STEP_BYTES_MIN, max_step_bytes);
     let (start_offset, end_offset) = (
         head.zeroed_end,
         head.zeroed_end
             .saturating_add(step_bytes)
             .min(head.limit_offset),
     );
-    Some(Task::Zero {
+    Some(MaintenanceTask::ZeroRange {
         segment_number: head.segment_number,
         start: start_offset,
         end: end_offset,
@@ -569,13 +584,13 @@ mod tests {
 
     #[test]
     fn unexplained_index_failure_is_retried_for_a_minute() {
-        let (short_time, long_time) = (Duration::from_secs(2), Duration::from_secs(61));
+        let (short_duration, long_duration) = (Duration::from_secs(2), Duration::from_secs(61));
         let emfile_error = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
-        assert!(is_transient(&emfile_error, long_time));
+        assert!(is_transient(&emfile_error, long_duration));
         assert!(
-            is_transient(&fjall::Error::Poisoned, short_time)
-                && !is_transient(&fjall::Error::Poisoned, long_time)
+            is_transient(&fjall::Error::Poisoned, short_duration)
+                && !is_transient(&fjall::Error::Poisoned, long_duration)
         );
-        assert!(!is_transient(&fjall::Error::Unrecoverable, short_time));
+        assert!(!is_transient(&fjall::Error::Unrecoverable, short_duration));
     }
 }

@@ -1,5 +1,6 @@
-//! A disk's record of its metadata service: the state mark, and each metadata group's applied index
-//! at the last query.
+//! A disk's record of the metadata service as of the last query: the service's state mark (which
+//! changes when the service is restored or reinitialised), and each metadata group's applied log
+//! index.
 //!
 //! ```text
 //!      0  magic "10-4meta" | 8 version u16 | 10 groups u16 | 12 zero [4] | 16 mark u128 |
@@ -7,11 +8,11 @@
 //!         then crc64 of everything before it, zeros up to 4096
 //! ```
 //!
-//! Nothing is deleted on the authority of a service that does not match this record: a service that
+//! The node deletes no shards if the service does not match this record, because a service that
 //! lost its state or was rolled back may report live shards as unreferenced. Invariant: the file is
 //! replaced atomically, by a rename.
 
-use super::fields::Fields;
+use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -21,17 +22,17 @@ use tenfour_types::MetaGroupId;
 const FILE_NAME: &str = "metadata";
 const TEMP_FILE_NAME: &str = "metadata.new";
 const MAGIC: [u8; 8] = *b"10-4meta";
-const VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 32;
-const GROUP_BYTES: usize = 16;
+const GROUP_ENTRY_BYTES: usize = 16;
 /// Maximum number of groups in the file. Beyond that, the highest-numbered ones are dropped.
-const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_BYTES;
+const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_ENTRY_BYTES;
 
 /// The state of the metadata service, as last seen by a disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MetadataIncarnation {
     /// The service's `StateMark`.
-    pub mark: u128,
+    pub state_mark: u128,
     /// Each metadata group's applied log index, which must never decrease.
     pub applied_indexes: BTreeMap<MetaGroupId, u64>,
 }
@@ -40,10 +41,10 @@ impl MetadataIncarnation {
     fn to_bytes(&self) -> Vec<u8> {
         let group_count = self.applied_indexes.len().min(GROUPS_MAX);
         let mut out = MAGIC.to_vec();
-        out.extend_from_slice(&VERSION.to_le_bytes());
+        out.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         out.extend_from_slice(&(group_count as u16).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
-        out.extend_from_slice(&self.mark.to_le_bytes());
+        out.extend_from_slice(&self.state_mark.to_le_bytes());
         for (group, applied_index) in self.applied_indexes.iter().take(group_count) {
             out.extend_from_slice(&u64::from(group.0).to_le_bytes());
             out.extend_from_slice(&applied_index.to_le_bytes());
@@ -53,22 +54,24 @@ impl MetadataIncarnation {
     }
 
     fn from_bytes(block: &[u8]) -> Option<Self> {
-        let mut fields = Fields(block);
+        let mut fields = FieldReader(block);
         let (magic, version): ([u8; 8], _) = (fields.take()?, u16::from_le_bytes(fields.take()?));
         let group_count = usize::from(u16::from_le_bytes(fields.take()?));
-        let (body, crc) = block.split_at_checked(HEADER_BYTES + group_count * GROUP_BYTES)?;
-        if (magic, version) != (MAGIC, VERSION) || !crc.starts_with(&crc64(body).to_le_bytes()) {
+        let (body, crc) = block.split_at_checked(HEADER_BYTES + group_count * GROUP_ENTRY_BYTES)?;
+        if (magic, version) != (MAGIC, FORMAT_VERSION)
+            || !crc.starts_with(&crc64(body).to_le_bytes())
+        {
             return None;
         }
         fields.take::<4>()?;
-        let mark = u128::from_le_bytes(fields.take()?);
+        let state_mark = u128::from_le_bytes(fields.take()?);
         let mut applied_indexes = BTreeMap::new();
         for _ in 0..group_count {
             let group = MetaGroupId(u16::try_from(u64::from_le_bytes(fields.take()?)).ok()?);
             applied_indexes.insert(group, u64::from_le_bytes(fields.take()?));
         }
         Some(Self {
-            mark,
+            state_mark,
             applied_indexes,
         })
     }
@@ -103,12 +106,12 @@ mod tests {
         let disk = FaultyDisk::new(dir.path());
         assert_eq!(MetadataIncarnation::read(&disk).unwrap(), None);
         let first_incarnation = MetadataIncarnation {
-            mark: 7 << 99,
+            state_mark: 7 << 99,
             applied_indexes: [(MetaGroupId(1), 5), (MetaGroupId(2), 1 << 40)].into(),
         };
         first_incarnation.write(&disk).unwrap();
-        let many_groups = MetadataIncarnation {
-            mark: 8,
+        let oversized_incarnation = MetadataIncarnation {
+            state_mark: 8,
             applied_indexes: (1..=1000).map(|group| (MetaGroupId(group), 3)).collect(),
         };
         let disk = disk.after_power_cut(0, dir.path());
@@ -116,16 +119,22 @@ mod tests {
             MetadataIncarnation::read(&disk).unwrap(),
             Some(first_incarnation)
         );
-        many_groups.write(&disk).unwrap();
-        let loaded = MetadataIncarnation::read(&disk).unwrap().unwrap();
-        assert_eq!((loaded.mark, loaded.applied_indexes.len()), (8, GROUPS_MAX));
+        oversized_incarnation.write(&disk).unwrap();
+        let loaded_incarnation = MetadataIncarnation::read(&disk).unwrap().unwrap();
+        assert_eq!(
+            (
+                loaded_incarnation.state_mark,
+                loaded_incarnation.applied_indexes.len()
+            ),
+            (8, GROUPS_MAX)
+        );
         for offset in [
             0,
             9,
             10,
             20,
             100,
-            HEADER_BYTES + GROUPS_MAX * GROUP_BYTES + 7,
+            HEADER_BYTES + GROUPS_MAX * GROUP_ENTRY_BYTES + 7,
         ] {
             let disk = disk.after_power_cut(0, dir.path());
             disk.corrupt(FILE_NAME, |bytes| bytes[offset] ^= 1);

@@ -1,12 +1,12 @@
 //! A disk's shard store: a log of segments with a rebuildable index.
 //!
-//! Five threads do a disk's work: `appender` (group commit), `reader` (two, so that long reads do
-//! not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space
-//! reclamation). [`DiskStore`] is the handle that submits jobs to them without waiting. It knows
-//! nothing about connections. Formats: `docs/ON_DISK.md`.
+//! Each disk has five threads: `appender` (group commit), two `reader` threads (so that long reads
+//! do not delay short ones), `maintenance` (zeroing ahead, checkpoints) and `compact` (space
+//! reclamation). [`DiskStore`] is the handle that submits jobs to these threads without waiting. It
+//! knows nothing about connections. For the formats, see `docs/ON_DISK.md`.
 //!
-//! Invariant: a store succeeds only with a [`Durable`], which only a completed group commit
-//! creates.
+//! Invariant: a shard write reports success only with a [`Durable`], which only a completed group
+//! commit creates.
 
 mod appender;
 mod async_disk;
@@ -60,13 +60,13 @@ use compact::Compactor;
 use maintenance::Maintenance;
 use parking_lot::Mutex;
 use queue::{PushError, Queue};
-use reader::{Job, Lanes, ReadFailures, Reader};
+use reader::{ReadFailures, ReadJob, ReadLanes, Reader};
 use shared::{Health, Shared, spawn};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use tenfour_types::level::CHECKPOINTED_HEADERS;
+use tenfour_types::level::CHECKPOINTED_HEADERS_LEVEL;
 use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::{DiskStatus, ShardError, Topology};
 use tenfour_types::{ClusterId, DiskId, Level, NodeId};
@@ -75,8 +75,8 @@ use view::StoreView;
 
 /// Maximum number of queued jobs for a disk's appender, and for its readers.
 const QUEUE_JOBS_MAX: usize = 4096;
-/// Maximum segment size. A segment's record count must stay below the gap that a restart leaves in
-/// the sequence numbers.
+/// Maximum segment size. A restart skips a fixed range of sequence numbers, and that range must
+/// exceed the number of records that a segment can hold.
 const SEGMENT_BYTES_MAX: u32 = 1 << 30;
 
 /// A disk's identity and size limits.
@@ -85,38 +85,39 @@ pub struct DiskSettings {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub disk_id: DiskId,
-    /// Maximum total size of the segments; at least two segments.
+    /// Maximum total size of the segments. Must be at least twice `segment_bytes`.
     pub capacity_bytes: u64,
-    /// Segment size for a new disk. An existing disk keeps its own.
+    /// Segment size for a new disk. An existing disk keeps the size that it was created with.
     pub segment_bytes: u32,
 }
 
 /// Options for reading a shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ReadOptions {
-    /// The caller verifies the blocks against the returned table. They are verified here only if
-    /// the copy is known to be damaged; a caller that finds damage reports it with
-    /// [`DiskStore::verify`].
+    /// Leaves verification to the caller, which checks the blocks against the returned checksum
+    /// table and reports damage by calling [`DiskStore::verify`]. A copy that is known to be
+    /// damaged is still verified here.
     pub skip_verification: bool,
-    /// Gives client reads priority over this one, without starving it.
+    /// Gives this read a lower priority than client reads, without starving it.
     pub is_background: bool,
 }
 
 /// The shard store of one open disk. Dropping it closes the disk cleanly.
 pub struct DiskStore<M> {
     append_queue: Arc<Queue<AppendJob<M>>>,
-    read_queues: Arc<Lanes<M>>,
+    read_queues: Arc<ReadLanes<M>>,
     view: Arc<dyn StoreView>,
-    threads: Mutex<Threads>,
+    threads: Mutex<StorageThreads>,
     settings: DiskSettings,
-    /// Held shared while relying on a copy's presence, and exclusively while tombstoning copies.
+    /// Held for reading by code that relies on a copy staying present, and for writing while copies
+    /// are tombstoned.
     tombstone_lock: RwLock<()>,
     /// Cached contents of the disk's `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
 }
 
 #[derive(Default)]
-struct Threads {
+struct StorageThreads {
     appender: Option<JoinHandle<()>>,
     readers: Vec<JoinHandle<()>>,
     maintenance: Option<JoinHandle<()>>,
@@ -124,8 +125,8 @@ struct Threads {
 }
 
 impl<M: RecordMemory> DiskStore<M> {
-    /// Initialises an empty directory as a new disk. The caller must ensure that the id was never
-    /// used: an empty directory cannot replace a known disk.
+    /// Initialises an empty directory as a new disk. The caller must ensure that the disk id was
+    /// never used, because an empty directory must not take the place of a known disk.
     pub fn create<D: Disk>(
         disk: D,
         settings: DiskSettings,
@@ -159,14 +160,15 @@ impl<M: RecordMemory> DiskStore<M> {
         Self::open_with_progress(disk, settings, on_poison, &Progress::default(), usize::MAX)
     }
 
-    /// Like `open`, but reports progress. If more than `segments_max` segments need scanning, they
-    /// are scanned in the background while the disk serves ([`Self::rebuild_progress`]).
+    /// Like `open`, but reports progress. If more than `foreground_segments_max` segments need
+    /// scanning, they are scanned in the background while the disk serves requests (see
+    /// [`Self::rebuild_progress`]).
     pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: DiskSettings,
         on_poison: OnPoison,
         progress: &Progress,
-        segments_max: usize,
+        foreground_segments_max: usize,
     ) -> Result<Self, OpenError> {
         check_settings(&settings)?;
         let superblock_file =
@@ -177,7 +179,7 @@ impl<M: RecordMemory> DiskStore<M> {
             settings,
             on_poison,
             progress,
-            segments_max,
+            foreground_segments_max,
         )
     }
 
@@ -187,7 +189,7 @@ impl<M: RecordMemory> DiskStore<M> {
         settings: DiskSettings,
         on_poison: OnPoison,
         progress: &Progress,
-        segments_max: usize,
+        foreground_segments_max: usize,
     ) -> Result<Self, OpenError> {
         let open::RecoveredState {
             index,
@@ -198,7 +200,7 @@ impl<M: RecordMemory> DiskStore<M> {
             &superblock_file.superblock,
             settings.capacity_bytes,
             progress,
-            segments_max,
+            foreground_segments_max,
         )?;
         let topology = Mutex::new(topology::read(&disk).map(Arc::new));
         let health = Arc::new(Health::new(settings.disk_id, disk.dir(), on_poison));
@@ -212,7 +214,7 @@ impl<M: RecordMemory> DiskStore<M> {
         });
         shared.update_free_segments()?;
         let append_queue = Arc::new(Queue::new(QUEUE_JOBS_MAX));
-        let read_queues = Arc::new(Lanes::new(QUEUE_JOBS_MAX));
+        let read_queues = Arc::new(ReadLanes::new(QUEUE_JOBS_MAX));
         let view: Arc<dyn StoreView> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
         let store = Self {
@@ -227,7 +229,7 @@ impl<M: RecordMemory> DiskStore<M> {
         let maintenance = Maintenance::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append_queue))?;
         let appender = Appender::new(Arc::clone(&shared), append_queue, torn_offsets)?;
-        let new_reader = |queue: &Arc<Queue<Job<M>>>| {
+        let new_reader = |queue: &Arc<Queue<ReadJob<M>>>| {
             let (shared, queue, read_failures) = (
                 Arc::clone(&shared),
                 Arc::clone(queue),
@@ -276,8 +278,8 @@ impl<M: RecordMemory> DiskStore<M> {
         Ok(store)
     }
 
-    /// Returns the handler for a storage thread's panic. It rejects all queued and future jobs, so
-    /// that none waits for the dead thread.
+    /// Returns the handler for a storage thread's panic. The handler rejects all queued and future
+    /// jobs, so that no caller waits for the dead thread.
     fn panic_handler(&self, thread_name: &'static str) -> impl FnOnce(&str) + Send + 'static {
         let (view, append_queue, read_queues) = (
             Arc::clone(&self.view),
@@ -313,7 +315,7 @@ impl<M: RecordMemory> DiskStore<M> {
             .health()
             .request_count
             .fetch_add(1, Ordering::Relaxed);
-        let rejection = self.rejection_for(record.header().disk);
+        let rejection = self.store_rejection(record.header().disk);
         if let Some(error) = rejection {
             return callback(StoreOutcome {
                 memory: record.into_memory(),
@@ -362,7 +364,7 @@ impl<M: RecordMemory> DiskStore<M> {
             is_background,
         } = options;
         self.submit_read(
-            Job::Fetch {
+            ReadJob::Fetch {
                 request: range,
                 skip_verification,
                 memory,
@@ -374,10 +376,10 @@ impl<M: RecordMemory> DiskStore<M> {
 
     /// Reads and verifies a whole record, at background priority.
     pub fn verify(&self, key: ShardKey, callback: VerifyCallback) {
-        self.submit_read(Job::Verify(key, callback), true);
+        self.submit_read(ReadJob::Verify(key, callback), true);
     }
 
-    fn submit_read(&self, job: Job<M>, is_background: bool) {
+    fn submit_read(&self, job: ReadJob<M>, is_background: bool) {
         let (job, error) = match self.read_queues.push(job, is_background) {
             Ok(()) => return,
             Err(PushError::Full(job)) => (job, ShardError::Overloaded),
@@ -386,7 +388,7 @@ impl<M: RecordMemory> DiskStore<M> {
         job.reject(error);
     }
 
-    fn rejection_for(&self, requested_disk: DiskId) -> Option<ShardError> {
+    fn store_rejection(&self, requested_disk: DiskId) -> Option<ShardError> {
         if requested_disk != self.settings.disk_id {
             return Some(ShardError::UnknownDisk);
         }
@@ -416,26 +418,28 @@ impl<M> DiskStore<M> {
         self.view.damaged_keys()
     }
 
-    /// Blocks tombstoning while the guard is held. Repair holds the guard while confirming a copy.
-    /// A deleter rechecks the cluster map after acquiring the exclusive lock, so the deleter's map
-    /// is at least as new as the map under which repair needed the copy.
+    /// Prevents copies from being tombstoned while the guard is held. Repair holds the guard while
+    /// it confirms that a copy exists.
+    ///
+    /// Garbage collection rechecks the cluster map after acquiring the exclusive lock. Its map is
+    /// therefore at least as new as the one under which repair needed the copy.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
         self.tombstone_lock.read().await
     }
 
-    /// Acquires the exclusive tombstoning lock. The deleter must hold it from before its final
+    /// Acquires the exclusive tombstoning lock. The caller must hold the lock from before its final
     /// metadata query until the tombstones are written.
     pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
         self.tombstone_lock.write().await
     }
 
-    /// Reads the record of the metadata service from disk. Returns `None` if there is none, and an
+    /// Reads the stored metadata incarnation from disk. Returns `None` if there is none, and an
     /// error if it is damaged.
     pub fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         self.view.metadata_incarnation()
     }
 
-    /// Durably writes the record of the metadata service. Blocks.
+    /// Durably stores the metadata incarnation. Blocks on disk I/O.
     pub fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()> {
         self.view.save_incarnation(incarnation)
     }
@@ -445,20 +449,20 @@ impl<M> DiskStore<M> {
         self.topology.lock().clone()
     }
 
-    /// Stores the cluster topology durably. Blocks.
+    /// Stores the cluster topology durably. Blocks on disk I/O.
     pub(crate) fn store_topology(&self, topology: Arc<Topology>) -> io::Result<()> {
         self.view.write_topology(&topology)?;
         *self.topology.lock() = Some(topology);
         Ok(())
     }
 
-    /// Returns about `limit` copies with keys greater than `after`, in stripe order. Blocks on disk
-    /// reads.
-    pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
+    /// Returns a page of at most `limit` copies with keys greater than `cursor`, in stripe order.
+    /// Blocks on disk reads.
+    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         if self.is_poisoned() {
             return Err(ShardError::DiskOut);
         }
-        self.view.copies(after, limit.max(1))
+        self.view.copies(cursor, limit.max(1))
     }
 
     /// Returns the bytes of tombstoned copies in sealed segments that have not been reclaimed yet.
@@ -469,22 +473,25 @@ impl<M> DiskStore<M> {
 
     /// Returns the bytes moved by compaction since the disk was opened.
     pub fn moved_bytes(&self) -> u64 {
-        self.view.compaction_counters().1.load(Ordering::Relaxed)
+        self.view
+            .compaction_rate_and_moved_bytes()
+            .1
+            .load(Ordering::Relaxed)
     }
 
     /// Sets the compaction rate limit, which applies unless the disk is nearly full. 0 means
     /// unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
         self.view
-            .compaction_counters()
+            .compaction_rate_and_moved_bytes()
             .0
             .store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Sets the cluster feature level. From [`CHECKPOINTED_HEADERS`] on, checkpoints use a format
-    /// that earlier versions cannot read.
+    /// Sets the cluster feature level. At [`CHECKPOINTED_HEADERS_LEVEL`] and above, checkpoints use a
+    /// format that older releases cannot read.
     pub fn set_feature_level(&self, feature_level: Level) {
-        if feature_level >= CHECKPOINTED_HEADERS {
+        if feature_level >= CHECKPOINTED_HEADERS_LEVEL {
             self.view.enable_header_checkpoints();
         }
     }
@@ -498,21 +505,21 @@ impl<M> DiskStore<M> {
             healthy: self.is_in_service(),
             shards,
             used_bytes,
-            capacity_bytes: self.view.bytes_for_shards(),
+            capacity_bytes: self.view.shard_capacity_bytes(),
             flushes: health.flush_count.load(Ordering::Relaxed),
         }
     }
 
     /// Returns the disk's latency, queue and error metrics.
     pub fn metrics(&self) -> DiskMetrics {
-        let timing = &self.view.health().timing;
+        let timing = &self.view.health().timers;
         DiskMetrics {
             disk: self.settings.disk_id,
             writes: timing.writes.latencies(),
             flushes: timing.flushes.latencies(),
             reads: timing.reads.latencies(),
             waiting: (self.append_queue.len() + self.read_queues.len()) as u64,
-            busy_ms: timing.busy_ms(),
+            busy_ms: timing.oldest_operation_age_ms(),
             errors: timing.errors.load(Ordering::Relaxed),
             unread_segments: self.rebuild_progress().map_or(0, Progress::remaining),
         }
@@ -520,7 +527,7 @@ impl<M> DiskStore<M> {
 
     /// Completes the queued jobs, rejects new ones, writes a checkpoint and joins the threads.
     pub fn close(&self) {
-        let Threads {
+        let StorageThreads {
             appender,
             readers,
             maintenance,
@@ -568,7 +575,7 @@ fn check_settings(settings: &DiskSettings) -> Result<(), OpenError> {
     }
     if capacity_bytes < 2 * u64::from(segment_bytes) {
         return Err(OpenError::InvalidSettings(
-            "the capacity must be at least two segments",
+            "the disk's capacity must be at least twice the segment size",
         ));
     }
     Ok(())

@@ -28,7 +28,7 @@ pub struct OfflineDiskStore {
 }
 
 impl OfflineDiskStore {
-    /// Opens the disk in `dir`, which must belong to `cluster`. Blocks.
+    /// Opens the disk in `dir`, which must belong to `cluster`. Blocks on disk I/O.
     pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
         let superblock = read_superblock_in(dir)?.ok_or(OpenError::Missing)?;
         let disk = RealDisk::open(dir)?;
@@ -55,7 +55,7 @@ impl OfflineDiskStore {
             drop(index.recreate()?);
             RecoveredState { index, space, .. } = run_recovery()?;
         }
-        let segments = space
+        let segment_headers = space
             .lock()
             .segments
             .iter()
@@ -65,7 +65,7 @@ impl OfflineDiskStore {
             disk,
             superblock_file,
             index,
-            segments,
+            segments: segment_headers,
         })
     }
 
@@ -73,12 +73,13 @@ impl OfflineDiskStore {
         &self.superblock_file.superblock
     }
 
-    /// Returns about `limit` copies with keys greater than `after`, in order. Blocks.
-    pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
-        self.index.page(after, limit)
+    /// Returns a page of at most `limit` copies with keys greater than `cursor`, in key order.
+    /// Blocks on disk I/O.
+    pub fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+        self.index.page(cursor, limit)
     }
 
-    /// Reads and verifies a shard's payload. Blocks.
+    /// Reads and verifies a shard's payload. Blocks on disk I/O.
     pub fn read(&self, key: &ShardKey) -> Result<Vec<u8>, ShardError> {
         let row = self
             .index
@@ -107,12 +108,12 @@ impl OfflineDiskStore {
         let block_checksums = header
             .read_table(&record)
             .map_err(|_| ShardError::Damaged)?;
-        let (start, bytes) = (
+        let (payload_offset, payload_bytes) = (
             header_bytes(header.payload_bytes as usize),
             header.payload_bytes as usize,
         );
         let payload = record
-            .get(start..start + bytes)
+            .get(payload_offset..payload_offset + payload_bytes)
             .filter(|_| is_expected)
             .ok_or(ShardError::Damaged)?;
         verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::Damaged)?;

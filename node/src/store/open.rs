@@ -1,13 +1,16 @@
 //! Disk recovery: finds the segments, their contents and the end of the log.
 //!
-//! It reads the superblock, the index up to its checkpoint, and the segment headers that the
-//! checkpoint lacks, and then replays what was written since. A crash at any point changes nothing
-//! that the next start relies on.
+//! Recovery reads the superblock, the index up to its checkpoint, and the segment headers that the
+//! checkpoint lacks. It then replays what was written since the checkpoint. It is safe to crash at
+//! any point during recovery.
 //!
-//! Invariants: a segment that may hold a record is never removed or overwritten. One whose two
-//! headers are both damaged or unreadable is quarantined under another name, unless there are so
-//! many that the disk must be failing. Replayed records are made durable first: a crash before a
-//! flush, or a failed flush, leaves readable records that a power loss could still drop.
+//! Invariant: a segment that may hold a record is never removed or overwritten. If both copies of
+//! its header are damaged or unreadable, the segment is quarantined under another name. If too many
+//! segments are affected, the disk is considered failed instead.
+//!
+//! Invariant: records are made durable before they are replayed. This is needed because a crash
+//! before a flush, or a failed flush, can leave a record readable that a power loss could still
+//! drop.
 
 use super::errors::{OpenError, is_out_of_descriptors};
 use super::generation_journal::GenerationJournal;
@@ -25,9 +28,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_types::Scaled;
 
-/// Added to the highest sequence number found, so that unacknowledged records that a crash left
-/// past the end stay below all later ones.
-const SEQUENCE_GAP: u64 = 1 << 20;
+/// Added to the highest sequence number found. A crash may leave unacknowledged records past the
+/// end of the log, and all new records must have higher numbers than those.
+const RESTART_SEQUENCE_SKIP: u64 = 1 << 20;
 
 /// A disk's recovered state.
 pub(super) struct RecoveredState<D: Disk> {
@@ -39,43 +42,45 @@ pub(super) struct RecoveredState<D: Disk> {
 }
 
 /// Number of segment headers read concurrently.
-const HEADER_BATCH: usize = 32;
+const HEADER_BATCH_SIZE: usize = 32;
 /// Number of retries for unreadable headers. Kept low, since a drive may take seconds to give up on
 /// a block.
 const HEADER_RETRIES: u32 = 2;
 const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// With more unreadable segment headers than this, the disk is considered failed. Matches the daily
-/// limit on unreadable copies.
+/// With more unreadable segment headers than this, the disk is considered failed. Equal to the
+/// reader thread's daily limit on unreadable copies.
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
-/// Recovers an opened disk. If more than `segments_max` segments follow the last checkpoint, they
-/// are left for backfill.
+/// Recovers an opened disk. If more than `foreground_segments_max` segments follow the last
+/// checkpoint, they are left to be scanned in the background (backfill).
 pub(super) fn recover<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     capacity_bytes: u64,
     progress: &Progress,
-    segments_max: usize,
+    foreground_segments_max: usize,
 ) -> Result<RecoveredState<D>, OpenError> {
     let _span = disk_span(superblock.disk_id, &disk.dir()).entered();
-    let dir = disk.index_dir();
-    let open_result = Index::open(&dir, superblock.generation)?;
+    let index_dir = disk.index_dir();
+    let open_result = Index::open(&index_dir, superblock.generation)?;
     // Keep a damaged index until the segment headers have been read, since the disk itself may be
     // failing.
     let segments = load_segments(disk, superblock, open_result.as_ref().ok(), progress)?;
     let index = open_result.or_else(|reason| {
-        tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
-        Index::create(&dir, superblock.generation)
+        tracing::warn!(folder = %index_dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
+        Index::create(&index_dir, superblock.generation)
     })?;
-    let replay = |index| {
+    let run_replay = |index| {
         let mut replay = Replay::<D>::new(disk, index, segments.clone(), progress)?;
-        replay.run(segments_max).map(|log_end| (replay, log_end))
+        replay
+            .run(foreground_segments_max)
+            .map(|log_end| (replay, log_end))
     };
-    let (replay, log_end) = match replay(index) {
+    let (replay, log_end) = match run_replay(index) {
         // fjall detects corruption only when it reads the data.
         Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
-            tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
-            replay(Index::create(&dir, superblock.generation)?)?
+            tracing::warn!(folder = %index_dir.display(), %error, "{REBUILD_MESSAGE}");
+            run_replay(Index::create(&index_dir, superblock.generation)?)?
         }
         result => result?,
     };
@@ -85,17 +90,18 @@ pub(super) fn recover<D: Disk>(
         torn_offsets,
         ..
     } = replay;
-    state.next_sequence += SEQUENCE_GAP;
+    state.next_sequence += RESTART_SEQUENCE_SKIP;
     if let Some(LogEnd {
-        segment_number: number,
+        segment_number,
         offset,
     }) = log_end
     {
-        let file = Arc::new(disk.open(&file_name(number))?);
-        state.cache_file(number, Arc::clone(&file));
-        // Zero again from here, since the space past the end may never have been flushed.
+        let file = Arc::new(disk.open(&file_name(segment_number))?);
+        state.cache_file(segment_number, Arc::clone(&file));
+        // Treat the space past the log's end as not zeroed, since its zeroes may never have been
+        // flushed.
         state.active_head = Some(WriteHead {
-            segment_number: number,
+            segment_number,
             file,
             end_offset: offset,
             zeroed_end: offset,
@@ -110,7 +116,8 @@ pub(super) fn recover<D: Disk>(
     })
 }
 
-/// The headers read (`None` where neither copy is valid), and the segments with read errors.
+/// The headers that were read (`None` if neither copy is valid), and the segments whose headers
+/// could not be read.
 type Headers = (Vec<(u32, Option<SegmentHeader>)>, Vec<(u32, io::Error)>);
 
 fn load_segments<D: Disk>(
@@ -126,53 +133,53 @@ fn load_segments<D: Disk>(
         .iter()
         .filter_map(|name| parse_segment_number(name))
         .collect();
-    // Creation order, which approximates the order on disk.
+    // Sort into creation order, which approximates the physical order on the disk.
     segment_numbers.sort_unstable();
-    let mut known_headers = match index {
+    let mut trusted_headers = match index {
         Some(index) => checkpointed_headers(disk, superblock, index)?,
         None => BTreeMap::new(),
     };
-    known_headers.retain(|number, _| segment_numbers.binary_search(number).is_ok());
-    let unchecked_segments: Vec<u32> = segment_numbers
+    trusted_headers.retain(|number, _| segment_numbers.binary_search(number).is_ok());
+    let segments_to_read: Vec<u32> = segment_numbers
         .iter()
         .copied()
-        .filter(|number| !known_headers.contains_key(number))
+        .filter(|number| !trusted_headers.contains_key(number))
         .collect();
-    let mut read_result = read_headers(disk, &mut engine, &unchecked_segments, progress);
-    if !known_headers.is_empty()
+    let mut read_result = read_headers(disk, &mut engine, &segments_to_read, progress);
+    if !trusted_headers.is_empty()
         && !read_result
             .as_ref()
             .is_ok_and(|(_, unreadable_segments)| unreadable_segments.is_empty())
     {
-        // A few segments are not enough to tell whether the disk is failing.
+        // The recent segments alone are too few to tell whether the whole disk is failing.
         tracing::warn!("failed to read recently written segment headers; reading all headers");
-        known_headers.clear();
+        trusted_headers.clear();
         read_result = read_headers(disk, &mut engine, &segment_numbers, progress);
     }
     let (headers, unreadable_segments) = read_result?;
-    let mut segments: BTreeMap<u32, Segment> = known_headers
+    let mut segments: BTreeMap<u32, Segment> = trusted_headers
         .into_iter()
-        .map(|(number, header)| (number, Segment::new(header)))
+        .map(|(segment_number, header)| (segment_number, Segment::new(header)))
         .collect();
-    for (number, error) in unreadable_segments {
+    for (segment_number, error) in unreadable_segments {
         tracing::error!(
-            segment = number,
+            segment = segment_number,
             %error,
             "failed to read a segment header; quarantining the segment"
         );
-        quarantine(disk, &mut file_names, number)?;
+        quarantine(disk, &mut file_names, segment_number)?;
         is_dir_changed = true;
     }
-    for (number, header) in headers {
+    for (segment_number, header) in headers {
         match header.filter(|header| {
-            header.number == number && header.disk_generation == superblock.generation
+            header.number == segment_number && header.disk_generation == superblock.generation
         }) {
             Some(header) => {
-                segments.insert(number, Segment::new(header));
+                segments.insert(segment_number, Segment::new(header));
             }
             None => {
                 is_dir_changed = true;
-                let name = file_name(number);
+                let name = file_name(segment_number);
                 if header.is_none() && is_blank(disk, &mut engine, &disk.open(&name)?)? {
                     disk.remove(&name)?;
                 } else {
@@ -181,7 +188,7 @@ fn load_segments<D: Disk>(
                         "a segment header is damaged or belongs to another disk; quarantining the \
                          segment"
                     );
-                    quarantine(disk, &mut file_names, number)?;
+                    quarantine(disk, &mut file_names, segment_number)?;
                 }
             }
         }
@@ -192,28 +199,28 @@ fn load_segments<D: Disk>(
     Ok(segments)
 }
 
-/// Returns the checkpointed headers of the segments that have not been reused since, and so need
-/// not be read.
+/// Returns the segment headers stored in the checkpoint, for segments that have not been reused
+/// since. Those headers need not be read from the segments.
 fn checkpointed_headers<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
-    let load_result = index.checkpoint().and_then(|checkpoint| {
-        let generations_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
-        generations_below
-            .map(|generations_below| Ok((generations_below, index.segment_summaries()?)))
+    let load_result = index.load_checkpoint().and_then(|checkpoint| {
+        let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
+        headers_below_order
+            .map(|headers_below_order| Ok((headers_below_order, index.segment_summaries()?)))
             .transpose()
     });
-    let (generations_below, summaries) = match load_result {
+    let (headers_below_order, summaries) = match load_result {
         Ok(Some(checkpoint_data)) => checkpoint_data,
         Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
-        // After an error, replay rebuilds the index.
+        // If the index is unreadable, replay will rebuild it.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
     let journal = GenerationJournal::read(disk, superblock.generation)?;
     let Some(recent_segments) =
-        journal.and_then(|journal| journal.segments_since(generations_below))
+        journal.and_then(|journal| journal.segments_since(headers_below_order))
     else {
         tracing::warn!(
             "cannot tell which segments were reused since the last checkpoint; reading all \
@@ -234,7 +241,8 @@ fn checkpointed_headers<D: Disk>(
     Ok(headers.filter(is_trusted).collect())
 }
 
-/// Reads these segments' headers. Fails if so many are unreadable that the disk must be failing.
+/// Reads the given segments' headers. Fails if so many are unreadable that the disk must be
+/// failing.
 fn read_headers<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
@@ -242,9 +250,9 @@ fn read_headers<D: Disk>(
     progress: &Progress,
 ) -> Result<Headers, OpenError> {
     let (mut headers, mut unreadable_segments) = (Vec::new(), Vec::new());
-    for batch in segment_numbers.chunks(HEADER_BATCH) {
+    for batch in segment_numbers.chunks(HEADER_BATCH_SIZE) {
         progress.record_step()?;
-        for (number, header) in read_with_retries(disk, engine, batch)? {
+        for (number, header) in read_headers_with_retries(disk, engine, batch)? {
             match header {
                 Ok(header) => headers.push((number, header)),
                 Err(error) => unreadable_segments.push((number, error)),
@@ -259,9 +267,9 @@ fn read_headers<D: Disk>(
     Ok((headers, unreadable_segments))
 }
 
-/// Reads these segments' headers, retrying after a pause so that a transient fault does not cost an
-/// intact segment.
-fn read_with_retries<D: Disk>(
+/// Reads the given segments' headers. Failed reads are retried after a pause, so that a transient
+/// fault does not get an intact segment quarantined.
+fn read_headers_with_retries<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
     segment_numbers: &[u32],
@@ -297,8 +305,12 @@ fn read_with_retries<D: Disk>(
 }
 
 /// Renames a segment to a unique name that recovery ignores, which frees its number for reuse.
-fn quarantine<D: Disk>(disk: &D, file_names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
-    let name = file_name(number);
+fn quarantine<D: Disk>(
+    disk: &D,
+    file_names: &mut BTreeSet<String>,
+    segment_number: u32,
+) -> io::Result<()> {
+    let name = file_name(segment_number);
     let mut new_name = format!("damaged-{name}");
     for suffix in 2.. {
         if !file_names.contains(&new_name) {

@@ -10,11 +10,12 @@ pub struct Progress {
     segments_scanned: AtomicU64,
     segments_total: AtomicU64,
     step_count: AtomicU64,
-    is_stopped: AtomicBool,
+    is_cancelled: AtomicBool,
 }
 
 impl Progress {
-    /// Returns the number of segments scanned, and the total, which is zero until known.
+    /// Returns the number of segments scanned, and the total number to scan, which is zero until it
+    /// is known.
     pub fn segments(&self) -> (u64, u64) {
         (
             self.segments_scanned.load(Ordering::Relaxed),
@@ -29,19 +30,19 @@ impl Progress {
     }
 
     /// Returns a counter that advances whenever the disk responds.
-    pub fn steps(&self) -> u64 {
+    pub fn step_count(&self) -> u64 {
         self.step_count.load(Ordering::Relaxed)
     }
 
     /// Cancels the scan, which then fails at its next step.
     pub fn stop(&self) {
-        self.is_stopped.store(true, Ordering::Relaxed);
+        self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn start(&self, segments: usize) {
+    pub(super) fn start(&self, segment_count: usize) {
         self.segments_scanned.store(0, Ordering::Relaxed);
         self.segments_total
-            .store(segments as u64, Ordering::Relaxed);
+            .store(segment_count as u64, Ordering::Relaxed);
     }
 
     pub(super) fn record_segment_scanned(&self) {
@@ -51,7 +52,7 @@ impl Progress {
     /// Records that the disk has responded. Fails if the scan was cancelled.
     pub(super) fn record_step(&self) -> io::Result<()> {
         self.step_count.fetch_add(1, Ordering::Relaxed);
-        match self.is_stopped.load(Ordering::Relaxed) {
+        match self.is_cancelled.load(Ordering::Relaxed) {
             true => Err(io::Error::new(
                 ErrorKind::Interrupted,
                 "the disk was closed before its segments were fully read",

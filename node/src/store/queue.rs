@@ -1,10 +1,10 @@
 //! A bounded job queue for a storage thread, with many producers and one consumer that takes jobs
 //! in batches.
 //!
-//! Background jobs (repair and scrub) get the time that foreground jobs leave, and always a small
-//! share. That share grows with the number waiting, so urgent background work can get more by
-//! submitting more at once. Foreground jobs include those of a sibling queue, whose thread uses the
-//! same disk.
+//! Foreground jobs have priority over background jobs (repair and scrub), but every batch includes
+//! a few background jobs. Their share grows with their backlog, so urgent background work can get
+//! more disk time by submitting more jobs at once. Background jobs also yield to the foreground
+//! jobs of a sibling queue, whose thread uses the same disk.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of background jobs per batch, which bounds the delay for the next foreground job.
 const BACKGROUND_BATCH_MAX: usize = 8;
-/// Under foreground load, a batch takes one in this many of the waiting background jobs, and at
-/// least one.
+/// Under foreground load, a batch takes `1 / BACKGROUND_DIVISOR` of the waiting background jobs,
+/// rounded up.
 const BACKGROUND_DIVISOR: usize = 8;
 /// How long the queue counts as busy after a foreground job, since more tend to follow.
 const BUSY_WINDOW: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ pub(super) struct Queue<T> {
     state: Mutex<State<T>>,
     job_available: Condvar,
     capacity: usize,
-    /// A queue whose foreground jobs also make this one count as busy.
+    /// Another queue for the same disk. Its foreground jobs make this queue count as busy too.
     sibling: Option<Arc<Queue<T>>>,
 }
 
@@ -32,7 +32,7 @@ struct State<T> {
     foreground_jobs: VecDeque<T>,
     background_jobs: VecDeque<T>,
     /// When the last foreground job was taken.
-    last_foreground: Option<Instant>,
+    last_foreground_at: Option<Instant>,
     is_closed: bool,
 }
 
@@ -41,7 +41,7 @@ impl<T> Queue<T> {
         let state = State {
             foreground_jobs: VecDeque::new(),
             background_jobs: VecDeque::new(),
-            last_foreground: None,
+            last_foreground_at: None,
             is_closed: false,
         };
         Self {
@@ -52,8 +52,8 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Creates a queue with the same capacity as `sibling_queue`. Its background jobs also yield to
-    /// the foreground jobs of `sibling_queue`.
+    /// Creates a queue with the same capacity as `sibling_queue`. The new queue's background jobs
+    /// also yield to the foreground jobs of `sibling_queue`.
     pub(super) fn with_sibling(sibling_queue: &Arc<Self>) -> Self {
         Self {
             sibling: Some(Arc::clone(sibling_queue)),
@@ -74,17 +74,17 @@ impl<T> Queue<T> {
     fn add(
         &self,
         job: T,
-        select_lane: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>,
+        select_deque: impl FnOnce(&mut State<T>) -> &mut VecDeque<T>,
     ) -> Result<(), PushError<T>> {
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(PushError::Closed(job));
         }
-        let lane = select_lane(&mut state);
-        if lane.len() >= self.capacity {
+        let jobs = select_deque(&mut state);
+        if jobs.len() >= self.capacity {
             return Err(PushError::Full(job));
         }
-        lane.push_back(job);
+        jobs.push_back(job);
         drop(state);
         self.job_available.notify_one();
         Ok(())
@@ -117,20 +117,20 @@ impl<T> Queue<T> {
             .take_batch(batch, limit, Instant::now(), is_sibling_active);
     }
 
-    /// Returns whether the sibling queue, if any, had a foreground job within this time.
+    /// Returns whether the sibling queue, if any, had a foreground job within the last `window`.
     pub(super) fn is_sibling_busy(&self, window: Duration) -> bool {
         self.sibling
             .as_ref()
             .is_some_and(|sibling_queue| sibling_queue.had_foreground_job(window))
     }
 
-    /// Returns whether this queue had a foreground job within this time.
+    /// Returns whether this queue had a foreground job within the last `window`.
     fn had_foreground_job(&self, window: Duration) -> bool {
         let state = self.state.lock();
         !state.foreground_jobs.is_empty()
             || state
-                .last_foreground
-                .is_some_and(|last_foreground| last_foreground.elapsed() < window)
+                .last_foreground_at
+                .is_some_and(|last_foreground_at| last_foreground_at.elapsed() < window)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -164,12 +164,12 @@ impl<T> State<T> {
         let foreground_count = self.foreground_jobs.len().min(limit);
         batch.extend(self.foreground_jobs.drain(..foreground_count));
         if foreground_count > 0 {
-            self.last_foreground = Some(now);
+            self.last_foreground_at = Some(now);
         }
         let is_busy = is_sibling_busy
-            || self
-                .last_foreground
-                .is_some_and(|last_foreground| now.duration_since(last_foreground) < BUSY_WINDOW);
+            || self.last_foreground_at.is_some_and(|last_foreground_at| {
+                now.duration_since(last_foreground_at) < BUSY_WINDOW
+            });
         let divisor = if is_busy { BACKGROUND_DIVISOR } else { 1 };
         let background_count = self
             .background_jobs
@@ -193,35 +193,42 @@ mod tests {
     #[test]
     fn background_jobs_yield_but_never_starve() {
         let queue = Queue::new(100);
-        let push = |background_count: u32, foreground_count: u32| {
+        let push_jobs = |background_count: u32, foreground_count: u32| {
             (0..background_count).for_each(|job| assert!(queue.push_background(job).is_ok()));
             (0..foreground_count).for_each(|job| assert!(queue.push(1000 + job).is_ok()));
         };
-        let take = |now: Instant| {
+        let take_batch_at = |now: Instant| {
             let mut batch = Vec::new();
             queue.state.lock().take_batch(&mut batch, 32, now, false);
             let foreground_count = batch.iter().filter(|job| **job >= 1000).count();
             (foreground_count, batch.len() - foreground_count)
         };
         let hour = Duration::from_secs(3600);
-        push(60, 0);
+        push_jobs(60, 0);
         assert!(
             !queue.had_foreground_job(hour),
-            "background jobs do not count as use"
+            "background jobs must not make the queue count as busy"
         );
-        push(0, 40);
+        push_jobs(0, 40);
         assert!(queue.had_foreground_job(Duration::ZERO));
-        let started = Instant::now();
+        let started_at = Instant::now();
         assert_eq!(
-            (take(started), take(started)),
+            (take_batch_at(started_at), take_batch_at(started_at)),
             ((32, 8), (8, 7)),
             "the background share grows with the backlog"
         );
-        assert_eq!(take(started), (0, 6), "the queue still counts as busy");
-        assert_eq!(take(started + BUSY_WINDOW), (0, BACKGROUND_BATCH_MAX));
-        push(0, 1);
+        assert_eq!(
+            take_batch_at(started_at),
+            (0, 6),
+            "the queue still counts as busy"
+        );
+        assert_eq!(
+            take_batch_at(started_at + BUSY_WINDOW),
+            (0, BACKGROUND_BATCH_MAX)
+        );
+        push_jobs(0, 1);
         while queue.len() > 1 {
-            assert!(take(started + 2 * BUSY_WINDOW).1 > 0);
+            assert!(take_batch_at(started_at + 2 * BUSY_WINDOW).1 > 0);
         }
         assert_eq!(queue.drain().len(), 1);
         assert!(queue.had_foreground_job(hour) && !queue.had_foreground_job(Duration::ZERO));
@@ -232,15 +239,19 @@ mod tests {
         let sibling = Arc::new(Queue::new(100));
         let queue = Queue::with_sibling(&sibling);
         assert!((0..20).all(|job| queue.push_background(job).is_ok()));
-        let take = || {
+        let take_batch_len = || {
             let mut batch = Vec::new();
             assert!(queue.take_batch(&mut batch, 32));
             batch.len()
         };
         assert!(sibling.push(20).is_ok());
-        assert_eq!(take(), 3, "one in eight");
+        assert_eq!(
+            take_batch_len(),
+            3,
+            "a batch takes an eighth of the waiting background jobs"
+        );
         assert_eq!(sibling.drain().len(), 1);
-        assert_eq!(take(), BACKGROUND_BATCH_MAX);
+        assert_eq!(take_batch_len(), BACKGROUND_BATCH_MAX);
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //!
 //! Appends are paused during the swap, so that the end of the unindexed log is known exactly. A
 //! crash leaves an index with no checkpoint, or with a checkpoint that records the gap (the
-//! unindexed range of the log). Invariant: every lookup in the new index takes into account that
-//! the index may be incomplete.
+//! unindexed range of the log). Invariant: while the new index is incomplete, a missing row is
+//! never taken to mean that the shard is absent.
 
 use super::DiskStore;
 use super::errors::{OpenError, is_out_of_descriptors};
@@ -15,9 +15,9 @@ use crate::disk::Disk;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-/// Maximum number of rebuilds within [`WINDOW`]. More indicate a failing disk.
+/// Maximum number of rebuilds within [`REBUILD_WINDOW`]. Exceeding it indicates a failing disk.
 const REBUILDS_MAX: usize = 8;
-const WINDOW: Duration = Duration::from_secs(24 * 3600);
+const REBUILD_WINDOW: Duration = Duration::from_secs(24 * 3600);
 /// Retry delay when disk space or file descriptors have run out.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -25,22 +25,22 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct RebuildLimiter {
     start_times: Vec<Instant>,
-    not_before: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl RebuildLimiter {
     pub(super) fn can_start(&self, now: Instant) -> bool {
-        self.not_before.is_none_or(|not_before| now >= not_before)
+        self.retry_at.is_none_or(|retry_at| now >= retry_at)
     }
 
     /// Starts a rebuild. An error means that the disk must be taken out of service.
     pub(super) fn try_rebuild<D: Disk>(&mut self, shared: &Shared<D>) -> Result<(), OpenError> {
         let now = Instant::now();
         self.start_times
-            .retain(|started_at| now.saturating_duration_since(*started_at) < WINDOW);
+            .retain(|started_at| now.saturating_duration_since(*started_at) < REBUILD_WINDOW);
         if self.start_times.len() >= REBUILDS_MAX {
             return Err(
-                io::Error::other("the index was damaged too many times within a day").into(),
+                io::Error::other("the shard index was found damaged too many times within a day; the disk is probably failing").into(),
             );
         }
         self.start_times.push(now);
@@ -49,19 +49,18 @@ impl RebuildLimiter {
             Ok(()) => {
                 tracing::info!(
                     %target_id,
-                    "rebuilding the index in the background; the disk stays in service"
+                    "rebuilding the shard index in the background; the disk stays in service"
                 );
                 Ok(())
             }
             Err(error) if is_transient(&error) => {
                 tracing::warn!(%target_id, %error, "failed to start the index rebuild; will retry");
                 self.start_times.pop();
-                self.not_before = Some(Instant::now() + RETRY_INTERVAL);
+                self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
                 Ok(())
             }
-            // The new index is damaged too.
             Err(OpenError::Index(error)) => {
-                tracing::warn!(%target_id, %error, "the newly created index is damaged too");
+                tracing::warn!(%target_id, %error, "failed to start the index rebuild: the newly created index is damaged too");
                 Ok(())
             }
             Err(error) => Err(error),
@@ -103,9 +102,9 @@ fn start_rebuild<D: Disk>(shared: &Shared<D>) -> Result<(), OpenError> {
 }
 
 impl<M> DiskStore<M> {
-    /// Returns the progress of an index rebuild, if one is running. Meanwhile the disk stores and
-    /// reads shards, but returns a retryable error for unindexed shards, deletes nothing and lists
-    /// no copies.
+    /// Returns the progress of an index rebuild, if one is running. During a rebuild the disk still
+    /// stores and reads shards, but returns a retryable error for those that are not indexed yet.
+    /// It neither deletes nor lists copies.
     pub fn rebuild_progress(&self) -> Option<&Progress> {
         self.view.rebuild_progress()
     }
@@ -123,8 +122,8 @@ impl<M> DiskStore<M> {
 }
 
 impl<F> Space<F> {
-    /// Returns whether records may be appended. If so, they may be until [`Space::end_append`] is
-    /// called.
+    /// Starts an append, unless the index is being replaced. On success, the index is not replaced
+    /// until [`Self::end_append`] is called.
     pub(super) fn try_start_append(&self) -> bool {
         let mut state = self.lock();
         state.is_appending = !state.is_rebuilding;

@@ -9,11 +9,13 @@
 //!    128  entries of 56 bytes: stripe [16] | index u8 | zero [7] | digest [16] | copy's segment generation u64 | copy's sequence u64
 //! ```
 //!
-//! A tombstone identifies its copy by segment generation and sequence, so that it does not delete a
-//! later copy of the same shard, and can be dropped once that generation has ended. Invariant: a
-//! [`VerifiedRecord`] holds a record whose header, table and payload are consistent.
+//! A tombstone identifies the deleted copy by segment generation and sequence number. It therefore
+//! cannot delete a later copy of the same shard, and it can be dropped once that segment has been
+//! recycled.
+//!
+//! Invariant: a [`VerifiedRecord`] holds a record whose header, table and payload are consistent.
 
-use super::fields::Fields;
+use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use std::ops::DerefMut;
 use tenfour_erasure::{crc64, verify_blocks};
@@ -51,7 +53,7 @@ impl ShardKey {
 
     /// The inverse of [`ShardKey::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut fields = Fields(bytes);
+        let mut fields = FieldReader(bytes);
         let stripe = StripeId::from_bytes(fields.take()?);
         let [index] = fields.take()?;
         Some(Self {
@@ -132,9 +134,9 @@ impl<M: RecordMemory> VerifiedRecord<M> {
     }
 
     /// Builds a record around a payload that is already in `memory`, after the space for the
-    /// header. The caller must have verified the payload against `block_sums`, from which the
-    /// header's digest derives: it is not checked again. Returns `None` if the lengths are
-    /// inconsistent.
+    /// header. The payload is not checked here: the caller must have verified it against
+    /// `block_sums`, and the header's digest must derive from `block_sums`. Returns `None` if the
+    /// lengths are inconsistent.
     pub(crate) fn from_verified_payload(
         mut memory: M,
         header: ShardHeader,
@@ -190,8 +192,8 @@ fn zero_padding(header: &ShardHeader, memory: &mut [u8]) {
 fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, ShardError> {
     let record = memory.get(..received_bytes).ok_or(ShardError::Malformed)?;
     let header = ShardHeader::read(record, crc64).map_err(|_| ShardError::Malformed)?;
-    let end = payload_end(&header);
-    if (received_bytes != end && received_bytes != header.record_bytes())
+    let payload_end_offset = payload_end(&header);
+    if (received_bytes != payload_end_offset && received_bytes != header.record_bytes())
         || memory.len() < header.record_bytes()
     {
         return Err(ShardError::Malformed);
@@ -200,7 +202,7 @@ fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, Sh
         .read_table(record)
         .map_err(|_| ShardError::ChecksumMismatch)?;
     let payload = record
-        .get(header_bytes(header.payload_bytes as usize)..end)
+        .get(header_bytes(header.payload_bytes as usize)..payload_end_offset)
         .ok_or(ShardError::Malformed)?;
     verify_blocks(payload, 0, &block_checksums).map_err(|_| ShardError::ChecksumMismatch)?;
     Ok(header)
@@ -210,13 +212,12 @@ fn verify_record(memory: &[u8], received_bytes: usize) -> Result<ShardHeader, Sh
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Tombstone {
     pub key: ShardKey,
-    /// Generation of the segment that holds the copy.
     pub generation: u64,
     pub sequence: u64,
 }
 
 const MAGIC: [u8; 8] = *b"10-4gone";
-const VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 1;
 const HEADER_RANGE: std::ops::Range<usize> = 64..TABLE_OFFSET;
 const ENTRY_BYTES: usize = 56;
 /// Maximum number of entries per tombstone record.
@@ -234,7 +235,7 @@ impl Tombstone {
     }
 
     fn from_bytes(entry: &[u8]) -> Option<Self> {
-        let mut fields = Fields(entry);
+        let mut fields = FieldReader(entry);
         let stripe = StripeId::from_bytes(fields.take()?);
         let [index, ..] = fields.take::<8>()?;
         let key = ShardKey {
@@ -261,7 +262,7 @@ pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     let body: Vec<u8> = entries.iter().flat_map(|entry| entry.to_bytes()).collect();
     let mut header_buffer = Vec::with_capacity(64);
     header_buffer.extend_from_slice(&MAGIC);
-    header_buffer.extend_from_slice(&VERSION.to_le_bytes());
+    header_buffer.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
     header_buffer.extend_from_slice(&(entries.len() as u16).to_le_bytes());
     header_buffer.extend_from_slice(&[0, 0, 0, 0, 0xff, 0, 0, 0, 0, 0, 0, 0]);
     header_buffer.extend_from_slice(&crc64(&body).to_le_bytes());
@@ -277,21 +278,21 @@ pub fn encode_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     block
 }
 
-/// Decodes a tombstone record. Returns `None` if it is not a valid one.
+/// Decodes a tombstone record. Returns `None` if `record` is not a valid tombstone record.
 pub fn decode_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
     let (header_buffer, crc) = record.get(HEADER_RANGE)?.split_at_checked(56)?;
     if crc64(header_buffer).to_le_bytes() != crc {
         return None;
     }
-    let mut fields = Fields(header_buffer);
+    let mut fields = FieldReader(header_buffer);
     let magic: [u8; 8] = fields.take()?;
     let version = u16::from_le_bytes(fields.take()?);
-    let count = usize::from(u16::from_le_bytes(fields.take()?));
+    let entry_count = usize::from(u16::from_le_bytes(fields.take()?));
     fields.take::<12>()?;
     let entries_crc = u64::from_le_bytes(fields.take()?);
-    let body =
-        record.get(TABLE_OFFSET..TABLE_OFFSET.checked_add(count.checked_mul(ENTRY_BYTES)?)?)?;
-    if (magic, version) != (MAGIC, VERSION) || crc64(body) != entries_crc {
+    let body = record
+        .get(TABLE_OFFSET..TABLE_OFFSET.checked_add(entry_count.checked_mul(ENTRY_BYTES)?)?)?;
+    if (magic, version) != (MAGIC, FORMAT_VERSION) || crc64(body) != entries_crc {
         return None;
     }
     body.chunks(ENTRY_BYTES)

@@ -15,76 +15,79 @@ use std::collections::BTreeMap;
 pub(super) struct RedoChanges {
     /// The record's copy, unless the index has a later one.
     pub(super) added_row: Option<(ShardKey, IndexRow)>,
-    /// The older copy that it supersedes.
+    /// The older copy that the record supersedes.
     replaced_row: Option<IndexRow>,
-    /// The indexed copy, if it is this one or a later one.
-    pub(super) newest_row: Option<(ShardKey, IndexRow)>,
+    /// The copy that the index already has, if it is the record's own copy or a later one.
+    pub(super) already_indexed_row: Option<(ShardKey, IndexRow)>,
     /// The copies that the record's tombstones delete.
     tombstoned_rows: BTreeMap<ShardKey, IndexRow>,
-    /// The segment generations that its tombstones refer to.
+    /// The segment generations that the record's tombstones refer to.
     tombstoned_generations: Vec<u64>,
 }
 
 impl RedoChanges {
     pub(super) fn new(
         index: &Index,
-        segment: u32,
+        segment_number: u32,
         record: &ScannedRecord,
     ) -> Result<Self, fjall::Error> {
-        let mut redo = Self::default();
+        let mut changes = Self::default();
         match &record.entry {
             Entry::Shard(shard) => {
                 let (key, payload_bytes) = (ShardKey::from(shard), shard.payload_bytes);
                 let row = IndexRow {
-                    segment,
+                    segment: segment_number,
                     offset: record.offset,
                     payload_bytes,
                     sequence: record.sequence,
                 };
                 match index.get(&key)? {
                     Some(indexed_row) if indexed_row.sequence >= row.sequence => {
-                        redo.newest_row = Some((key, indexed_row));
+                        changes.already_indexed_row = Some((key, indexed_row));
                     }
                     older_row => {
-                        (redo.added_row, redo.replaced_row) = (Some((key, row)), older_row);
+                        (changes.added_row, changes.replaced_row) = (Some((key, row)), older_row);
                     }
                 }
             }
-            Entry::Tombstones(entries) => {
-                for entry in entries {
+            Entry::Tombstones(tombstones) => {
+                for tombstone in tombstones {
                     let row = index
-                        .get(&entry.key)?
-                        .filter(|row| row.sequence == entry.sequence);
-                    redo.tombstoned_rows.extend(row.map(|row| (entry.key, row)));
+                        .get(&tombstone.key)?
+                        .filter(|row| row.sequence == tombstone.sequence);
+                    changes
+                        .tombstoned_rows
+                        .extend(row.map(|row| (tombstone.key, row)));
                 }
-                redo.tombstoned_generations
-                    .extend(entries.iter().map(|entry| entry.generation));
+                changes
+                    .tombstoned_generations
+                    .extend(tombstones.iter().map(|tombstone| tombstone.generation));
             }
             Entry::Torn(_) => {}
         }
-        Ok(redo)
+        Ok(changes)
     }
 
     /// Applies the changes to the index and the segments' live counts.
-    pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment: u32) {
+    pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment_number: u32) {
         let Self {
-            added_row: added,
-            replaced_row: replaced,
-            tombstoned_rows: tombstoned,
+            added_row,
+            replaced_row,
+            tombstoned_rows,
             tombstoned_generations,
             ..
         } = self;
-        replaced
+        replaced_row
             .iter()
-            .chain(tombstoned.values())
+            .chain(tombstoned_rows.values())
             .for_each(|row| state.update_live_stats(row, false));
-        added
+        added_row
             .iter()
             .for_each(|(_, row)| state.update_live_stats(row, true));
         if !tombstoned_generations.is_empty() {
-            state.add_tombstone_refs(segment, tombstoned_generations.into_iter());
+            state.add_tombstone_refs(segment_number, tombstoned_generations.into_iter());
         }
-        let removals = tombstoned.into_keys().map(|key| (key, None));
-        index.apply(removals.chain(added.map(|(key, row)| (key, Some(row)))));
+        let removals = tombstoned_rows.into_keys().map(|key| (key, None));
+        index.apply(removals.chain(added_row.map(|(key, row)| (key, Some(row)))));
     }
 }

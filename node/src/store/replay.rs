@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use tenfour_types::record::RECORD_BYTES_MAX;
 
-/// Maximum size of a group commit, whose last record starts before `BATCH_BYTES_MAX`.
-const LAST_GROUP_BYTES: u32 = (BATCH_BYTES_MAX + RECORD_BYTES_MAX) as u32;
+/// Maximum size of a group commit: its last record may start just below `BATCH_BYTES_MAX`.
+const GROUP_COMMIT_BYTES_MAX: u32 = (BATCH_BYTES_MAX + RECORD_BYTES_MAX) as u32;
 const REWRITE_CHUNK_BYTES: u32 = 1 << 20;
 
 /// The end of the log, as found by replay.
@@ -23,8 +23,8 @@ pub(super) struct LogEnd {
     pub(super) offset: u32,
 }
 
-/// Rewrites and flushes a range. After a failed flush, the kernel drops the dirty state, so a later
-/// flush would succeed without writing the data.
+/// Rewrites and flushes a range. A flush alone is not enough: after a failed flush the kernel marks
+/// the pages as clean, so a later flush would succeed without writing them.
 fn rewrite_range<E: Engine>(
     engine: &mut E,
     file: &E::File,
@@ -32,19 +32,22 @@ fn rewrite_range<E: Engine>(
     range_end: u32,
 ) -> Result<(), OpenError> {
     let mut memory = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
-    for start in (range_start..range_end).step_by(REWRITE_CHUNK_BYTES as usize) {
-        let bytes = (range_end - start).min(REWRITE_CHUNK_BYTES) as usize;
-        let chunk = memory.get_mut(..bytes).unwrap_or_default();
-        match read_one(engine, file, start.into(), chunk) {
-            Ok(()) => engine.write(file, start.into(), &[chunk])?,
-            Err(error) => tracing::warn!(start, %error, "failed to read the end of the log"),
+    for chunk_start in (range_start..range_end).step_by(REWRITE_CHUNK_BYTES as usize) {
+        let chunk_len = (range_end - chunk_start).min(REWRITE_CHUNK_BYTES) as usize;
+        let chunk = memory.get_mut(..chunk_len).unwrap_or_default();
+        match read_one(engine, file, chunk_start.into(), chunk) {
+            Ok(()) => engine.write(file, chunk_start.into(), &[chunk])?,
+            Err(error) => {
+                tracing::warn!(start = chunk_start, %error, "failed to read the last records of the segment log during recovery; not rewriting them");
+            }
         }
     }
     Ok(engine.flush(file)?)
 }
 
-/// Returns whether a segment covered by the checkpoint has no summary, and so may hold uncounted
-/// shards. Empty segments are ignored: they remain when the disk fills up during their creation.
+/// Returns whether a segment covered by the checkpoint has no summary, and so may hold shards that
+/// the index does not count. Empty segments are ignored: one is left behind if the disk fills up
+/// during its creation.
 fn lacks_summaries<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
@@ -66,11 +69,11 @@ fn lacks_summaries<D: Disk>(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplayRange {
     /// The records from this offset on, which were written after the checkpoint.
-    Log(u32),
+    AfterCheckpoint(u32),
     /// The whole segment, which is in the checkpoint's gap.
     Gap,
     /// Scan from this offset, only to find the end of the log.
-    LogEnd(u32),
+    FindLogEnd(u32),
 }
 
 /// The state of a log replay.
@@ -97,7 +100,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             .map(|segment| segment.header.order)
             .max()
             .unwrap_or(0);
-        let (mut checkpoint, mut summaries) = (index.checkpoint()?, index.segment_summaries()?);
+        let (mut checkpoint, mut summaries) =
+            (index.load_checkpoint()?, index.segment_summaries()?);
         let mut start_position = checkpoint
             .map(|checkpoint| checkpoint.position)
             .unwrap_or_default();
@@ -105,7 +109,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             || lacks_summaries(disk, &segments, &summaries, start_position)?
         {
             tracing::warn!(
-                "the index is ahead of the segments or omits one of them; rebuilding it"
+                "the shard index's checkpoint is newer than the disk's segments, or omits one of them; rebuilding the index"
             );
             index = index.recreate()?;
             (checkpoint, summaries, start_position) = (None, BTreeMap::new(), Position::default());
@@ -113,7 +117,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let mut unsummarised_segments = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
-            // A summary of another generation of the segment does not apply.
+            // Ignore a summary that describes another generation of the segment.
             let summary = summaries.remove(number).filter(|summary| {
                 order <= start_position.order && summary.live_stats.order == order
             });
@@ -129,16 +133,16 @@ impl<'a, D: Disk> Replay<'a, D> {
                 }
             }
         }
-        let generations_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
+        let headers_below_order = checkpoint.and_then(|checkpoint| checkpoint.headers_below_order);
         let mut state = State::new(segments, start_position.next_sequence);
         (state.dirty_segments, state.includes_headers_in_checkpoints) =
-            (unsummarised_segments, generations_below.is_some());
+            (unsummarised_segments, headers_below_order.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
-        // A full disk may have consumed order numbers for generations that never started. If one of
-        // those numbers were reused, the next start would assume that the checkpoint covers that
+        // A full disk may have used up order numbers for generations that never started. Do not
+        // reuse those numbers: the next startup would assume that the checkpoint covers the new
         // generation.
-        state.next_order = state.next_order.max(generations_below.unwrap_or(0));
+        state.next_order = state.next_order.max(headers_below_order.unwrap_or(0));
         Ok(Self {
             disk,
             engine: disk.engine()?,
@@ -150,11 +154,15 @@ impl<'a, D: Disk> Replay<'a, D> {
         })
     }
 
-    /// Replays the checkpoint's gap and everything after the checkpoint, in write order. If that is
-    /// more than `segments_max` segments, they are left for backfill. In that case this method only
-    /// finds the end of the log or, if the checkpoint already has a gap, replays only the records
-    /// after the checkpoint.
-    pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<LogEnd>, OpenError> {
+    /// Replays the checkpoint's gap and everything after the checkpoint, in write order.
+    ///
+    /// If that is more than `foreground_segments_max` segments, most of the work is left to the
+    /// background backfill. In that case, without an existing gap, this method only finds the end
+    /// of the log. With one, it skips the gap and replays the records after the checkpoint.
+    pub(super) fn run(
+        &mut self,
+        foreground_segments_max: usize,
+    ) -> Result<Option<LogEnd>, OpenError> {
         let mut headers: Vec<SegmentHeader> = self
             .state
             .segments
@@ -163,16 +171,21 @@ impl<'a, D: Disk> Replay<'a, D> {
             .collect();
         headers.sort_unstable_by_key(|header| header.order);
         self.state.checkpointed_order = self.start_position.order;
-        // A preallocated segment may be empty. The segment that may hold a torn write is the last
-        // one with records, or else the one that was active at the checkpoint.
-        let first_index = headers
+        // Find the segment that may hold a torn write. Preallocated segments may be empty, so it is
+        // the last segment with records, or else the one that was active at the checkpoint.
+        let checkpoint_segment_index = headers
             .iter()
             .position(|header| header.order == self.start_position.order)
             .unwrap_or(0);
-        let mut last_index = first_index;
-        for (position, header) in headers.iter().enumerate().skip(first_index + 1).rev() {
+        let mut last_written_index = checkpoint_segment_index;
+        for (position, header) in headers
+            .iter()
+            .enumerate()
+            .skip(checkpoint_segment_index + 1)
+            .rev()
+        {
             if self.holds_records(header)? {
-                last_index = position;
+                last_written_index = position;
                 break;
             }
         }
@@ -184,17 +197,18 @@ impl<'a, D: Disk> Replay<'a, D> {
         self.state.next_sequence = self.state.next_sequence.max(min_sequence);
         let gap = self.state.gap;
         let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
-        headers.truncate(last_index + 1);
-        // If the segment that was active at the checkpoint is lost and nothing was written since,
-        // the log ends with the previous segment. Without an end, the next checkpoint would precede
-        // all segments, and the following start would count them as empty and overwrite them.
+        headers.truncate(last_written_index + 1);
+        // If the segment that was active at the checkpoint is lost, and nothing was written since,
+        // the log ends with the previous segment. The log must have an end: otherwise the next
+        // checkpoint would precede all segments, and the following startup would treat them as
+        // empty and overwrite them.
         let previous_segment = headers
             .last()
             .copied()
             .filter(|header| header.order < self.start_position.order);
         headers
             .retain(|header| header.order >= self.start_position.order || is_in_gap(header.order));
-        let is_deferred = headers.len() > segments_max;
+        let is_deferred = headers.len() > foreground_segments_max;
         self.progress.start(headers.len());
         if is_deferred && gap.is_none() {
             return self.defer_to_backfill(headers.last());
@@ -205,11 +219,11 @@ impl<'a, D: Disk> Replay<'a, D> {
                 true if !is_deferred => ReplayRange::Gap,
                 true if header.order < self.start_position.order => continue,
                 _ if header.order == self.start_position.order => {
-                    ReplayRange::Log(self.start_position.offset)
+                    ReplayRange::AfterCheckpoint(self.start_position.offset)
                 }
-                _ => ReplayRange::Log(FIRST_RECORD_OFFSET),
+                _ => ReplayRange::AfterCheckpoint(FIRST_RECORD_OFFSET),
             };
-            let offset = self.replay_segment(
+            let end_offset = self.replay_segment(
                 &header,
                 range,
                 segments_remaining == 0 && previous_segment.is_none(),
@@ -222,7 +236,7 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             log_end = Some(LogEnd {
                 segment_number: header.number,
-                offset,
+                offset: end_offset,
             });
         }
         // Treat the previous segment as full: recovery would not look for records appended to it.
@@ -234,7 +248,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             .or(log_end))
     }
 
-    /// Records a gap from the checkpoint to the end of the log in `newest_segment`.
+    /// Records the log from the checkpoint to its end (in `newest_segment`) as the gap, which the
+    /// background backfill will scan.
     fn defer_to_backfill(
         &mut self,
         newest_segment: Option<&SegmentHeader>,
@@ -247,28 +262,28 @@ impl<'a, D: Disk> Replay<'a, D> {
         } else {
             FIRST_RECORD_OFFSET
         };
-        let offset =
-            self.replay_segment(newest_segment, ReplayRange::LogEnd(start_offset), true)?;
+        let end_offset =
+            self.replay_segment(newest_segment, ReplayRange::FindLogEnd(start_offset), true)?;
         self.state.gap = Some(Gap {
             first_order: self.start_position.order,
             last_order: newest_segment.order,
-            end_offset: offset,
+            end_offset,
         });
         self.index.start_gap();
         Ok(Some(LogEnd {
             segment_number: newest_segment.number,
-            offset,
+            offset: end_offset,
         }))
     }
 
     fn holds_records(&mut self, header: &SegmentHeader) -> Result<bool, OpenError> {
         self.progress.record_step()?;
         let file = self.disk.open(&file_name(header.number))?;
-        let length = self.disk.length(&file)?;
+        let file_bytes = self.disk.length(&file)?;
         let mut scanner = SegmentScanner::new(
             &mut self.engine,
             &file,
-            length,
+            file_bytes,
             *header,
             FIRST_RECORD_OFFSET,
             false,
@@ -284,11 +299,11 @@ impl<'a, D: Disk> Replay<'a, D> {
         may_be_torn: bool,
     ) -> Result<u32, OpenError> {
         let file = self.disk.open(&file_name(header.number))?;
-        let length = self.disk.length(&file)?;
+        let file_bytes = self.disk.length(&file)?;
         let mut engine = self.disk.engine()?;
         engine.flush(&file)?;
         let start_offset = match range {
-            ReplayRange::Log(offset) | ReplayRange::LogEnd(offset) => {
+            ReplayRange::AfterCheckpoint(offset) | ReplayRange::FindLogEnd(offset) => {
                 offset.max(FIRST_RECORD_OFFSET)
             }
             ReplayRange::Gap => FIRST_RECORD_OFFSET,
@@ -296,7 +311,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let mut scanner = SegmentScanner::new(
             &mut engine,
             &file,
-            length,
+            file_bytes,
             *header,
             start_offset,
             may_be_torn,
@@ -309,13 +324,13 @@ impl<'a, D: Disk> Replay<'a, D> {
                 end_offset = record.offset + record.record_bytes;
             }
             self.state.next_sequence = self.state.next_sequence.max(record.sequence + 1);
-            if is_torn || !matches!(range, ReplayRange::LogEnd(_)) {
+            if is_torn || !matches!(range, ReplayRange::FindLogEnd(_)) {
                 self.replay_record(header, &record)?;
             }
             if self.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
-                // While replaying a gap, keep the old position: the log after the gap is already
-                // indexed up to there.
+                // While replaying a gap, keep the checkpoint's position, since the log between the
+                // gap and that position is already indexed.
                 let position = match range {
                     ReplayRange::Gap => self.start_position,
                     _ => Position {
@@ -324,14 +339,15 @@ impl<'a, D: Disk> Replay<'a, D> {
                         next_sequence,
                     },
                 };
-                self.checkpoint(position)?;
+                self.write_checkpoint(position)?;
             }
         }
         self.progress.record_segment_scanned();
         let is_tail_unreadable = scanner.is_tail_unreadable();
         if may_be_torn {
-            let last_group_start = start_offset.max(end_offset.saturating_sub(LAST_GROUP_BYTES));
-            rewrite_range(&mut engine, &file, last_group_start, end_offset)?;
+            let last_commit_start =
+                start_offset.max(end_offset.saturating_sub(GROUP_COMMIT_BYTES_MAX));
+            rewrite_range(&mut engine, &file, last_commit_start, end_offset)?;
             if is_tail_unreadable {
                 tracing::warn!(
                     segment = header.number,
@@ -346,31 +362,36 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     fn replay_record(
         &mut self,
-        segment: &SegmentHeader,
+        header: &SegmentHeader,
         record: &ScannedRecord,
     ) -> Result<(), OpenError> {
         if let Entry::Torn(key) = &record.entry {
-            let (segment, offset) = (segment.number, record.offset);
-            tracing::warn!(?key, segment, offset, "erasing a torn record");
+            let (segment, offset) = (header.number, record.offset);
+            tracing::warn!(
+                ?key,
+                segment,
+                offset,
+                "erasing a partly written or corrupt shard record found during recovery"
+            );
             self.torn_offsets.push(offset);
-            // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard
-            // if a stripe still refers to it.
+            // Bit rot in an acknowledged record looks like a torn write, so mark the shard as
+            // damaged. Repair rebuilds it if a stripe still refers to it.
             if self.index.get(key)?.is_none() {
                 self.index.mark_damaged(*key);
             }
             return Ok(());
         }
-        let redo = RedoChanges::new(&self.index, segment.number, record)?;
-        if let Some((key, _)) = redo.added_row.filter(|_| record.is_unreadable) {
+        let redo_changes = RedoChanges::new(&self.index, header.number, record)?;
+        if let Some((key, _)) = redo_changes.added_row.filter(|_| record.is_unreadable) {
             self.index.mark_damaged(key);
         }
-        redo.apply(&self.index, &mut self.state, segment.number);
+        redo_changes.apply(&self.index, &mut self.state, header.number);
         Ok(())
     }
 
-    fn checkpoint(&mut self, position: Position) -> Result<(), OpenError> {
+    fn write_checkpoint(&mut self, position: Position) -> Result<(), OpenError> {
         let state = &mut self.state;
-        if let Some(frozen_rows) = self.index.freeze(position, || state.checkpoint_meta()) {
+        if let Some(frozen_rows) = self.index.freeze(position, || state.take_checkpoint_meta()) {
             self.index.write(&frozen_rows)?;
             (self.state.checkpointed_order, self.state.checkpointed_gap) =
                 (position.order, frozen_rows.meta.gap);
@@ -392,7 +413,7 @@ mod tests {
         let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
         let make_meta = || CheckpointMeta {
             segments: Vec::new(),
-            generations_below: Some(9),
+            headers_below_order: Some(9),
             gap: None,
         };
         index

@@ -1,14 +1,18 @@
 //! Scans a segment for records, from its start or from a checkpoint position.
 //!
-//! A record is valid if its stamp matches the segment's generation and its own offset, its sequence
-//! is higher than those before it, its header agrees with the stamp, and its block table matches
-//! the digest. In the last segment written, payloads are verified too: its last group commit may be
-//! torn, and the remains must be erased, or a later rebuild, for which that segment is no longer
-//! the last, would accept them as shards. An unreadable record may be intact, so it is not treated
-//! as torn.
+//! A record is valid if:
+//! - its stamp matches the segment's generation and the record's offset,
+//! - its sequence number is higher than those of the preceding records,
+//! - its header agrees with the stamp, and
+//! - its block table matches the digest.
+//!
+//! In the last segment written, payloads are verified too, because the last group commit may be
+//! torn. Torn records must be erased. Otherwise a later rebuild would accept them as shards, since
+//! that segment would no longer be the last. An unreadable record may be intact, so it is not
+//! treated as torn.
 //!
 //! After damage, the scan continues block by block, so bit rot in one record loses only that
-//! record. A payload cannot imitate a record, since the generation is secret.
+//! record. A payload cannot imitate a record, since the generation id is secret.
 //!
 //! Invariant: the scan never panics on any input, and visits each block once.
 
@@ -19,7 +23,7 @@ use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader, Stamp, header_bytes};
 
 /// Read size when only headers are needed.
-const WINDOW_BYTES: u32 = 64 << 10;
+const HEADER_WINDOW_BYTES: u32 = 64 << 10;
 const BLOCK_BYTES_U32: u32 = BLOCK_BYTES as u32;
 
 /// A record found by the scan.
@@ -49,10 +53,11 @@ pub(super) struct SegmentScanner<'a, E: Engine> {
     end: u32,
     offset: u32,
     last_sequence: Option<u64>,
-    /// A block after the last record, which may be another record, is unreadable.
+    /// Whether a block after the last record found is unreadable. That block may hold another
+    /// record.
     is_tail_unreadable: bool,
-    /// Some block at which a record may start is unreadable.
-    has_unreadable: bool,
+    /// Whether any block at which a record may start is unreadable.
+    has_unreadable_blocks: bool,
     verify_payloads: bool,
     window: AlignedBuffer,
     window_start: u32,
@@ -64,25 +69,25 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
         engine: &'a mut E,
         file: &'a E::File,
         file_bytes: u64,
-        segment: SegmentHeader,
+        segment_header: SegmentHeader,
         start_offset: u32,
         verify_payloads: bool,
     ) -> Self {
-        let end = u32::try_from(file_bytes)
+        let end_offset = u32::try_from(file_bytes)
             .unwrap_or(u32::MAX)
-            .min(segment.segment_bytes);
-        let window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(WINDOW_BYTES as usize));
+            .min(segment_header.segment_bytes);
+        let window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(HEADER_WINDOW_BYTES as usize));
         let offset = start_offset.max(FIRST_RECORD_OFFSET);
         let (window_start, window_bytes, last_sequence) = (0, 0, None);
         Self {
             engine,
             file,
-            segment,
-            end,
+            segment: segment_header,
+            end: end_offset,
             offset,
             last_sequence,
             is_tail_unreadable: false,
-            has_unreadable: false,
+            has_unreadable_blocks: false,
             verify_payloads,
             window,
             window_start,
@@ -97,7 +102,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             .checked_add(BLOCK_BYTES_U32)
             .is_some_and(|end| end <= self.end)
         {
-            match self.try_record() {
+            match self.try_decode_record() {
                 Some(record) if matches!(record.entry, Entry::Torn(_)) => {
                     self.offset += BLOCK_BYTES_U32;
                     return Some(record);
@@ -120,45 +125,45 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     }
 
     /// Returns whether the scan may have skipped unreadable records.
-    pub(super) fn has_unreadable(&self) -> bool {
-        self.has_unreadable
+    pub(super) fn has_unreadable_blocks(&self) -> bool {
+        self.has_unreadable_blocks
     }
 
     /// Decodes the record at the current offset, if there is one.
-    fn try_record(&mut self) -> Option<ScannedRecord> {
+    fn try_decode_record(&mut self) -> Option<ScannedRecord> {
         let offset = self.offset;
         let Some(first_block) = self.read_range(offset, BLOCK_BYTES_U32) else {
-            (self.is_tail_unreadable, self.has_unreadable) = (true, true);
+            (self.is_tail_unreadable, self.has_unreadable_blocks) = (true, true);
             return None;
         };
         let stamp = Stamp::read(first_block, crc64).ok()?;
         let tombstones = decode_tombstones(first_block);
-        let shard = ShardHeader::read(first_block, crc64)
+        let shard_header = ShardHeader::read(first_block, crc64)
             .ok()
             .filter(|shard| shard.read_table(first_block).is_ok());
         let is_in_order = self.last_sequence.map_or(
             stamp.sequence >= self.segment.min_sequence,
             |previous_sequence| stamp.sequence > previous_sequence,
         );
-        let fits = offset
+        let fits_in_segment = offset
             .checked_add(stamp.record_bytes)
             .is_some_and(|end| end <= self.end);
         if stamp.segment != self.segment.generation_id
             || !stamp.belongs_at(offset)
             || !is_in_order
-            || !fits
+            || !fits_in_segment
         {
             return None;
         }
         let record_bytes = stamp.record_bytes;
         let mut is_unreadable = false;
-        let entry = match (tombstones, shard) {
+        let content = match (tombstones, shard_header) {
             (Some(tombstones), _) if record_bytes == BLOCK_BYTES_U32 => {
                 Entry::Tombstones(tombstones)
             }
             (_, Some(shard)) if shard.record_bytes() == record_bytes as usize => {
                 let is_intact = if self.verify_payloads {
-                    self.is_intact(&shard, offset)
+                    self.verify_payload(&shard, offset)
                 } else {
                     Some(true)
                 };
@@ -175,20 +180,21 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             offset,
             record_bytes,
             sequence: stamp.sequence,
-            entry,
+            entry: content,
             is_unreadable,
         })
     }
 
-    /// Verifies a shard's payload. Returns `None` if it is unreadable.
-    fn is_intact(&mut self, shard: &ShardHeader, offset: u32) -> Option<bool> {
-        let record = self.read_range(offset, shard.record_bytes() as u32)?;
-        let payload_bytes = shard.payload_bytes as usize;
-        let start = header_bytes(payload_bytes);
+    /// Returns whether a shard's payload matches its checksums, or `None` if the payload is
+    /// unreadable.
+    fn verify_payload(&mut self, shard_header: &ShardHeader, offset: u32) -> Option<bool> {
+        let record = self.read_range(offset, shard_header.record_bytes() as u32)?;
+        let payload_bytes = shard_header.payload_bytes as usize;
+        let payload_offset = header_bytes(payload_bytes);
         Some(
             match (
-                shard.read_table(record),
-                record.get(start..start + payload_bytes),
+                shard_header.read_table(record),
+                record.get(payload_offset..payload_offset + payload_bytes),
             ) {
                 (Ok(block_checksums), Some(payload)) => {
                     verify_blocks(payload, 0, &block_checksums).is_ok()
@@ -199,35 +205,36 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
     }
 
     /// Returns a range of the segment through the read window, or `None` if it is unreadable.
-    fn read_range(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
+    fn read_range(&mut self, offset: u32, length: u32) -> Option<&[u8]> {
         let is_in_window =
-            offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
+            offset >= self.window_start && offset + length <= self.window_start + self.window_bytes;
         if !is_in_window {
             let read_bytes = if self.verify_payloads {
                 self.window.len() as u32
             } else {
-                WINDOW_BYTES
+                HEADER_WINDOW_BYTES
             };
             let max_bytes = (self.end - offset) / BLOCK_BYTES_U32 * BLOCK_BYTES_U32;
-            let read_bytes = read_bytes.max(bytes).min(max_bytes);
+            let read_bytes = read_bytes.max(length).min(max_bytes);
             self.load_window(offset, read_bytes)
-                .or_else(|| self.load_window(offset, bytes))?;
+                .or_else(|| self.load_window(offset, length))?;
         }
-        let start = (offset - self.window_start) as usize;
-        self.window.get(start..start + bytes as usize)
+        let offset_in_window = (offset - self.window_start) as usize;
+        self.window
+            .get(offset_in_window..offset_in_window + length as usize)
     }
 
-    fn load_window(&mut self, offset: u32, bytes: u32) -> Option<()> {
+    fn load_window(&mut self, offset: u32, length: u32) -> Option<()> {
         self.window_bytes = 0;
-        let buffer = self.window.get_mut(..bytes as usize)?;
+        let buffer = self.window.get_mut(..length as usize)?;
         match read_one(self.engine, self.file, u64::from(offset), buffer) {
             Ok(()) => {
-                (self.window_start, self.window_bytes) = (offset, bytes);
+                (self.window_start, self.window_bytes) = (offset, length);
                 Some(())
             }
             Err(error) => {
                 let segment = self.segment.number;
-                tracing::warn!(segment, offset, bytes, %error, "failed to read part of a segment");
+                tracing::warn!(segment, offset, bytes = length, %error, "failed to read part of a segment");
                 None
             }
         }

@@ -9,11 +9,13 @@
 //! ```
 //!
 //! The generation is a random id that is never disclosed, so object data cannot be mistaken for a
-//! record header of this segment. The order counts the generations on the disk; no record of this
-//! generation has a sequence below `min_sequence`. Invariant: when a segment is recycled, its two
-//! headers are written and flushed in turn, so one of them is always intact.
+//! record header of this segment. The order is the generation's number on the disk, in write order.
+//! No record of this generation has a sequence number below `min_sequence`.
+//!
+//! Invariant: when a segment is recycled, the two copies of its header are written and flushed in
+//! turn, so one of them is always intact.
 
-use super::fields::Fields;
+use super::fields::FieldReader;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Engine, Read};
 use std::io::{self, ErrorKind};
 use tenfour_erasure::crc64;
@@ -21,7 +23,7 @@ use tenfour_erasure::crc64;
 /// Offset of the first record.
 pub const FIRST_RECORD_OFFSET: u32 = 2 * BLOCK_BYTES as u32;
 const MAGIC: [u8; 8] = *b"10-4segm";
-const VERSION: u16 = 1;
+const FORMAT_VERSION: u16 = 1;
 const CRC_OFFSET: usize = 56;
 const FILE_PREFIX: &str = "segment-";
 
@@ -32,7 +34,7 @@ pub struct SegmentHeader {
     pub generation_id: u64,
     /// Per-disk counter, incremented whenever a segment is created or recycled.
     pub order: u64,
-    /// Lower bound for the sequences of this generation's records.
+    /// Lower bound for the sequence numbers of this generation's records.
     pub min_sequence: u64,
     /// The disk's generation, from its superblock.
     pub disk_generation: u64,
@@ -58,8 +60,7 @@ pub fn parse_segment_number(name: &str) -> Option<u32> {
         .then(|| digits.parse().ok())?
 }
 
-/// Returns whether `name` has the segment prefix.
-pub fn is_segment(name: &str) -> bool {
+pub fn has_segment_prefix(name: &str) -> bool {
     name.starts_with(FILE_PREFIX)
 }
 
@@ -68,7 +69,7 @@ impl SegmentHeader {
     pub fn to_bytes(self) -> [u8; 64] {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&MAGIC);
-        body.extend_from_slice(&VERSION.to_le_bytes());
+        body.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
         for number in [
             self.generation_id,
@@ -91,7 +92,7 @@ impl SegmentHeader {
         if crc64(body).to_le_bytes() != crc {
             return None;
         }
-        let mut fields = Fields(body);
+        let mut fields = FieldReader(body);
         let magic: [u8; 8] = fields.take()?;
         let version = u16::from_le_bytes(fields.take()?);
         fields.take::<6>()?;
@@ -103,7 +104,7 @@ impl SegmentHeader {
             segment_bytes: u32::from_le_bytes(fields.take()?),
             number: u32::from_le_bytes(fields.take()?),
         };
-        (magic == MAGIC && version == VERSION).then_some(header)
+        (magic == MAGIC && version == FORMAT_VERSION).then_some(header)
     }
 
     /// Writes and flushes the two copies in turn, so that after a crash one of them, old or new, is
@@ -113,15 +114,16 @@ impl SegmentHeader {
         for (dest, byte) in block.iter_mut().zip(self.to_bytes()) {
             *dest = byte;
         }
-        for copy in 0..2 {
-            engine.write(file, copy * BLOCK_BYTES as u64, &[&block])?;
+        for copy_index in 0..2 {
+            engine.write(file, copy_index * BLOCK_BYTES as u64, &[&block])?;
             engine.flush(file)?;
         }
         Ok(())
     }
 
-    /// Reads the files' headers concurrently, and returns the newer valid copy of each. If neither
-    /// is valid and one is unreadable, returns the read error, since that copy may be intact.
+    /// Reads the files' headers concurrently, and returns the newer valid copy for each file. If a
+    /// file has no valid copy but an unreadable one, its result is the read error, since that copy
+    /// may be intact.
     pub(super) fn read<E: Engine>(
         engine: &mut E,
         files: &[E::File],
@@ -140,9 +142,9 @@ impl SegmentHeader {
             })
             .collect();
         engine.read(&mut reads);
-        let newest_header = |copies: &mut [Read<'_, E::File>]| {
+        let select_newest_header = |copies: &mut [Read<'_, E::File>]| {
             let readable_copies = copies.iter().filter(|copy| copy.result.is_ok());
-            let newest_valid = readable_copies
+            let newest_valid_header = readable_copies
                 .filter_map(|copy| Self::from_bytes(copy.buffer))
                 .max_by_key(|header| header.order);
             let errors = copies
@@ -152,15 +154,15 @@ impl SegmentHeader {
                 .filter(|error| error.kind() != ErrorKind::UnexpectedEof)
                 .last()
             {
-                Some(error) if newest_valid.is_none() => Err(error),
+                Some(error) if newest_valid_header.is_none() => Err(error),
                 Some(error) => {
                     tracing::warn!(%error, "failed to read one copy of a segment header");
-                    Ok(newest_valid)
+                    Ok(newest_valid_header)
                 }
-                None => Ok(newest_valid),
+                None => Ok(newest_valid_header),
             }
         };
-        reads.chunks_mut(2).map(newest_header).collect()
+        reads.chunks_mut(2).map(select_newest_header).collect()
     }
 }
 

@@ -1,5 +1,5 @@
-//! State shared by a disk's threads, and poisoning: taking the disk out of service, which is the
-//! only way in which a disk fails.
+//! State shared by a disk's threads. Every disk failure is handled by poisoning the disk, which
+//! takes it out of service.
 //!
 //! Invariant: until it is reopened, a poisoned disk acknowledges nothing, writes nothing and
 //! reports no copy as intact.
@@ -39,7 +39,7 @@ pub(super) struct Health {
     pub(super) disk_id: DiskId,
     dir: PathBuf,
     pub(super) flush_count: AtomicU64,
-    pub(super) timing: DiskTimers,
+    pub(super) timers: DiskTimers,
     /// Set by the first failure and never cleared, so a poisoned disk always has a reason.
     poison_reason: OnceLock<String>,
     on_poison: OnPoison,
@@ -49,16 +49,16 @@ pub(super) struct Health {
 
 impl Health {
     pub(super) fn new(disk_id: DiskId, dir: PathBuf, on_poison: OnPoison) -> Self {
-        let (flushes, requests) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (timing, reason) = (DiskTimers::default(), OnceLock::new());
+        let (flush_count, request_count) = (AtomicU64::new(0), AtomicU64::new(0));
+        let (timers, reason) = (DiskTimers::default(), OnceLock::new());
         Self {
             disk_id,
             dir,
-            flush_count: flushes,
-            timing,
+            flush_count,
+            timers,
             poison_reason: reason,
             on_poison,
-            request_count: requests,
+            request_count,
         }
     }
 
@@ -90,15 +90,17 @@ impl Health {
     }
 }
 
-/// The disk's directory is no longer the directory that was opened.
+/// The disk's directory was removed, unmounted or replaced after the disk was opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SuperblockError {
-    #[error("the superblock file was replaced: expected {expected:?}, found {actual:?}")]
+    #[error(
+        "the disk's superblock file was replaced while the disk was open: expected {expected:?}, found {actual:?}"
+    )]
     Replaced {
         actual: FileIdentity,
         expected: FileIdentity,
     },
-    #[error("the superblock is missing: {0}")]
+    #[error("the disk's superblock file is missing: {0}")]
     Missing(io::Error),
 }
 
@@ -107,7 +109,9 @@ impl<D: Disk> Shared<D> {
     /// link count.
     pub(super) fn check_dir(&self) -> Result<(), SuperblockError> {
         match self.disk.identity(SUPERBLOCK) {
-            Ok(identity) if identity == self.superblock_file.identity && identity.links == 1 => {
+            Ok(identity)
+                if identity == self.superblock_file.identity && identity.link_count == 1 =>
+            {
                 Ok(())
             }
             Ok(identity) => Err(SuperblockError::Replaced {
@@ -129,12 +133,13 @@ impl<D: Disk> Shared<D> {
         if !is_incomplete {
             state.full_index_bytes = Some(index_bytes);
         }
-        // Reserve the full index's size. Otherwise segments could take the space for its rows,
-        // without which nothing can be deleted.
+        // Reserve space for the complete index. Otherwise segments could take the space that a
+        // rebuild needs, and nothing can be deleted while the index is incomplete.
         let known_index_bytes = state.full_index_bytes;
         let expected_index_bytes = known_index_bytes
             .unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
-        // The index grows with the data, and needs its own size again while it merges files.
+        // The index grows with the data, and temporarily needs twice its size while it merges
+        // files.
         let mut reserved_bytes = segment_bytes + index_bytes.max(expected_index_bytes);
         for head in [&state.active_head, &state.next_head].into_iter().flatten() {
             reserved_bytes +=
@@ -151,7 +156,8 @@ impl<D: Disk> Shared<D> {
         Ok(())
     }
 
-    /// Returns whether there is space for an index write. fjall does not recover from a failed one.
+    /// Returns whether there is space for an index write. Check this first, because fjall does not
+    /// recover from a failed write.
     pub(super) fn has_space_for_index(&self) -> bool {
         let needed_bytes = u64::from(self.space.segment_bytes) / 4;
         self.disk
@@ -166,7 +172,7 @@ impl<D: Disk> Shared<D> {
             tracing::debug!(
                 target_id = %self.health.disk_id,
                 %error,
-                "the index is temporarily unreadable"
+                "the disk's shard index is temporarily unreadable"
             );
         } else if self.health.is_poisoned() {
             return ShardError::DiskOut;
@@ -176,7 +182,8 @@ impl<D: Disk> Shared<D> {
         ShardError::Overloaded
     }
 
-    /// Marks the index as damaged, which stops its use and has maintenance start a new one.
+    /// Marks the index as damaged, so that it is no longer read and the maintenance thread replaces
+    /// it.
     pub(super) fn mark_index_broken(&self, error: &fjall::Error) {
         if self.index.mark_broken() {
             let dir = self.disk.index_dir();
@@ -192,11 +199,12 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Returns the copy's location. A row whose segment was recycled counts as `NotFound`. While
-    /// the index is incomplete, absence is uncertain, so a miss returns the retryable `Overloaded`.
+    /// the index is incomplete, a copy without a row may still exist, so a miss returns the
+    /// retryable `Overloaded`.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let generation = self.index.generation();
+        let index_generation = self.index.generation();
         match self.locate_indexed(key) {
-            Err(ShardError::NotFound) if !self.index.was_complete_since(generation) => {
+            Err(ShardError::NotFound) if !self.index.was_complete_since(index_generation) => {
                 Err(ShardError::Overloaded)
             }
             result => result,
@@ -205,7 +213,7 @@ impl<D: Disk> Shared<D> {
 
     /// Like `locate`, but returns `NotFound` even if an unindexed copy may exist.
     pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
-        let row = self.health.timing.lookups.time(|| self.index.get(key));
+        let row = self.health.timers.lookups.time(|| self.index.get(key));
         let row = row
             .map_err(|error| self.handle_index_error(&error))?
             .ok_or(ShardError::NotFound)?;
@@ -227,52 +235,54 @@ impl<D: Disk> Shared<D> {
         }
     }
 
-    /// Returns whether the segment still has this generation, so that none of its records was
-    /// overwritten.
-    pub(super) fn is_current_generation(&self, segment: u32, generation: u64) -> bool {
+    /// Returns whether the segment is still in this generation, which means that none of its
+    /// records has been overwritten.
+    pub(super) fn is_current_generation(&self, segment_number: u32, generation: u64) -> bool {
         self.space
             .lock()
             .segments
-            .get(&segment)
+            .get(&segment_number)
             .is_some_and(|segment| segment.header.generation_id == generation)
     }
 
     /// Returns the segment's file and generation.
-    pub(super) fn open_segment(&self, number: u32) -> io::Result<(Arc<D::File>, u64)> {
+    pub(super) fn open_segment(&self, segment_number: u32) -> io::Result<(Arc<D::File>, u64)> {
         let generation = self
             .space
             .lock()
             .segments
-            .get(&number)
+            .get(&segment_number)
             .map(|segment| segment.header.generation_id);
         let generation = generation.ok_or(io::ErrorKind::NotFound)?;
-        if let Some(file) = self.space.cached_file(number) {
+        if let Some(file) = self.space.cached_file(segment_number) {
             return Ok((file, generation));
         }
-        let file = Arc::new(self.disk.open(&super::segment::file_name(number))?);
-        self.space.lock().cache_file(number, Arc::clone(&file));
+        let file = Arc::new(self.disk.open(&super::segment::file_name(segment_number))?);
+        self.space
+            .lock()
+            .cache_file(segment_number, Arc::clone(&file));
         Ok((file, generation))
     }
 }
 
 /// Returns a span that adds the disk's id and directory to each log line.
-pub(super) fn disk_span(target: DiskId, dir: &Path) -> tracing::Span {
-    tracing::error_span!("disk", %target, folder = %dir.display())
+pub(super) fn disk_span(disk_id: DiskId, dir: &Path) -> tracing::Span {
+    tracing::error_span!("disk", %disk_id, folder = %dir.display())
 }
 
 /// Spawns a named thread. If it panics, `on_panic` receives the message.
 pub(super) fn spawn(
     name: &str,
     health: &Health,
-    run: impl FnOnce() + Send + 'static,
+    thread_main: impl FnOnce() + Send + 'static,
     on_panic: impl FnOnce(&str) + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, OpenError> {
     let (disk_id, span) = (health.disk_id, disk_span(health.disk_id, &health.dir));
-    let run = move || {
+    let guarded_main = move || {
         let _span = span.entered();
         // Unwinding is safe: it releases the locks that guard the shared state, and the disk is
         // taken out of service.
-        if let Err(panic_payload) = catch_unwind(AssertUnwindSafe(run)) {
+        if let Err(panic_payload) = catch_unwind(AssertUnwindSafe(thread_main)) {
             let static_message = panic_payload.downcast_ref::<&str>().copied();
             on_panic(
                 static_message
@@ -283,5 +293,5 @@ pub(super) fn spawn(
     };
     Ok(std::thread::Builder::new()
         .name(format!("{name}-{disk_id}"))
-        .spawn(run)?)
+        .spawn(guarded_main)?)
 }

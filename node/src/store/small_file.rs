@@ -3,8 +3,8 @@
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use std::io;
 
-/// Writes `bytes`, zero-padded to whole blocks, to `temp_name`, and renames that to `name`. A crash
-/// leaves either the old file or the new one.
+/// Writes `bytes`, zero-padded to whole blocks, to the file `temp_name`, and renames it to `name`.
+/// A crash leaves either the old file or the new one.
 pub(super) fn replace<D: Disk>(
     disk: &D,
     name: &str,

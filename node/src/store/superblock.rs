@@ -8,22 +8,22 @@
 //! ```
 //!
 //! Invariant: a directory without a superblock is never mistaken for an existing disk. Only
-//! [`create`] accepts one, and its caller guarantees that the disk id has never been used.
+//! [`create`] accepts such a directory, and its caller guarantees that the disk id has never been
+//! used.
 
 use super::errors::OpenError;
-use super::fields::Fields;
-use super::segment::is_segment;
+use super::fields::FieldReader;
+use super::segment::has_segment_prefix;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, FileIdentity, RealDisk, read_one};
 use std::io::ErrorKind;
 use std::path::Path;
 use tenfour_erasure::crc64;
 use tenfour_types::{ClusterId, DiskId, NodeId};
 
-/// File name of the superblock.
 pub const SUPERBLOCK: &str = "superblock";
 const MAGIC: [u8; 8] = *b"tenfour!";
-const VERSION: u16 = 1;
-const COPIES: usize = 2;
+const FORMAT_VERSION: u16 = 1;
+const COPY_COUNT: usize = 2;
 const CRC_OFFSET: usize = 56;
 
 /// Contents of a superblock.
@@ -53,7 +53,7 @@ impl Superblock {
     pub fn to_bytes(self) -> [u8; 64] {
         let mut body = Vec::with_capacity(64);
         body.extend_from_slice(&MAGIC);
-        body.extend_from_slice(&VERSION.to_le_bytes());
+        body.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
         body.extend_from_slice(&self.cluster.0);
         body.extend_from_slice(&self.disk_id.0.to_le_bytes());
@@ -76,7 +76,7 @@ impl Superblock {
         if crc64(body).to_le_bytes() != crc || !body.starts_with(&MAGIC) {
             return Ok(None);
         }
-        let mut fields = Fields(body);
+        let mut fields = FieldReader(body);
         let mut parse = || {
             fields.take::<8>()?;
             let version = u16::from_le_bytes(fields.take()?);
@@ -91,10 +91,10 @@ impl Superblock {
             Some((version, superblock))
         };
         match parse() {
-            Some((VERSION, superblock)) => Ok(Some(superblock)),
+            Some((FORMAT_VERSION, superblock)) => Ok(Some(superblock)),
             Some((version, _)) => Err(OpenError::UnsupportedVersion {
                 found: version,
-                newest_supported: VERSION,
+                newest_supported: FORMAT_VERSION,
             }),
             None => Ok(None),
         }
@@ -121,12 +121,12 @@ pub(super) fn create<D: Disk>(
 ) -> Result<OpenSuperblock<D::File>, OpenError> {
     let file_names = disk.list()?;
     let has_superblock = file_names.iter().any(|name| name == SUPERBLOCK);
-    if has_superblock && let Some(existing) = read(disk, &disk.open(SUPERBLOCK)?)? {
+    if has_superblock && let Some(existing_superblock) = read(disk, &disk.open(SUPERBLOCK)?)? {
         return Err(OpenError::Exists {
-            disk: existing.disk_id,
+            disk: existing_superblock.disk_id,
         });
     }
-    if file_names.iter().any(|name| is_segment(name)) {
+    if file_names.iter().any(|name| has_segment_prefix(name)) {
         return Err(OpenError::NotEmpty);
     }
     if has_superblock {
@@ -139,7 +139,7 @@ pub(super) fn create<D: Disk>(
         *dest = byte;
     }
     let mut engine = disk.engine()?;
-    engine.write(&file, 0, &[&*block; COPIES])?;
+    engine.write(&file, 0, &[&*block; COPY_COUNT])?;
     engine.flush(&file)?;
     disk.flush_dir()?;
     Ok(OpenSuperblock {
@@ -188,8 +188,13 @@ fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenErr
     let mut engine = disk.engine()?;
     let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
     let mut read_error = None;
-    for copy in 0..COPIES {
-        match read_one(&mut engine, file, (copy * BLOCK_BYTES) as u64, &mut block) {
+    for copy_index in 0..COPY_COUNT {
+        match read_one(
+            &mut engine,
+            file,
+            (copy_index * BLOCK_BYTES) as u64,
+            &mut block,
+        ) {
             Ok(()) => {
                 if let Some(superblock) = Superblock::from_bytes(&block)? {
                     return Ok(Some(superblock));
@@ -197,7 +202,7 @@ fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenErr
             }
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {}
             Err(error) => {
-                tracing::warn!(copy, %error, "failed to read one copy of the superblock");
+                tracing::warn!(copy = copy_index, %error, "failed to read one copy of the superblock");
                 read_error = Some(error);
             }
         }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
-static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+static CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Maximum number of concurrent operations of one kind, which is the number of reader threads.
 const CONCURRENT_OPS_MAX: usize = 2;
@@ -16,13 +16,13 @@ const CONCURRENT_OPS_MAX: usize = 2;
 #[derive(Default)]
 pub(super) struct OpTimer {
     latencies: Histogram,
-    /// Per thread, the start of its current operation in milliseconds after [`START`], plus one; 0
-    /// while idle.
-    started_ms: [AtomicU64; CONCURRENT_OPS_MAX],
+    /// One slot per thread: the start time of its current operation, in milliseconds since
+    /// [`CLOCK_ORIGIN`], plus one. 0 means idle.
+    start_times_ms: [AtomicU64; CONCURRENT_OPS_MAX],
 }
 
 fn now_ms() -> u64 {
-    START.elapsed().as_millis() as u64 + 1
+    CLOCK_ORIGIN.elapsed().as_millis() as u64 + 1
 }
 
 impl OpTimer {
@@ -33,10 +33,10 @@ impl OpTimer {
                 .compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed)
                 .is_ok()
         };
-        let slot = self.started_ms.iter().find(try_claim);
-        let started = Instant::now();
+        let slot = self.start_times_ms.iter().find(try_claim);
+        let started_at = Instant::now();
         let result = operation();
-        self.latencies.record(started.elapsed());
+        self.latencies.record(started_at.elapsed());
         if let Some(started_ms) = slot {
             started_ms.store(0, Ordering::Relaxed);
         }
@@ -48,9 +48,9 @@ impl OpTimer {
     }
 
     /// Returns the age of the oldest operation in progress.
-    fn busy_ms(&self) -> u64 {
+    fn oldest_operation_age_ms(&self) -> u64 {
         let start_times = self
-            .started_ms
+            .start_times_ms
             .iter()
             .map(|started_ms| started_ms.load(Ordering::Relaxed))
             .filter(|started_ms| *started_ms > 0);
@@ -74,7 +74,7 @@ pub(super) struct DiskTimers {
 }
 
 impl DiskTimers {
-    pub(super) fn busy_ms(&self) -> u64 {
+    pub(super) fn oldest_operation_age_ms(&self) -> u64 {
         let timers = [
             &self.writes,
             &self.flushes,
@@ -82,7 +82,11 @@ impl DiskTimers {
             &self.lookups,
             &self.waits,
         ];
-        timers.map(OpTimer::busy_ms).into_iter().max().unwrap_or(0)
+        timers
+            .map(OpTimer::oldest_operation_age_ms)
+            .into_iter()
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns `result`, counting it if it is a disk error. A truncated file does not count.
@@ -104,25 +108,28 @@ mod tests {
 
     #[test]
     fn hung_operation_is_visible_before_it_finishes() {
-        let timing = DiskTimers::default();
-        assert_eq!(timing.busy_ms(), 0);
-        let busy_ms = timing.flushes.time(|| {
+        let timers = DiskTimers::default();
+        assert_eq!(timers.oldest_operation_age_ms(), 0);
+        let busy_ms = timers.flushes.time(|| {
             std::thread::sleep(Duration::from_millis(20));
             // Another operation finishing does not hide the one in progress.
-            timing.flushes.time(|| {});
-            timing.busy_ms()
+            timers.flushes.time(|| {});
+            timers.oldest_operation_age_ms()
         });
         assert!(busy_ms >= 19, "{busy_ms}");
         assert_eq!(
-            (timing.busy_ms(), timing.flushes.latencies().count()),
+            (
+                timers.oldest_operation_age_ms(),
+                timers.flushes.latencies().count()
+            ),
             (0, 2)
         );
         assert!(
-            timing
+            timers
                 .count_errors(Err(io::ErrorKind::UnexpectedEof.into()))
                 .is_err()
         );
-        assert!(timing.count_errors(Err(io::Error::other("no"))).is_err());
-        assert_eq!(timing.errors.into_inner(), 1);
+        assert!(timers.count_errors(Err(io::Error::other("no"))).is_err());
+        assert_eq!(timers.errors.into_inner(), 1);
     }
 }

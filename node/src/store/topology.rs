@@ -7,7 +7,7 @@
 //!
 //! The file is replaced atomically, by a rename.
 
-use super::fields::Fields;
+use super::fields::FieldReader;
 use super::superblock::read_superblock_in;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, RealDisk, read_one};
 use std::io::{self, ErrorKind};
@@ -22,7 +22,7 @@ const MAGIC: [u8; 8] = *b"10-4topo";
 /// Maximum file size; far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
-/// Returns the topology stored in `dir`, if that is a disk of `cluster`. Blocks.
+/// Returns the topology stored in `dir`, if `dir` is a disk of `cluster`. Blocks on disk I/O.
 pub fn read_topology_in(dir: &Path, cluster: ClusterId) -> Option<Topology> {
     read_superblock_in(dir)
         .ok()?
@@ -59,15 +59,15 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
 }
 
 fn decode(bytes: &[u8]) -> Option<Topology> {
-    let mut fields = Fields(bytes);
+    let mut fields = FieldReader(bytes);
     let magic: [u8; 8] = fields.take()?;
-    let (length, crc) = (
+    let (body_len, crc) = (
         u32::from_le_bytes(fields.take()?),
         u64::from_le_bytes(fields.take()?),
     );
     let body = fields
         .0
-        .get(..length as usize)
+        .get(..body_len as usize)
         .filter(|body| magic == MAGIC && crc64(body) == crc)?;
     Topology::from_bytes(body).ok()
 }

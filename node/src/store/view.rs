@@ -17,10 +17,10 @@ use tenfour_types::shard_service::{ShardError, Topology};
 pub(super) trait StoreView: Inventory {
     fn health(&self) -> &Health;
     fn live_totals(&self) -> (u64, u64);
-    fn bytes_for_shards(&self) -> u64;
+    fn shard_capacity_bytes(&self) -> u64;
     fn io_mode(&self) -> IoMode;
     fn damaged_keys(&self) -> Vec<ShardKey>;
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError>;
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
     fn save_incarnation(&self, incarnation: &MetadataIncarnation) -> io::Result<()>;
     fn write_topology(&self, topology: &Topology) -> io::Result<()>;
@@ -29,7 +29,7 @@ pub(super) trait StoreView: Inventory {
     fn enable_header_checkpoints(&self);
     fn stop(&self);
     fn dead_bytes(&self) -> u64;
-    fn compaction_counters(&self) -> (&AtomicU64, &AtomicU64);
+    fn compaction_rate_and_moved_bytes(&self) -> (&AtomicU64, &AtomicU64);
 }
 
 impl<D: Disk> StoreView for Arc<Shared<D>> {
@@ -39,8 +39,8 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn live_totals(&self) -> (u64, u64) {
         self.space.live_totals()
     }
-    fn bytes_for_shards(&self) -> u64 {
-        self.space.bytes_for_shards()
+    fn shard_capacity_bytes(&self) -> u64 {
+        self.space.shard_capacity_bytes()
     }
     fn io_mode(&self) -> IoMode {
         self.disk.io_mode()
@@ -48,15 +48,15 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn damaged_keys(&self) -> Vec<ShardKey> {
         self.index.damaged_keys()
     }
-    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
-        let generation = self.index.generation();
+    fn copies(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
+        let index_generation = self.index.generation();
         let page = self
             .index
-            .page(after, limit)
+            .page(cursor, limit)
             .map_err(|error| self.handle_index_error(&error))?;
         // Never return a page from an incomplete index: the caller would treat the missing copies
         // as lost.
-        if self.index.was_complete_since(generation) {
+        if self.index.was_complete_since(index_generation) {
             Ok(page)
         } else {
             Err(ShardError::Overloaded)
@@ -93,7 +93,10 @@ impl<D: Disk> StoreView for Arc<Shared<D>> {
     fn dead_bytes(&self) -> u64 {
         self.space.dead_bytes.load(Ordering::Relaxed)
     }
-    fn compaction_counters(&self) -> (&AtomicU64, &AtomicU64) {
-        (&self.space.compaction_rate, &self.space.moved_bytes)
+    fn compaction_rate_and_moved_bytes(&self) -> (&AtomicU64, &AtomicU64) {
+        (
+            &self.space.compaction_bytes_per_second,
+            &self.space.moved_bytes,
+        )
     }
 }

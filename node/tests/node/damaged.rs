@@ -15,12 +15,12 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn retry_while_busy<T>(
     mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     loop {
         match operation() {
             Err(ShardError::Overloaded) => {
                 assert!(
-                    started.elapsed() < REBUILD_TIMEOUT,
+                    started_at.elapsed() < REBUILD_TIMEOUT,
                     "the target stayed busy"
                 );
             }
@@ -51,8 +51,8 @@ pub fn retry_until_rebuilt<T>(
     })
 }
 
-/// Flushes fjall's memtables to its tables, as it would under load. Fails if they are already
-/// damaged.
+/// Flushes fjall's memtables to its table files, as fjall would under load. Fails if the index is
+/// already damaged.
 pub fn flush_memtables(index_dir: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
     let database = Database::builder(index_dir).open()?;
     for name in keyspaces {

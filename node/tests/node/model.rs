@@ -1,6 +1,6 @@
-//! Model test of a disk store against a map, with random stores, deletions, reopens, lost indexes
-//! and power cuts. Acknowledged shards must be present, unacknowledged ones intact or absent, and
-//! no others may appear.
+//! Model test that compares a disk store with an in-memory map, under random writes, deletions,
+//! reopens, lost indexes and power cuts. Acknowledged shards must be present, unacknowledged ones
+//! must be intact or absent, and no others may appear.
 
 use crate::damaged::{
     flip_bytes, flush_memtables, list_files, retry_until_rebuilt, retry_while_busy,
@@ -57,11 +57,11 @@ struct Model {
     fixture: Fixture,
     disk_store: Option<TestStore>,
     shards: BTreeMap<u64, ShardState>,
-    old_index: Option<PathBuf>,
-    index_copies: u32,
+    old_index_dir: Option<PathBuf>,
+    index_copy_count: u32,
     level: Level,
-    /// Number of segments read at startup before the disk serves requests.
-    foreground_segments: usize,
+    /// Maximum number of segments to scan at startup, before the disk serves requests.
+    foreground_segments_max: usize,
 }
 
 fn file_length(path: &Path) -> u64 {
@@ -73,11 +73,11 @@ fn shard_size(number: u64) -> usize {
 }
 
 impl Model {
-    fn new(level: Level, foreground_segments: usize) -> Self {
+    fn new(feature_level: Level, foreground_segments_max: usize) -> Self {
         let fixture = Fixture::new();
         let disk_store =
             create(fixture.disk.clone(), settings(SEGMENT_BYTES, SEGMENT_COUNT)).unwrap();
-        disk_store.set_feature_level(level);
+        disk_store.set_feature_level(feature_level);
         let shards = (0..SHARD_COUNT)
             .map(|number| (number, ShardState::Absent))
             .collect();
@@ -85,10 +85,10 @@ impl Model {
             fixture,
             disk_store: Some(disk_store),
             shards,
-            old_index: None,
-            index_copies: 0,
-            level,
-            foreground_segments,
+            old_index_dir: None,
+            index_copy_count: 0,
+            level: feature_level,
+            foreground_segments_max,
         }
     }
 
@@ -96,7 +96,7 @@ impl Model {
         let disk_store = open_with_backfill(
             self.fixture.disk.clone(),
             settings(SEGMENT_BYTES, SEGMENT_COUNT),
-            self.foreground_segments,
+            self.foreground_segments_max,
         )
         .unwrap();
         disk_store.set_feature_level(self.level);
@@ -122,14 +122,14 @@ impl Model {
     fn step(&mut self, step: &Step) {
         match step {
             Step::Store(numbers) => {
-                for (number, response) in self.start_stores(numbers) {
-                    let response = wait(&response);
+                for (number, result_receiver) in self.start_stores(numbers) {
+                    let first_result = wait(&result_receiver);
                     let retry =
                         || wait(&start_store(self.disk_store(), number, shard_size(number)));
-                    let result = if response == Err(ShardError::Overloaded) {
+                    let result = if first_result == Err(ShardError::Overloaded) {
                         retry_while_busy(retry)
                     } else {
-                        response
+                        first_result
                     };
                     assert_eq!(result, Ok(()));
                     self.shards.insert(number, ShardState::Present);
@@ -147,9 +147,9 @@ impl Model {
                 self.shards
                     .extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
             }
-            Step::Reopen { keep_index: index } => {
+            Step::Reopen { keep_index } => {
                 self.disk_store = None;
-                if *index {
+                if *keep_index {
                     self.save_index_copy();
                 } else {
                     std::fs::remove_dir_all(self.fixture.index_dir()).unwrap();
@@ -157,22 +157,23 @@ impl Model {
                 self.disk_store = self.open_store();
             }
             Step::CorruptIndex {
-                file_index: file,
+                file_index,
                 offset,
-                is_open: open,
-            } => self.corrupt_index(*file, *offset, *open),
+                is_open,
+            } => self.corrupt_index(*file_index, *offset, *is_open),
             Step::PowerCut {
-                in_flight,
+                in_flight: in_flight_shards,
                 seed,
-                stale_index,
-            } => self.power_cut(in_flight, *seed, *stale_index),
+                stale_index: use_stale_index,
+            } => self.cut_power(in_flight_shards, *seed, *use_stale_index),
         }
     }
 
     fn corrupt_index(&mut self, file_index: usize, offset: u64, is_open: bool) {
         self.disk_store = None;
         let dir = self.fixture.index_dir();
-        // Fails if earlier damage has not been detected yet.
+        // Ignore errors: the flush fails if the index still has undetected damage from an earlier
+        // step.
         let _ = flush_memtables(&dir, &["rows", "meta"]);
         let open_store = if is_open { self.open_store() } else { None };
         let files: Vec<_> = list_files(&dir)
@@ -185,25 +186,25 @@ impl Model {
     }
 
     fn save_index_copy(&mut self) {
-        self.index_copies += 1;
-        let copy = self
+        self.index_copy_count += 1;
+        let copy_path = self
             .fixture
             .dir
             .path()
-            .join(format!("copy-{}", self.index_copies));
-        copy_dir(&self.fixture.index_dir(), &copy);
-        self.old_index = Some(copy);
+            .join(format!("copy-{}", self.index_copy_count));
+        copy_dir(&self.fixture.index_dir(), &copy_path);
+        self.old_index_dir = Some(copy_path);
     }
 
-    fn power_cut(&mut self, in_flight: &[u64], seed: u64, stale_index: bool) {
+    fn cut_power(&mut self, in_flight_shards: &[u64], seed: u64, use_stale_index: bool) {
         self.fixture.disk.set_faults(Faults {
             flush_delay: Duration::from_micros(seed % 3 * 300),
             ..Faults::default()
         });
-        let pending_stores = self.start_stores(in_flight);
+        let pending_stores = self.start_stores(in_flight_shards);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
-        for (number, response) in &pending_stores {
-            let is_acknowledged = response.try_recv() == Ok(Ok(()));
+        for (number, result_receiver) in &pending_stores {
+            let is_acknowledged = result_receiver.try_recv() == Ok(Ok(()));
             let state = self.shards.entry(*number).or_insert(ShardState::Absent);
             *state = match *state {
                 _ if is_acknowledged => ShardState::Present,
@@ -211,7 +212,7 @@ impl Model {
                 _ => ShardState::Unknown,
             };
         }
-        let old_index = self.old_index.clone().filter(|_| stale_index);
+        let old_index = self.old_index_dir.clone().filter(|_| use_stale_index);
         self.fixture.cut_power(seed, old_index.as_deref());
         self.disk_store = None;
         self.disk_store = self.open_store();
@@ -221,10 +222,11 @@ impl Model {
         let mut present_count = 0;
         for (number, state) in &mut self.shards {
             let disk_store = self.disk_store.as_ref().unwrap();
-            let bytes = shard_size(*number);
-            let result = retry_until_rebuilt(disk_store, || fetch(disk_store, *number, bytes));
+            let payload_bytes = shard_size(*number);
+            let result =
+                retry_until_rebuilt(disk_store, || fetch(disk_store, *number, payload_bytes));
             assert_eq!(
-                retry_until_rebuilt(disk_store, || verify(disk_store, *number, bytes)),
+                retry_until_rebuilt(disk_store, || verify(disk_store, *number, payload_bytes)),
                 result
             );
             let expected = match (*state, result) {

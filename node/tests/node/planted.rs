@@ -10,7 +10,7 @@ const LOST_PREFIX: &str = "acknowledged, and lost: ";
 
 /// The planted bug is process-wide, so each case runs in its own subprocess.
 #[test]
-#[ignore = "started by the next one"]
+#[ignore = "run as a subprocess by power_cut_loses_shards_only_with_early_ack_bugs"]
 fn power_cut_subprocess() {
     let (fixture, settings) = (Fixture::new(), settings(256 << 10, 16));
     let disk_store = create(fixture.disk.clone(), settings).unwrap();
@@ -31,7 +31,7 @@ fn power_cut_subprocess() {
     println!("\n{LOST_PREFIX}{lost_count}");
 }
 
-fn count_lost(bug: Option<Bug>) -> usize {
+fn count_lost_shards(bug: Option<Bug>) -> usize {
     let env_var = ("TENFOUR_PLANTED_BUG", bug.map_or("", Bug::name));
     let output = run_in_subprocess("planted::power_cut_subprocess", &[env_var]);
     let lost_count = output
@@ -45,7 +45,7 @@ fn count_lost(bug: Option<Bug>) -> usize {
 
 #[test]
 fn power_cut_loses_shards_only_with_early_ack_bugs() {
-    assert_eq!(count_lost(None), 0);
-    assert!(count_lost(Some(Bug::AckBeforeFsync)) > 0);
-    assert!(count_lost(Some(Bug::DirectoryNotFsynced)) > 0);
+    assert_eq!(count_lost_shards(None), 0);
+    assert!(count_lost_shards(Some(Bug::AckBeforeFsync)) > 0);
+    assert!(count_lost_shards(Some(Bug::DirectoryNotFsynced)) > 0);
 }

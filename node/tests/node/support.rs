@@ -19,9 +19,9 @@ pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 pub const NODE: NodeId = NodeId(3);
 
 /// Returns a pseudo-random payload seeded by `number`.
-pub fn payload(number: u64, bytes: usize) -> Vec<u8> {
+pub fn payload(number: u64, payload_bytes: usize) -> Vec<u8> {
     let mut state = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut buffer = vec![0; bytes];
+    let mut buffer = vec![0; payload_bytes];
     for word in buffer.chunks_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;
@@ -49,19 +49,20 @@ pub fn header_for(number: u64, payload: &[u8], disk_id: DiskId) -> ShardHeader {
     }
 }
 
-/// Writes a record, without the padding at its end, and returns its header and its length.
+/// Encodes a record into `out`, without the padding at its end. Returns the record's header and
+/// length.
 pub fn write_record(
     out: &mut [u8],
     number: u64,
-    bytes: usize,
+    payload_bytes: usize,
     disk_id: DiskId,
 ) -> (ShardHeader, usize) {
-    let payload = payload(number, bytes);
+    let payload = payload(number, payload_bytes);
     let header = header_for(number, &payload, disk_id);
-    let start = header_bytes(bytes);
-    assert!(header.write(&block_sums(&payload), crc64, &mut out[..start]));
-    out[start..start + bytes].copy_from_slice(&payload);
-    (header, start + bytes)
+    let payload_offset = header_bytes(payload_bytes);
+    assert!(header.write(&block_sums(&payload), crc64, &mut out[..payload_offset]));
+    out[payload_offset..payload_offset + payload_bytes].copy_from_slice(&payload);
+    (header, payload_offset + payload_bytes)
 }
 
 pub fn record(number: u64, bytes: usize) -> (VerifiedRecord<AlignedBuffer>, ShardKey) {
@@ -79,8 +80,8 @@ pub fn key(number: u64, bytes: usize) -> ShardKey {
     ShardKey::from(&header_for(number, &payload(number, bytes), DISK_ID))
 }
 
-pub fn settings(segment_bytes: u32, segments: u64) -> DiskSettings {
-    let capacity_bytes = u64::from(segment_bytes) * segments;
+pub fn settings(segment_bytes: u32, segment_count: u64) -> DiskSettings {
+    let capacity_bytes = u64::from(segment_bytes) * segment_count;
     DiskSettings {
         cluster: CLUSTER,
         node: NODE,
@@ -100,8 +101,8 @@ pub fn open<D: Disk>(disk: D, settings: DiskSettings) -> Result<TestStore, OpenE
     DiskStore::open(disk, settings, Arc::new(|_| {}))
 }
 
-/// Opens a disk, reading at most `foreground_segments` unindexed segments before serving. The rest
-/// are indexed in the background.
+/// Opens a disk. If more than `foreground_segments` segments are unindexed, they are indexed in the
+/// background while the disk serves requests.
 pub fn open_with_backfill<D: Disk>(
     disk: D,
     settings: DiskSettings,
@@ -152,10 +153,10 @@ pub fn fetch_range(
     let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
     let on_complete =
         move |result: Result<FetchedBlocks<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
-            let bytes = result
+            let data = result
                 .map(|fetched| fetched.memory[fetched.range].to_vec())
                 .map_err(|(_, error)| error);
-            drop(sender.send(bytes));
+            drop(sender.send(data));
         };
     disk_store.fetch(
         FetchRange { key, offset, bytes },
@@ -209,7 +210,7 @@ pub fn delete(disk_store: &TestStore, keys: Vec<ShardKey>) -> Result<(), ShardEr
 pub struct Fixture {
     pub disk: FaultyDisk,
     pub dir: tempfile::TempDir,
-    pub index_dir_count: u32,
+    pub power_cut_count: u32,
 }
 
 impl Fixture {
@@ -219,25 +220,26 @@ impl Fixture {
         Self {
             disk,
             dir,
-            index_dir_count: 0,
+            power_cut_count: 0,
         }
     }
 
     /// Simulates a power cut; `seed` decides which unflushed blocks survive. The index starts
     /// empty, or as a copy of `index_source`.
     pub fn cut_power(&mut self, seed: u64, index_source: Option<&Path>) {
-        self.index_dir_count += 1;
+        self.power_cut_count += 1;
         let index_dir = self
             .dir
             .path()
-            .join(format!("index-{}", self.index_dir_count));
+            .join(format!("index-{}", self.power_cut_count));
         if let Some(source) = index_source {
             copy_dir(source, &index_dir);
         }
         self.disk = self.disk.after_power_cut(seed, &index_dir);
     }
 
-    /// Waits until zeroing ahead has finished, so that the next disk operation belongs to a record.
+    /// Waits until the store has finished pre-zeroing segments, so that the next disk operation is
+    /// the I/O for a record.
     pub fn wait_until_idle(&self) {
         wait_until_idle(&self.disk);
     }
@@ -251,13 +253,13 @@ pub fn wait_until_idle(disk: &FaultyDisk) {
     wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
-/// Waits until the disk has been idle for `idle_period`. Use a longer period where a descheduled
-/// thread must not be mistaken for a finished one.
+/// Waits until the disk has been idle for `idle_period`. Pass a long period if a storage thread
+/// that is merely descheduled must not be mistaken for an idle one.
 pub fn wait_until_idle_for(disk: &FaultyDisk, idle_period: Duration) {
-    let mut counts = disk.write_and_flush_counts();
+    let mut io_counts = disk.write_and_flush_counts();
     loop {
         std::thread::sleep(idle_period);
-        if std::mem::replace(&mut counts, disk.write_and_flush_counts())
+        if std::mem::replace(&mut io_counts, disk.write_and_flush_counts())
             == disk.write_and_flush_counts()
         {
             return;
@@ -278,27 +280,27 @@ pub fn remove_dir(dir: &Path) {
 
 /// Runs an ignored test in its own process, isolating its process-wide changes. Returns its
 /// standard output.
-pub fn run_in_subprocess(test: &str, env_vars: &[(&str, &str)]) -> String {
+pub fn run_in_subprocess(test_name: &str, env_vars: &[(&str, &str)]) -> String {
     // Ignore SIGXFSZ, so that exceeding the file size limit returns an error.
     let mut shell = std::process::Command::new("sh");
     shell
         .args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"])
         .arg(std::env::current_exe().unwrap());
     shell
-        .args([test, "--exact", "--ignored", "--nocapture"])
+        .args([test_name, "--exact", "--ignored", "--nocapture"])
         .envs(env_vars.iter().copied());
     String::from_utf8(shell.output().unwrap().stdout).unwrap()
 }
 
-pub fn copy_dir(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
+pub fn copy_dir(source_dir: &Path, destination_dir: &Path) {
+    std::fs::create_dir_all(destination_dir).unwrap();
+    for entry in std::fs::read_dir(source_dir).unwrap() {
         let entry = entry.unwrap();
-        let to = to.join(entry.file_name());
+        let destination_path = destination_dir.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy_dir(&entry.path(), &to);
+            copy_dir(&entry.path(), &destination_path);
         } else {
-            std::fs::copy(entry.path(), to).unwrap();
+            std::fs::copy(entry.path(), destination_path).unwrap();
         }
     }
 }

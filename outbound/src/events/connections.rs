@@ -1,8 +1,8 @@
-//! A pool of connections to a message broker, each used by one message at a time.
+//! A pool of connections to a message broker.
 //!
-//! Any response from the broker therefore belongs to that message. A connection returns to the pool
-//! only after a success, so a connection that failed, hung or was cancelled mid-request is never
-//! reused.
+//! A connection carries one message at a time, so any response from the broker belongs to that
+//! message. A connection returns to the pool only after a successful send. A connection that
+//! failed, hung or was cancelled mid-request is never reused.
 
 use super::{SendError, with_timeout};
 use futures::future::select_ok;
@@ -13,7 +13,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-/// Connections per pool.
+/// Maximum number of connections in a pool.
 const CONNECTIONS_MAX: usize = 8;
 /// Delay between the starts of successive attempts in [`first_success`].
 const STAGGER_DELAY: Duration = Duration::from_millis(250);
@@ -54,8 +54,9 @@ impl<P: Protocol> Pool<P> {
         }
     }
 
-    /// Queueing and sending have separate timeouts. With a shared timeout, a message sent just
-    /// before expiry would be stored by the broker and then sent again.
+    /// Sends a message. The wait for a free connection and the send itself have separate timeouts.
+    /// With a shared timeout, a send could start just before the deadline and time out although the
+    /// broker stored the message. The retry would then duplicate it.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
         let acquire_permit = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;
@@ -64,11 +65,11 @@ impl<P: Protocol> Pool<P> {
         };
         let busy_error = |_| {
             SendError::new(
-                "timed out waiting to send: the broker is slow or is throttling this client",
+                "timed out waiting to send the event: the broker is slow or is throttling this client",
             )
         };
         let _permit = with_timeout(acquire_permit).await.map_err(busy_error)?;
-        // If one connection is dead, the idle ones probably are too.
+        // After a failure, drop the idle connections too, because they are probably also dead.
         with_timeout(self.publish(message))
             .await
             .inspect_err(|_| self.idle_connections.lock().clear())
@@ -86,7 +87,7 @@ impl<P: Protocol> Pool<P> {
                 Ok(outcome) => {
                     return outcome.map(|()| self.idle_connections.lock().push(connection));
                 }
-                // Brokers close idle connections.
+                // The broker may have closed the idle connection, so retry on a new one.
                 Err(_) if is_reused => {}
                 Err(error) => return Err(SendError::new(error)),
             }
@@ -94,18 +95,21 @@ impl<P: Protocol> Pool<P> {
     }
 }
 
-/// Runs one attempt per server with staggered starts, so that a hung server does not block attempts
-/// on the others. Fails with the last error.
+/// Runs one attempt per server and returns the first success, or the last error if all attempts
+/// fail. The attempts start at staggered times and overlap, so that a hung server does not block
+/// the others.
 pub(super) async fn first_success<T>(
     attempts: Vec<impl Future<Output = io::Result<T>>>,
 ) -> io::Result<T> {
     if attempts.is_empty() {
-        return Err(io::Error::other("no server address is configured"));
+        return Err(io::Error::other(
+            "no address is configured for the message broker",
+        ));
     }
     let mut staggered_attempts = Vec::new();
-    for (position, attempt) in (0..).zip(attempts) {
+    for (attempt_index, attempt) in (0..).zip(attempts) {
         staggered_attempts.push(Box::pin(async move {
-            sleep(STAGGER_DELAY * position).await;
+            sleep(STAGGER_DELAY * attempt_index).await;
             attempt.await
         }));
     }

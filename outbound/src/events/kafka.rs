@@ -1,4 +1,4 @@
-//! Produces events to a Kafka topic. The events of one object go to one partition, so that they
+//! Sends events to a Kafka topic. All events of one object go to the same partition, so that they
 //! stay in order.
 
 mod wire;
@@ -18,25 +18,27 @@ use tokio::time::{Instant, sleep_until};
 use wire::{API_VERSIONS_API_KEY, ApiVersions, METADATA_API_KEY, PRODUCE_API_KEY, TopicMetadata};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Partitions and their leaders are looked up again after this time, and after every failure.
+/// How long the topic's metadata (partitions and leaders) is cached. A failed send also invalidates
+/// the cache.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct Kafka {
     bootstrap_brokers: Vec<String>,
     topic: String,
-    /// Locked during a lookup, so that concurrent messages share it.
+    /// The lock is held while topic metadata is fetched, so that concurrent messages share one
+    /// fetch.
     routes: tokio::sync::Mutex<Routes>,
-    /// When a message last failed.
-    last_failure: Mutex<Option<Instant>>,
+    /// Time of the most recent failed send.
+    last_failure_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
 struct Routes {
     fetched_at: Option<Instant>,
     /// Connection pools, keyed by `HOST:PORT`.
-    brokers: BTreeMap<String, Arc<Pool<Broker>>>,
-    /// Each partition with the address of its leader.
+    broker_pools: BTreeMap<String, Arc<Pool<Broker>>>,
+    /// Each partition's id, and the address of its leader if it has one.
     partitions: Vec<(i32, Option<String>)>,
 }
 
@@ -56,14 +58,14 @@ impl Kafka {
             bootstrap_brokers,
             topic,
             routes: tokio::sync::Mutex::default(),
-            last_failure: Mutex::default(),
+            last_failure_at: Mutex::default(),
         }
     }
 
     pub(super) async fn send(&self, key: &str, message: Bytes) -> Result<(), SendError> {
         self.produce(key, &message)
             .await
-            .inspect_err(|_| *self.last_failure.lock() = Some(Instant::now()))
+            .inspect_err(|_| *self.last_failure_at.lock() = Some(Instant::now()))
     }
 
     async fn produce(&self, key: &str, message: &[u8]) -> Result<(), SendError> {
@@ -71,13 +73,14 @@ impl Kafka {
         let now = SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
-        let batch = wire::record_batch(
+        let batch = wire::encode_record_batch(
             key.as_bytes(),
             message,
             i64::try_from(now.as_millis()).unwrap_or(0),
         );
-        // The broker gives up before the gateway does, so that its error code is reported.
-        let request = wire::produce_request(
+        // Give the broker a shorter timeout than the gateway's own, so that the gateway can report
+        // the broker's error code.
+        let request = wire::encode_produce_request(
             &self.topic,
             partition,
             &batch,
@@ -89,14 +92,14 @@ impl Kafka {
     /// Returns the partition for a key, and the connection pool of its leader.
     async fn route(&self, key: &str) -> Result<(i32, Arc<Pool<Broker>>), SendError> {
         let mut routes = self.routes.lock().await;
-        let last_failure = *self.last_failure.lock();
-        if routes.fetched_at <= last_failure
+        let last_failure_at = *self.last_failure_at.lock();
+        if routes.fetched_at <= last_failure_at
             || routes
                 .fetched_at
                 .is_some_and(|fetched_at| fetched_at.elapsed() >= METADATA_MAX_AGE)
         {
             let discovered_brokers = routes
-                .brokers
+                .broker_pools
                 .keys()
                 .filter(|address| !self.bootstrap_brokers.contains(address));
             let addresses: Vec<String> = self
@@ -105,26 +108,31 @@ impl Kafka {
                 .chain(discovered_brokers)
                 .cloned()
                 .collect();
-            let lookups: Vec<_> = addresses
+            let metadata_fetches: Vec<_> = addresses
                 .into_iter()
                 .map(|address| self.fetch_metadata(address))
                 .collect();
-            routes.update(first_success(lookups).await.map_err(SendError::new)?);
+            routes.update(
+                first_success(metadata_fetches)
+                    .await
+                    .map_err(SendError::new)?,
+            );
         }
-        let index = xxh3_64(key.as_bytes()) % routes.partitions.len().max(1) as u64;
-        let Some((partition, leader)) = routes.partitions.get(index as usize) else {
+        let partition_index = xxh3_64(key.as_bytes()) % routes.partitions.len().max(1) as u64;
+        let Some((partition, leader_address)) = routes.partitions.get(partition_index as usize)
+        else {
             return Err(SendError::new(format!(
-                "the topic {:?} has no partitions",
+                "the Kafka topic {:?} has no partitions",
                 self.topic
             )));
         };
-        match leader
+        match leader_address
             .as_ref()
-            .and_then(|address| routes.brokers.get(address))
+            .and_then(|address| routes.broker_pools.get(address))
         {
             Some(leader_pool) => Ok((*partition, leader_pool.clone())),
             None => Err(SendError::new(format!(
-                "partition {partition} of {:?} has no leader",
+                "partition {partition} of the Kafka topic {:?} has no leader",
                 self.topic
             ))),
         }
@@ -135,15 +143,15 @@ impl Kafka {
             mut stream,
             versions,
         } = Connection::open(&address).await?;
-        let request = wire::metadata_request(versions.metadata, &self.topic);
+        let request = wire::encode_metadata_request(versions.metadata, &self.topic);
         let response = call(&mut stream, METADATA_API_KEY, versions.metadata, &request).await?;
-        wire::read_metadata(versions.metadata, &self.topic, response)
+        wire::decode_metadata_response(versions.metadata, &self.topic, response)
     }
 }
 
 impl Routes {
     fn update(&mut self, TopicMetadata { brokers, leaders }: TopicMetadata) {
-        let mut previous_pools = std::mem::take(&mut self.brokers);
+        let mut previous_pools = std::mem::take(&mut self.broker_pools);
         for address in brokers.values() {
             let broker = Broker {
                 address: address.clone(),
@@ -152,7 +160,7 @@ impl Routes {
             let pool = previous_pools
                 .remove(address)
                 .unwrap_or_else(|| Arc::new(Pool::new(broker)));
-            self.brokers.insert(address.clone(), pool);
+            self.broker_pools.insert(address.clone(), pool);
         }
         let with_leader_address = |(partition, leader)| (partition, brokers.get(&leader).cloned());
         self.partitions = leaders.into_iter().map(with_leader_address).collect();
@@ -183,7 +191,7 @@ impl Protocol for Broker {
     ) -> io::Result<Result<(), SendError>> {
         let version = connection.versions.produce;
         let response = call(&mut connection.stream, PRODUCE_API_KEY, version, request).await?;
-        let response = wire::read_produce(version, response)?;
+        let response = wire::decode_produce_response(version, response)?;
         let mut throttled_until = self.throttled_until.lock();
         *throttled_until = (Instant::now() + response.throttle_time).max(*throttled_until);
         Ok(wire::check_error_code(response.error_code).map_err(SendError::new))
@@ -193,7 +201,9 @@ impl Protocol for Broker {
 impl Connection {
     async fn open(address: &str) -> io::Result<Self> {
         let mut stream = dial(address).await?;
-        let versions = wire::read_versions(call(&mut stream, API_VERSIONS_API_KEY, 0, &[]).await?)?;
+        let versions = wire::decode_api_versions_response(
+            call(&mut stream, API_VERSIONS_API_KEY, 0, &[]).await?,
+        )?;
         Ok(Self { stream, versions })
     }
 }
@@ -209,13 +219,15 @@ async fn call(
     stream
         .write_all(&wire::frame(api_key, version, correlation_id, body))
         .await?;
-    let length = stream.read_u32().await? as usize;
-    if !(4..=RESPONSE_BYTES_MAX).contains(&length) || stream.read_i32().await? != correlation_id {
+    let response_len = stream.read_u32().await? as usize;
+    if !(4..=RESPONSE_BYTES_MAX).contains(&response_len)
+        || stream.read_i32().await? != correlation_id
+    {
         return Err(io::Error::other(
-            "unexpected response: the server is not a plaintext Kafka listener",
+            "invalid response from the Kafka broker: the address must be that of a plaintext Kafka listener",
         ));
     }
-    let mut response = vec![0; length - 4];
+    let mut response = vec![0; response_len - 4];
     stream.read_exact(&mut response).await?;
     Ok(response.into())
 }

@@ -28,7 +28,7 @@ const NAME_BYTES_MAX: usize = 64;
 /// Configuration of event notifications.
 #[derive(Clone, Debug, Default)]
 pub struct EventsConfig {
-    /// The region that clients sign for, which events report as their origin.
+    /// The cluster's S3 region, as used in request signatures. Events report it as their origin.
     pub region: String,
     /// The targets, with their names.
     pub targets: Vec<(String, EventTarget)>,
@@ -49,7 +49,7 @@ pub enum EventTarget {
         /// `nats://HOST:PORT`, or a comma-separated list of such addresses.
         address: String,
         subject: String,
-        /// Whether a JetStream stream stores the subject and acknowledges each message.
+        /// Whether the subject is stored by a JetStream stream, which acknowledges each message.
         jetstream: bool,
     },
     /// Produces one Kafka record per event.
@@ -120,8 +120,8 @@ impl SendError {
         }
     }
 
-    /// Returns whether the target responded and rejected the event. Retrying will not help, unless
-    /// the target is currently rejecting all events.
+    /// Whether the target responded and rejected the event. Retrying a rejected event helps only if
+    /// the target is temporarily rejecting all events.
     pub fn is_rejection(&self) -> bool {
         self.is_rejection
     }
@@ -189,14 +189,14 @@ impl EventTargets {
     }
 
     /// Whether there is a target of this name and kind.
-    pub fn has_kind(&self, name: &str, kind: &str) -> bool {
+    pub fn has_target_of_kind(&self, name: &str, kind: &str) -> bool {
         self.targets
             .get(name)
             .is_some_and(|(target_kind, _)| *target_kind == kind)
     }
 
-    /// Delivers a message. Messages with the same key stay in order, provided that each is sent
-    /// after the previous one was delivered.
+    /// Delivers a message to the named target. Messages with the same key stay in order, provided
+    /// that the caller sends each one only after the previous one was delivered.
     pub async fn send(&self, name: &str, key: &str, message: Bytes) -> Result<(), SendError> {
         let Some((_, sender)) = self.targets.get(name) else {
             return Err(SendError::new(format!(
@@ -215,9 +215,12 @@ async fn with_timeout<T>(
     future: impl Future<Output = Result<T, SendError>>,
 ) -> Result<T, SendError> {
     let send_timeout = SEND_TIMEOUT.scaled();
-    timeout(send_timeout, future)
-        .await
-        .map_err(|_| SendError::new(format!("no response within {} s", send_timeout.as_secs())))?
+    timeout(send_timeout, future).await.map_err(|_| {
+        SendError::new(format!(
+            "the event target sent no response within {} s",
+            send_timeout.as_secs()
+        ))
+    })?
 }
 
 #[cfg(test)]
@@ -244,8 +247,8 @@ mod tests {
     async fn target_names_and_urls_are_validated() {
         let event_targets = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
         assert!(
-            event_targets.has_kind("a", "webhook")
-                && !event_targets.has_kind("a", "nats")
+            event_targets.has_target_of_kind("a", "webhook")
+                && !event_targets.has_target_of_kind("a", "nats")
                 && !event_targets.contains("c")
         );
         assert!(

@@ -1,8 +1,10 @@
 //! Publishes events to NATS: <https://docs.nats.io/reference/reference-protocols/nats-protocol>.
 //!
-//! Core NATS does not acknowledge messages, but a server handles the operations of a connection in
-//! order. Each `PUB` is therefore followed by a `PING`: the message was accepted if the `PONG`
-//! arrives with no `-ERR` before it. This requires only the permission to publish to the subject.
+//! Core NATS does not acknowledge messages, but a server handles a connection's operations in
+//! order. Each `PUB` is therefore followed by a `PING`. The message was accepted if the `PONG`
+//! arrives with no `-ERR` before it. This check needs no permission other than publishing to the
+//! subject.
+//!
 //! With JetStream, the stream's reply is the acknowledgement.
 
 use super::SendError;
@@ -30,8 +32,8 @@ pub(super) struct Nats {
     /// Server URLs, separated by commas.
     urls: String,
     subject: String,
-    jetstream: bool,
-    /// Members of the cluster that the last connected server advertised.
+    uses_jetstream: bool,
+    /// The NATS cluster members that a server advertised on the most recent connection.
     discovered_servers: Mutex<Vec<Server>>,
 }
 
@@ -83,7 +85,8 @@ enum Response {
         headers: Vec<u8>,
         payload: Vec<u8>,
     },
-    /// A permissions violation: the only error after which the server keeps the connection.
+    /// A permissions violation. This is the only error after which the server keeps the connection
+    /// open.
     Denied(String),
 }
 
@@ -92,7 +95,7 @@ impl Nats {
         Self {
             urls,
             subject,
-            jetstream,
+            uses_jetstream: jetstream,
             discovered_servers: Mutex::default(),
         }
     }
@@ -102,8 +105,8 @@ impl Nats {
         server: &Server,
         credentials: Option<&str>,
     ) -> io::Result<Connection> {
-        let mut tcp = BufReader::new(dial(&server.address).await?);
-        let greeting = read_line(&mut tcp).await?;
+        let mut tcp_stream = BufReader::new(dial(&server.address).await?);
+        let greeting = read_line(&mut tcp_stream).await?;
         let info = greeting
             .strip_prefix("INFO")
             .and_then(|json| serde_json::from_str(json).ok());
@@ -111,13 +114,18 @@ impl Nats {
             .ok_or_else(|| io::Error::other(format!("{} is not a NATS server", server.address)))?;
         let uses_tls = server.requires_tls || info.tls_required;
         let stream: Box<dyn Stream> = if uses_tls {
-            let name = ServerName::try_from(server.tls_name.clone()).map_err(io::Error::other)?;
+            let server_name =
+                ServerName::try_from(server.tls_name.clone()).map_err(io::Error::other)?;
             let connector = TlsConnector::from(Arc::new(
                 tls_client::config(None).map_err(io::Error::other)?,
             ));
-            Box::new(connector.connect(name, tcp.into_inner()).await?)
+            Box::new(
+                connector
+                    .connect(server_name, tcp_stream.into_inner())
+                    .await?,
+            )
         } else {
-            Box::new(tcp)
+            Box::new(tcp_stream)
         };
         let inbox = format!("_INBOX.{:032x}", rand::random::<u128>());
         let mut connection = Connection {
@@ -138,9 +146,10 @@ impl Nats {
             Some(Err(token)) => options["auth_token"] = decode(token).into(),
             None => {}
         }
-        // Subscribe before anything is published: without permission to receive acknowledgements,
-        // every event would be retried and stored repeatedly.
-        let subscribe_command = if self.jetstream {
+        // Subscribe to acknowledgements before publishing anything, so that a missing subscribe
+        // permission fails the connection. Otherwise JetStream would store every event, but the
+        // gateway would never see the acknowledgement and would retry indefinitely.
+        let subscribe_command = if self.uses_jetstream {
             format!("SUB {}.* 1\r\n", connection.inbox)
         } else {
             String::new()
@@ -153,8 +162,8 @@ impl Nats {
             .await?
             .map_err(io::Error::other)?;
 
-        // Keep the configured TLS name: servers advertise IP addresses, which certificates rarely
-        // contain.
+        // Discovered servers inherit the configured TLS name, because servers advertise IP
+        // addresses, which certificates rarely contain.
         let to_server = |address| Server {
             address,
             ..server.clone()
@@ -189,7 +198,7 @@ impl Protocol for Nats {
                 servers.push(member);
             }
         }
-        // The credentials of the first URL that has any apply to all servers.
+        // If any URL contains credentials, use the first such credentials for all servers.
         let credentials = servers
             .iter()
             .find_map(|server| server.credentials.as_deref());
@@ -205,16 +214,16 @@ impl Protocol for Nats {
         connection: &mut Connection,
         message: &Bytes,
     ) -> io::Result<Result<(), SendError>> {
-        let (subject, length) = (&self.subject, message.len());
-        if !self.jetstream {
-            let header = format!("PUB {subject} {length}\r\n");
+        let (subject, payload_len) = (&self.subject, message.len());
+        if !self.uses_jetstream {
+            let header = format!("PUB {subject} {payload_len}\r\n");
             connection
                 .write(&[header.as_bytes(), message, b"\r\nPING\r\n"].concat())
                 .await?;
             return connection.wait_for_pong().await;
         }
         let reply_to = format!("{}.{}", connection.inbox, rand::random::<u64>());
-        let header = format!("PUB {subject} {reply_to} {length}\r\n");
+        let header = format!("PUB {subject} {reply_to} {payload_len}\r\n");
         connection
             .write(&[header.as_bytes(), message, b"\r\n"].concat())
             .await?;
@@ -293,7 +302,7 @@ impl Connection {
                 ))
             };
             let words: Vec<&str> = line.split_ascii_whitespace().collect();
-            let (subject, header_bytes, total_bytes) = match words[..] {
+            let (subject, header_len_text, total_len_text) = match words[..] {
                 ["PONG"] => return Ok(Response::Pong),
                 ["PING"] => {
                     self.write(b"PONG\r\n").await?;
@@ -318,10 +327,10 @@ impl Connection {
                 }
                 _ => return Err(malformed_response_error()),
             };
-            let lengths = header_bytes
+            let lengths = header_len_text
                 .parse::<usize>()
                 .ok()
-                .zip(total_bytes.parse::<usize>().ok());
+                .zip(total_len_text.parse::<usize>().ok());
             let lengths = lengths.filter(|(header_bytes, total_bytes)| {
                 header_bytes <= total_bytes && *total_bytes <= RESPONSE_BYTES_MAX
             });
@@ -355,7 +364,9 @@ async fn read_line<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> io::Resul
 
 fn check_ack(headers: &[u8], payload: &[u8]) -> Result<(), SendError> {
     if headers.starts_with(b"NATS/1.0 503") {
-        return Err(SendError::new("no JetStream stream stores this subject"));
+        return Err(SendError::new(
+            "no JetStream stream stores the configured NATS subject",
+        ));
     }
     match serde_json::from_slice(payload) {
         Ok(PublishAck {
@@ -369,7 +380,7 @@ fn check_ack(headers: &[u8], payload: &[u8]) -> Result<(), SendError> {
             error.description
         ))),
         _ => Err(SendError::new(
-            "the reply is not a JetStream acknowledgement",
+            "the NATS server's reply is not a JetStream acknowledgement",
         )),
     }
 }

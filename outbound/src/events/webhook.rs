@@ -8,7 +8,8 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{Method, Request, StatusCode, Uri};
 use std::sync::OnceLock;
 
-/// Maximum response body that is drained so that the connection can be reused.
+/// Maximum number of response body bytes to read and discard. Draining the body lets the connection
+/// be reused.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// An HTTP endpoint that receives messages as POST requests.
@@ -21,9 +22,9 @@ pub struct Webhook {
 impl Webhook {
     /// Validates the URL and the bearer token. Does not connect.
     pub fn new(url: &str, token: Option<Token>) -> Result<Self, EventsConfigError> {
-        let is_url =
+        let is_http_url =
             |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
-        let parsed_url = url.parse().ok().filter(is_url);
+        let parsed_url = url.parse().ok().filter(is_http_url);
         let authorization = token.map(|Token(token)| {
             let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
             value.set_sensitive(true);
@@ -58,7 +59,7 @@ impl Webhook {
         let response = http_client
             .send(request)
             .await
-            .map_err(|error| SendError::new(error.with_stage()))?;
+            .map_err(|error| SendError::new(error.message_with_stage()))?;
         let status = response.status();
         drop(
             Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
@@ -68,7 +69,7 @@ impl Webhook {
         let reason = format!("the webhook responded with {status}");
         match status {
             _ if status.is_success() => Ok(()),
-            // These statuses are transient, and do not reject the event itself.
+            // These statuses indicate a temporary problem, not a rejection of this event.
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => {
                 Err(SendError::new(reason))
             }

@@ -1,11 +1,13 @@
-//! Hosts and addresses whose meaning depends on the machine that connects to them.
+//! Detects local hosts and addresses: those, such as loopback, that always refer to the machine
+//! that connects, or to its link. Through a proxy they would reach a different machine.
 
 use hyper::Uri;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// EC2's instance metadata service over IPv6. Its IPv4 address is link-local.
-const EC2_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
-const LOCAL_NAMES: [&str; 4] = [
+/// The IPv6 address of EC2's instance metadata service. The IPv4 address needs no constant, because
+/// it is link-local.
+const EC2_METADATA_ADDRESS: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+const LOCAL_HOST_NAMES: [&str; 4] = [
     "localhost",
     "instance-data",
     "metadata",
@@ -40,17 +42,17 @@ pub fn is_local(address: IpAddr) -> bool {
             address.is_loopback()
                 || address.is_unicast_link_local()
                 || address.is_unspecified()
-                || address == EC2_METADATA
+                || address == EC2_METADATA_ADDRESS
         }
     }
 }
 
-/// Whether the URL names a local host, judging by its text alone, since names often do not resolve
-/// behind a proxy.
+/// Whether the URL names a local host. Checks only the URL's text, because DNS is often unavailable
+/// on machines behind a proxy.
 pub(super) fn is_local_host(uri: &Uri) -> bool {
     let host = host(uri).trim_end_matches('.').to_ascii_lowercase();
     match host.parse() {
         Ok(address) => is_local(address),
-        Err(_) => LOCAL_NAMES.contains(&host.as_str()) || host.ends_with(".localhost"),
+        Err(_) => LOCAL_HOST_NAMES.contains(&host.as_str()) || host.ends_with(".localhost"),
     }
 }

@@ -1,5 +1,6 @@
 //! Opens the TCP stream for a URL: directly, to a forwarding proxy, or through a `CONNECT` tunnel.
-//! TLS is layered on top, so the server's certificate is verified end to end on every route.
+//! TLS is layered on top of this stream, so the server's certificate is verified end to end even
+//! through a proxy.
 
 use super::address::{is_local, is_local_host};
 use hyper::Uri;
@@ -21,13 +22,14 @@ use tower_service::Service;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// A failure to connect through a proxy. It has no `source`, so that the innermost cause of a
-/// failed request names the proxy.
+/// A failure to connect through a proxy. This error deliberately has no `source`, so that it is the
+/// innermost cause of the failed request. Only that cause is displayed, and it should name the
+/// proxy.
 #[derive(Debug, thiserror::Error)]
 enum ProxyError {
     #[error("proxy {0} is not supported: its URL must start with http://")]
     Scheme(Uri),
-    #[error("proxy {proxy}: {}", root_cause(&**error))]
+    #[error("cannot connect through proxy {proxy}: {}", root_cause(&**error))]
     Failed { proxy: Uri, error: BoxError },
 }
 
@@ -77,8 +79,8 @@ impl Connector {
                 .map_or(Duration::MAX, |connect_timeout| {
                     connect_timeout / addresses.len() as u32
                 });
-            let target: Uri = format!("http://{address}").parse()?;
-            match timeout(per_address_timeout, self.open(target, proxy)).await {
+            let address_uri: Uri = format!("http://{address}").parse()?;
+            match timeout(per_address_timeout, self.open(address_uri, proxy)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => last_error = error,
                 Err(elapsed) => last_error = io::Error::from(elapsed).into(),
@@ -87,28 +89,31 @@ impl Connector {
         Err(last_error)
     }
 
-    async fn open(&self, target: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(self.connect_timeout);
+    async fn open(&self, destination: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
+        let mut tcp_connector = HttpConnector::new();
+        tcp_connector.enforce_http(false);
+        tcp_connector.set_connect_timeout(self.connect_timeout);
         let Some(proxy) = proxy else {
             return Ok(Stream {
-                io: tcp.call(target).await?,
+                io: tcp_connector.call(destination).await?,
                 is_forwarded: false,
             });
         };
         if proxy.uri().scheme_str() != Some("http") {
             return Err(ProxyError::Scheme(proxy.uri().clone()).into());
         }
-        let is_forwarded = !self.needs_tunnel(&target);
+        let is_forwarded = !self.needs_tunnel(&destination);
         let connect_result = if is_forwarded {
-            tcp.call(proxy.uri().clone()).await.map_err(BoxError::from)
+            tcp_connector
+                .call(proxy.uri().clone())
+                .await
+                .map_err(BoxError::from)
         } else {
-            let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
+            let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector);
             if let Some(credentials) = proxy.basic_auth() {
                 tunnel = tunnel.with_auth(credentials.clone());
             }
-            tunnel.call(target).await.map_err(BoxError::from)
+            tunnel.call(destination).await.map_err(BoxError::from)
         };
         let io = connect_result.map_err(|error| ProxyError::Failed {
             proxy: proxy.uri().clone(),

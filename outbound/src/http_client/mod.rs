@@ -1,9 +1,9 @@
 //! The HTTP and HTTPS client for webhooks, audit and trace export, key services and identity
 //! providers.
 //!
-//! It honours `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, except for loopback, link-local and
-//! instance metadata addresses, which would reach the proxy's host instead of this one. It never
-//! follows redirects. Callers set their own request timeouts.
+//! The client honours `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`. Loopback, link-local and instance
+//! metadata addresses always bypass the proxy, because through a proxy they would refer to the
+//! proxy's machine. The client never follows redirects. Callers set their own request timeouts.
 
 mod address;
 mod connector;
@@ -37,10 +37,11 @@ static PROXIES: LazyLock<Arc<Matcher>> =
 pub struct Options<'a> {
     /// PEM certificates that replace the system's roots.
     pub ca_file: Option<&'a Path>,
-    /// Connect only to these addresses, instead of resolving the URL's host. A proxy is asked for a
-    /// tunnel to the address, so it cannot resolve the name to one that the caller has not checked.
+    /// If set, the client connects only to these addresses and does not resolve the URL's host.
+    /// With a proxy, the client requests a tunnel to the IP address instead of the host name.
+    /// Otherwise the proxy could resolve the name to an address that the caller has not checked.
     pub addresses: Option<Vec<SocketAddr>>,
-    /// Time limit for connecting, divided among a host's addresses.
+    /// Total timeout for connecting, divided evenly among the host's addresses.
     pub connect_timeout: Option<Duration>,
 }
 
@@ -68,10 +69,11 @@ impl HttpClient {
             addresses: addresses.map(Arc::from),
             connect_timeout,
         };
-        let https = HttpsConnector::from((connector.clone(), tls_client::config(ca_file)?));
+        let https_connector =
+            HttpsConnector::from((connector.clone(), tls_client::config(ca_file)?));
         Ok(Self {
             connector,
-            pool: Client::builder(TokioExecutor::new()).build(https),
+            pool: Client::builder(TokioExecutor::new()).build(https_connector),
         })
     }
 
@@ -80,7 +82,8 @@ impl HttpClient {
         &self,
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, RequestError> {
-        // Inside a tunnel, the header would reveal the proxy's password to the server.
+        // Send proxy credentials only on forwarded requests. Inside a tunnel, the header would
+        // reveal the proxy's password to the destination server.
         if !self.connector.needs_tunnel(request.uri())
             && let Some(proxy) = self.connector.proxy_for(request.uri())
             && let Some(credentials) = proxy.basic_auth()
@@ -108,7 +111,7 @@ fn proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
             .unwrap_or_default()
     };
     let no_proxy = env_value("NO_PROXY");
-    // The matcher applies `*` to host names only.
+    // `Matcher` applies `*` only to host names, not to IP addresses, so handle `*` here.
     if no_proxy.split(',').any(|exception| exception.trim() == "*") {
         return Matcher::builder().build();
     }
@@ -119,14 +122,15 @@ fn proxy_matcher(read_env: impl Fn(&str) -> Option<String>) -> Matcher {
         .build()
 }
 
-/// A request got no response. Displays the innermost cause.
+/// The error for a request that got no response. Displays the innermost cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{}", root_cause(.0))]
 pub struct RequestError(legacy::Error);
 
 impl RequestError {
-    /// Returns the message, prefixed with the stage that failed.
-    pub fn with_stage(&self) -> String {
+    /// Returns the error message, prefixed with the stage of the request that failed, such as
+    /// connecting.
+    pub fn message_with_stage(&self) -> String {
         if self.0.source().is_some() {
             format!("{}: {self}", self.0)
         } else {

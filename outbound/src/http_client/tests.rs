@@ -1,4 +1,4 @@
-//! Routing decisions, and requests through mock proxies on loopback.
+//! Tests of proxy selection, and of requests through mock proxies on loopback.
 
 use super::*;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -8,12 +8,13 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
-/// Basic credentials for `user:secret`, in lower case.
+/// The `Proxy-Authorization` value for `user:secret`, lowercased like the request heads that
+/// `respond` returns.
 const CREDENTIALS: &str = "basic dxnlcjpzzwnyzxq=";
 
-fn client(options: Options<'_>, variables: &[(&str, &str)]) -> HttpClient {
+fn client(options: Options<'_>, env_vars: &[(&str, &str)]) -> HttpClient {
     let read_env = |name: &str| {
-        variables
+        env_vars
             .iter()
             .find(|pair| pair.0 == name)
             .map(|pair| pair.1.to_owned())
@@ -21,14 +22,14 @@ fn client(options: Options<'_>, variables: &[(&str, &str)]) -> HttpClient {
     HttpClient::with_proxies(options, Arc::new(proxy_matcher(read_env))).unwrap()
 }
 
-/// A listener, and its URL as a proxy with a password.
+/// Binds a listener for a mock proxy. Returns the listener and its URL, which includes a password.
 async fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://user:secret@{}", listener.local_addr().unwrap());
     (listener, url)
 }
 
-/// Responds to one request without a body, and returns its head in lower case.
+/// Reads one bodyless request, responds with `status`, and returns the request head in lower case.
 async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), status: &str) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -42,7 +43,7 @@ async fn respond(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), status: &st
     String::from_utf8(head).unwrap().to_lowercase()
 }
 
-async fn serve_one(listener: &TcpListener, status: &str) -> String {
+async fn serve_one_request(listener: &TcpListener, status: &str) -> String {
     respond(&mut listener.accept().await.unwrap().0, status).await
 }
 
@@ -65,15 +66,15 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         .with_no_client_auth()
         .with_single_cert(vec![identity.cert.der().clone()], key.into());
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
-    let (proxy, url) = listen().await;
+    let (proxy, proxy_url) = listen().await;
     let client = client(
         Options {
             ca_file: Some(ca_file.path()),
             ..Options::default()
         },
-        &[("HTTPS_PROXY", &url)],
+        &[("HTTPS_PROXY", &proxy_url)],
     );
-    // The mock also plays the server at the far end of the tunnel.
+    // The mock proxy also acts as the destination server inside the tunnel.
     let serve = async || {
         let (mut stream, _) = proxy.accept().await.unwrap();
         let connect_head = respond(&mut stream, "200 OK").await;
@@ -82,7 +83,7 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
     };
 
     let (request_heads, status) = tokio::join!(serve(), get(&client, "https://service.invalid/a"));
-    let (connect_head, request) = request_heads.unwrap();
+    let (connect_head, request_head) = request_heads.unwrap();
     assert_eq!(status.unwrap(), 204);
     assert!(
         connect_head.starts_with("connect service.invalid:443 ")
@@ -90,23 +91,23 @@ async fn https_is_tunnelled_and_verified_end_to_end() {
         "{connect_head}"
     );
     assert!(
-        request.starts_with("get /a ") && !request.contains("proxy-authorization"),
-        "{request}"
+        request_head.starts_with("get /a ") && !request_head.contains("proxy-authorization"),
+        "{request_head}"
     );
 
     let (request_heads, status) = tokio::join!(serve(), get(&client, "https://other.invalid/a"));
     assert!(
         request_heads.is_none() && status.is_err(),
-        "the certificate is for another name"
+        "a certificate for another host name must be rejected"
     );
 }
 
 #[tokio::test]
 async fn http_is_forwarded_with_an_absolute_url() {
-    let (proxy, url) = listen().await;
-    let client = client(Options::default(), &[("http_proxy", &url)]);
+    let (proxy, proxy_url) = listen().await;
+    let client = client(Options::default(), &[("http_proxy", &proxy_url)]);
     let (head, status) = tokio::join!(
-        serve_one(&proxy, "204 No Content"),
+        serve_one_request(&proxy, "204 No Content"),
         get(&client, "http://service.invalid/a?b")
     );
     assert_eq!(status.unwrap(), 204);
@@ -118,10 +119,13 @@ async fn http_is_forwarded_with_an_absolute_url() {
 
 #[tokio::test]
 async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
-    let ((_proxy, url), (server, _)) = (listen().await, listen().await);
-    let client = client(Options::default(), &[("HTTP_PROXY", &url)]);
-    let target = format!("http://{}/a", server.local_addr().unwrap());
-    let (head, status) = tokio::join!(serve_one(&server, "204 No Content"), get(&client, &target));
+    let ((_proxy, proxy_url), (server, _)) = (listen().await, listen().await);
+    let client = client(Options::default(), &[("HTTP_PROXY", &proxy_url)]);
+    let server_url = format!("http://{}/a", server.local_addr().unwrap());
+    let (head, status) = tokio::join!(
+        serve_one_request(&server, "204 No Content"),
+        get(&client, &server_url)
+    );
     assert_eq!(status.unwrap(), 204);
     assert!(
         head.starts_with("get /a ") && !head.contains("proxy-authorization"),
@@ -130,23 +134,24 @@ async fn loopback_bypasses_the_proxy_and_gets_no_credentials() {
 }
 
 #[tokio::test]
-async fn tunnel_connects_to_checked_address() {
-    let ((proxy, url), (server, _)) = (listen().await, listen().await);
+async fn tunnel_is_requested_to_pinned_address() {
+    let ((proxy, proxy_url), (server, _)) = (listen().await, listen().await);
     let address = server.local_addr().unwrap();
     let options = Options {
         addresses: Some(vec![address]),
         ..Options::default()
     };
-    let connector = client(options, &[("HTTPS_PROXY", &url)]).connector;
+    let connector = client(options, &[("HTTPS_PROXY", &proxy_url)]).connector;
     let uri = Uri::from_static("https://service.invalid/");
     assert!(
         connector.proxy_for(&uri).is_none(),
-        "the name resolved to loopback"
+        "a host that resolved to loopback must bypass the proxy"
     );
-    // The test has only loopback addresses, so it selects the proxy itself.
+    // This test can listen only on loopback, which bypasses the proxy, so select the proxy
+    // explicitly.
     let selected_proxy = connector.proxies.intercept(&uri);
     let (head, stream) = tokio::join!(
-        serve_one(&proxy, "200 OK"),
+        serve_one_request(&proxy, "200 OK"),
         connector.connect(uri, selected_proxy.as_ref())
     );
     assert!(
@@ -157,22 +162,22 @@ async fn tunnel_connects_to_checked_address() {
 
 #[tokio::test]
 async fn proxy_errors_name_the_proxy_without_its_password() {
-    let (proxy, url) = listen().await;
+    let (proxy, proxy_url) = listen().await;
     let address = proxy.local_addr().unwrap().to_string();
-    let denied_client = client(Options::default(), &[("HTTPS_PROXY", &url)]);
+    let denied_client = client(Options::default(), &[("HTTPS_PROXY", &proxy_url)]);
     let (_, denied_result) = tokio::join!(
-        serve_one(&proxy, "403 Forbidden"),
+        serve_one_request(&proxy, "403 Forbidden"),
         get(&denied_client, "https://service.invalid/")
     );
     let socks_client = client(
         Options::default(),
-        &[("HTTPS_PROXY", &url.replace("http:", "socks5:"))],
+        &[("HTTPS_PROXY", &proxy_url.replace("http:", "socks5:"))],
     );
     for result in [
         denied_result,
         get(&socks_client, "https://service.invalid/").await,
     ] {
-        let message = result.unwrap_err().with_stage();
+        let message = result.unwrap_err().message_with_stage();
         assert!(
             message.contains(&address) && !message.contains("secret"),
             "{message}"
@@ -182,7 +187,7 @@ async fn proxy_errors_name_the_proxy_without_its_password() {
 
 /// This test opens no connection.
 #[test]
-fn exceptions_and_local_hosts_are_not_proxied() {
+fn no_proxy_entries_and_local_hosts_are_not_proxied() {
     let is_proxied = |exceptions: &str, host: &str| {
         let proxies = proxy_matcher(|name| match name {
             "HTTPS_PROXY" => Some("proxy.invalid:3128".to_owned()),

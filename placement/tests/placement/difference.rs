@@ -67,8 +67,8 @@ fn map() -> impl Strategy<Value = ClusterMap> {
         })
 }
 
-/// Generates a map that differs slightly from `old`.
-fn modified_map(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
+/// Generates a map that differs slightly from `old_map`.
+fn modified_map(old_map: ClusterMap) -> impl Strategy<Value = ClusterMap> {
     let nodes =
         prop::collection::btree_map((0..12_u32).prop_map(NodeId), prop::option::of(node()), 0..3);
     let slots = prop::collection::vec((any::<prop::sample::Index>(), 0..14_usize, slot()), 0..4);
@@ -79,32 +79,33 @@ fn modified_map(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
         0..3_usize,
     )
         .prop_map(
-            move |(nodes, slots, added_groups, removed_groups): (
+            move |(nodes, slots, added_groups, removed_group_count): (
                 BTreeMap<NodeId, Option<Node>>,
                 _,
                 _,
                 _,
             )| {
-                let mut new = ClusterMap {
-                    epoch: Epoch(old.epoch.0 + 1),
-                    ..old.clone()
+                let mut new_map = ClusterMap {
+                    epoch: Epoch(old_map.epoch.0 + 1),
+                    ..old_map.clone()
                 };
                 for (id, node) in nodes {
                     match node {
-                        Some(node) => new.nodes.insert(id, node),
-                        None => new.nodes.remove(&id),
+                        Some(node) => new_map.nodes.insert(id, node),
+                        None => new_map.nodes.remove(&id),
                     };
                 }
-                if !new.groups.is_empty() {
-                    for (group, index, slot) in slots {
-                        let group = group.index(new.groups.len());
-                        new.groups[group].slots[index] = slot;
+                if !new_map.groups.is_empty() {
+                    for (group_selector, index, slot) in slots {
+                        let group_index = group_selector.index(new_map.groups.len());
+                        new_map.groups[group_index].slots[index] = slot;
                     }
                 }
-                new.groups
-                    .truncate(new.groups.len().saturating_sub(removed_groups));
-                new.groups.extend(added_groups);
-                new
+                new_map
+                    .groups
+                    .truncate(new_map.groups.len().saturating_sub(removed_group_count));
+                new_map.groups.extend(added_groups);
+                new_map
             },
         )
 }

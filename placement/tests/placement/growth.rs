@@ -1,5 +1,5 @@
-//! Tests stepwise growth, shrinking and reweighting, as the balancer performs them, against
-//! independently computed counts.
+//! Tests stepwise growth, shrinking and reweighting, as the balancer performs them. The expected
+//! slot counts are computed independently of the placement code.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
@@ -27,13 +27,13 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: u32, state: DiskState) {
     );
 }
 
-fn cluster(nodes: u32, racks: u32) -> ClusterMap {
+fn cluster(node_count: u32, rack_count: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
         ..ClusterMap::default()
     };
-    (0..nodes).for_each(|node| add_node(&mut map, node, node % racks, DiskState::Up));
-    map.groups = plan(&map, default_group_count(nodes as usize));
+    (0..node_count).for_each(|node| add_node(&mut map, node, node % rack_count, DiskState::Up));
+    map.groups = plan(&map, default_group_count(node_count as usize));
     map
 }
 
@@ -48,14 +48,14 @@ fn min_tolerance(map: &ClusterMap) -> Option<usize> {
     map.groups.iter().map(group_tolerance).min().flatten()
 }
 
-fn loads(map: &ClusterMap) -> BTreeMap<DiskId, usize> {
-    let mut loads: BTreeMap<DiskId, usize> = map.disks.keys().map(|id| (*id, 0)).collect();
-    for slot in map.groups.iter().flat_map(|row| &row.slots) {
-        *loads
+fn slots_per_disk(map: &ClusterMap) -> BTreeMap<DiskId, usize> {
+    let mut slot_counts: BTreeMap<DiskId, usize> = map.disks.keys().map(|id| (*id, 0)).collect();
+    for slot in map.groups.iter().flat_map(|group| &group.slots) {
+        *slot_counts
             .get_mut(&slot.disk)
             .expect("the disk should be in the map") += 1;
     }
-    loads
+    slot_counts
 }
 
 /// Applies batches of moves until none remain, repairing each before the next. Returns the number
@@ -74,7 +74,7 @@ fn rebalance_in_batches(
         }
         assert!(
             moves.next.len() < max_concurrent + SHARDS_PER_STRIPE,
-            "{} at once",
+            "a batch of {} moves exceeds the concurrency limit",
             moves.next.len()
         );
         let tolerance_before = min_tolerance(map);
@@ -95,27 +95,27 @@ fn rebalance_in_batches(
         );
         map.groups
             .iter_mut()
-            .flat_map(|row| &mut row.slots)
+            .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
         (move_count, batch_count) = (move_count + moves.next.len(), batch_count + 1);
         assert!(batch_count < 1000, "rebalancing does not terminate");
     }
 }
 
-fn assert_near_minimum(move_count: usize, minimum: usize, label: &str) {
+fn assert_near_minimum(move_count: usize, min_moves: usize, label: &str) {
     assert!(
-        move_count >= minimum,
-        "{label}: {move_count} moves, at least {minimum} were needed"
+        move_count >= min_moves,
+        "{label}: {move_count} moves, at least {min_moves} were needed"
     );
     assert!(
-        move_count * 10 <= minimum * 13,
-        "{label}: {move_count} moves, but the minimum is {minimum}"
+        move_count * 10 <= min_moves * 13,
+        "{label}: {move_count} moves, but the minimum is {min_moves}"
     );
 }
 
 #[test]
 fn incremental_growth_is_minimal_and_keeps_tolerance() {
-    for (initial_nodes, final_nodes, racks, max_concurrent) in [
+    for (initial_nodes, final_nodes, rack_count, max_concurrent) in [
         (1, 14, 1, 20),
         (3, 15, 1, 40),
         (3, 15, 1, 10_000),
@@ -127,20 +127,20 @@ fn incremental_growth_is_minimal_and_keeps_tolerance() {
         (60, 61, 1, 30),
     ] {
         let label = format!(
-            "{initial_nodes} to {final_nodes} nodes in {racks} racks, {max_concurrent} slots at once"
+            "{initial_nodes} to {final_nodes} nodes in {rack_count} racks, {max_concurrent} slots at once"
         );
-        let mut map = cluster(initial_nodes, racks);
+        let mut map = cluster(initial_nodes, rack_count);
         (initial_nodes..final_nodes)
-            .for_each(|node| add_node(&mut map, node, node % racks, DiskState::Up));
+            .for_each(|node| add_node(&mut map, node, node % rack_count, DiskState::Up));
         let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, false);
-        let minimum = loads(&map)
+        let min_moves = slots_per_disk(&map)
             .range(DiskId(initial_nodes)..)
-            .map(|(_, load)| load)
+            .map(|(_, slot_count)| slot_count)
             .sum();
-        assert_near_minimum(move_count, minimum, &label);
+        assert_near_minimum(move_count, min_moves, &label);
         assert_eq!(
             min_tolerance(&map),
-            min_tolerance(&cluster(final_nodes, racks)),
+            min_tolerance(&cluster(final_nodes, rack_count)),
             "{label}"
         );
         assert_eq!(
@@ -152,8 +152,8 @@ fn incremental_growth_is_minimal_and_keeps_tolerance() {
 }
 
 #[test]
-fn drain_moves_little_beyond_the_nodes_slots() {
-    for (nodes, racks, max_concurrent) in [
+fn drain_moves_few_slots_other_than_those_of_the_drained_node() {
+    for (node_count, rack_count, max_concurrent) in [
         (15, 1, 16),
         (15, 1, 1000),
         (40, 1, 30),
@@ -161,22 +161,23 @@ fn drain_moves_little_beyond_the_nodes_slots() {
         (9, 1, 30),
         (30, 3, 20),
     ] {
-        let label =
-            format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
-        let mut map = cluster(nodes, racks);
-        let slot_count = loads(&map)[&DiskId(3)];
+        let label = format!(
+            "one of {node_count} nodes in {rack_count} racks, {max_concurrent} slots at once"
+        );
+        let mut map = cluster(node_count, rack_count);
+        let slot_count = slots_per_disk(&map)[&DiskId(3)];
         map.disks
             .get_mut(&DiskId(3))
             .expect("the disk should be in the map")
             .state = DiskState::Draining;
-        let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, nodes < 15);
+        let (move_count, _) = rebalance_in_batches(&mut map, max_concurrent, node_count < 15);
         assert_near_minimum(move_count, slot_count, &label);
-        assert_eq!(loads(&map)[&DiskId(3)], 0, "{label}");
+        assert_eq!(slots_per_disk(&map)[&DiskId(3)], 0, "{label}");
     }
 }
 
 #[test]
-fn held_and_down_nodes_get_no_slots() {
+fn unadmitted_disks_and_down_nodes_get_no_slots() {
     let mut map = cluster(14, 1);
     add_node(&mut map, 14, 0, DiskState::Held);
     assert_eq!(next_moves(&map, 100).remaining, 0);
@@ -193,7 +194,7 @@ fn held_and_down_nodes_get_no_slots() {
 }
 
 #[test]
-fn moving_slots_count_and_are_not_moved_again() {
+fn moving_slots_count_against_the_limit_and_are_not_moved_again() {
     let mut map = cluster(14, 1);
     add_node(&mut map, 14, 0, DiskState::Up);
     let first_batch = next_moves(&map, 30).next;
@@ -219,8 +220,8 @@ fn moving_slots_count_and_are_not_moved_again() {
 #[test]
 fn stuck_slots_do_not_block_other_moves() {
     let (mut map, max_concurrent) = (cluster(14, 1), 64);
-    for row in map.groups.iter_mut().take(max_concurrent) {
-        row.slots[0].sources = vec![row.slots[1].disk];
+    for group in map.groups.iter_mut().take(max_concurrent) {
+        group.slots[0].sources = vec![group.slots[1].disk];
     }
     let stuck_count = map.slots_moving();
     (14..16).for_each(|node| add_node(&mut map, node, 0, DiskState::Up));
@@ -229,7 +230,7 @@ fn stuck_slots_do_not_block_other_moves() {
         for slot_move in extra_moves(&map, max_concurrent).next {
             assert!(
                 slot_move.to >= DiskId(14),
-                "move to a target that already has many incoming slots: {slot_move:?}"
+                "move to a disk that already has many incoming slots: {slot_move:?}"
             );
             let slot = map.groups[slot_move.group.0 as usize].slots[slot_move.index.get()]
                 .moved_to(slot_move.to, &map);
@@ -244,15 +245,15 @@ fn stuck_slots_do_not_block_other_moves() {
 }
 
 #[test]
-fn weight_or_rack_change_moves_only_the_difference() {
+fn weight_or_rack_change_moves_few_slots() {
     let mut map = cluster(20, 1);
-    let slots_before = loads(&map)[&DiskId(7)];
+    let slots_before = slots_per_disk(&map)[&DiskId(7)];
     map.disks
         .get_mut(&DiskId(7))
         .expect("the disk should be in the map")
         .weight = 500;
     let (move_count, _) = rebalance_in_batches(&mut map, 16, false);
-    let slots_after = loads(&map)[&DiskId(7)];
+    let slots_after = slots_per_disk(&map)[&DiskId(7)];
     assert!(
         slots_after * 10 < slots_before * 7,
         "{slots_before} slots became {slots_after}"
@@ -271,38 +272,38 @@ fn weight_or_rack_change_moves_only_the_difference() {
 }
 
 #[test]
-fn loss_immediately_moves_only_lost_slots() {
-    for (nodes, draining_node) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
-        let mut map = cluster(nodes, 1);
+fn refill_after_node_loss_moves_only_the_lost_slots() {
+    for (node_count, draining_node) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
+        let mut map = cluster(node_count, 1);
         if let Some(node) = draining_node {
             map.disks
                 .get_mut(&DiskId(node))
                 .expect("the disk should be in the map")
                 .state = DiskState::Draining;
         }
-        let slot_count = loads(&map)[&DiskId(3)];
+        let slot_count = slots_per_disk(&map)[&DiskId(3)];
         map.nodes
             .get_mut(&NodeId(3))
             .expect("the node should be in the map")
             .state = NodeState::Out;
-        let rows = refill(&map.groups, &map);
-        let moves = diff(&map.groups, &rows);
-        assert_eq!(moves.len(), slot_count, "{nodes} nodes");
+        let refilled_groups = refill(&map.groups, &map);
+        let moves = diff(&map.groups, &refilled_groups);
+        assert_eq!(moves.len(), slot_count, "{node_count} nodes");
         assert!(
             moves
                 .iter()
                 .all(|step| step.from == DiskId(3) && map.accepts_shards(step.to))
         );
-        map.groups = rows;
+        map.groups = refilled_groups;
         map.groups
             .iter_mut()
-            .flat_map(|row| &mut row.slots)
+            .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
         if draining_node.is_none() {
             let (move_count, _) = rebalance_in_batches(&mut map, 100, false);
             assert!(
                 move_count * 10 <= slot_count * 3,
-                "{nodes} nodes: {move_count} further moves after {slot_count} slots were lost"
+                "{node_count} nodes: {move_count} further moves after {slot_count} slots were lost"
             );
         }
     }

@@ -1,5 +1,5 @@
-//! Tests placement's guarantees on clusters of every small size and on random ones, against
-//! independently computed counts.
+//! Tests placement's guarantees on clusters of every small size and on random clusters. The
+//! expected counts are computed independently of the placement code.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -12,35 +12,35 @@ use tenfour_types::{DiskId, Epoch, Level, NodeId, PlacementGroupId, Shape, Shard
 
 const SHARDS_PER_STRIPE: usize = 14;
 
-/// Returns a cluster with the given number of disks per node. Node *i* is in rack *i* mod `racks`,
-/// and all weights are 1000.
-fn cluster(disk_counts: &[u32], racks: u32) -> ClusterMap {
+/// Returns a cluster with the given number of disks per node. Node *i* is in rack *i* mod
+/// `rack_count`, and all weights are 1000.
+fn cluster(disk_counts: &[u32], rack_count: u32) -> ClusterMap {
     let mut map = ClusterMap {
         epoch: Epoch(1),
         ..ClusterMap::default()
     };
-    for (node, &disks) in disk_counts.iter().enumerate() {
+    for (node_index, &disk_count) in disk_counts.iter().enumerate() {
         add_node(
             &mut map,
-            node as u32,
-            &format!("rack{}", node as u32 % racks),
-            disks,
+            node_index as u32,
+            &format!("rack{}", node_index as u32 % rack_count),
+            disk_count,
         );
     }
     map
 }
 
-fn add_node(map: &mut ClusterMap, id: u32, rack: &str, disks: u32) {
+fn add_node(map: &mut ClusterMap, id: u32, rack: &str, disk_count: u32) {
     let node = Node {
         endpoints: Vec::new(),
         rack: rack.to_owned(),
         state: NodeState::Up,
     };
     map.nodes.insert(NodeId(id), node);
-    for _ in 0..disks {
-        let disk = DiskId(map.disks.len() as u32);
+    for _ in 0..disk_count {
+        let disk_id = DiskId(map.disks.len() as u32);
         map.disks.insert(
-            disk,
+            disk_id,
             Disk {
                 node: NodeId(id),
                 weight: 1000,
@@ -50,43 +50,46 @@ fn add_node(map: &mut ClusterMap, id: u32, rack: &str, disks: u32) {
     }
 }
 
-/// Returns a row's shard count per failure domain, in descending order.
+/// Returns how many of `disks` are in each failure domain, in descending order.
 fn shards_per_domain<D: Ord>(
     disks: impl IntoIterator<Item = DiskId>,
-    domain: impl Fn(DiskId) -> D,
+    domain_of_disk: impl Fn(DiskId) -> D,
 ) -> Vec<usize> {
     let mut counts = BTreeMap::new();
     for disk in disks {
-        *counts.entry(domain(disk)).or_insert(0) += 1;
+        *counts.entry(domain_of_disk(disk)).or_insert(0) += 1;
     }
     let mut shard_counts: Vec<usize> = counts.into_values().collect();
     shard_counts.sort_unstable_by(|a, b| b.cmp(a));
     shard_counts
 }
 
-fn group_disks(row: &PlacementGroup) -> Vec<DiskId> {
-    row.slots.iter().map(|slot| slot.disk).collect()
+fn group_disks(group: &PlacementGroup) -> Vec<DiskId> {
+    group.slots.iter().map(|slot| slot.disk).collect()
 }
 
-/// Distributes `shards` over `domains` as evenly as possible.
-fn even_distribution(shards: usize, domains: usize) -> Vec<usize> {
-    let mut shards_per_domain: Vec<usize> = (0..domains)
-        .map(|domain| shards / domains + usize::from(domain < shards % domains))
+/// Distributes `shard_count` shards over `domain_count` failure domains as evenly as possible.
+fn even_distribution(shard_count: usize, domain_count: usize) -> Vec<usize> {
+    let mut shards_per_domain: Vec<usize> = (0..domain_count)
+        .map(|domain| shard_count / domain_count + usize::from(domain < shard_count % domain_count))
         .collect();
     shards_per_domain.retain(|&count| count > 0);
     shards_per_domain
 }
 
-fn loads(map: &ClusterMap, rows: &[PlacementGroup]) -> BTreeMap<DiskId, usize> {
-    let mut loads: BTreeMap<DiskId, usize> = map.disks.keys().map(|&disk| (disk, 0)).collect();
-    for disk in rows.iter().flat_map(group_disks) {
-        *loads.get_mut(&disk).expect("a target of the map") += 1;
+fn slots_per_disk(map: &ClusterMap, groups: &[PlacementGroup]) -> BTreeMap<DiskId, usize> {
+    let mut slot_counts: BTreeMap<DiskId, usize> =
+        map.disks.keys().map(|&disk| (disk, 0)).collect();
+    for disk in groups.iter().flat_map(group_disks) {
+        *slot_counts
+            .get_mut(&disk)
+            .expect("the disk should be in the map") += 1;
     }
-    loads
+    slot_counts
 }
 
 /// Returns the largest relative deviation of a disk's load from its weighted share.
-fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
+fn max_imbalance(map: &ClusterMap, groups: &[PlacementGroup]) -> f64 {
     let is_usable =
         |disk: &Disk| disk.state == DiskState::Up && map.nodes[&disk.node].state != NodeState::Out;
     let total_weight: f64 = map
@@ -95,30 +98,30 @@ fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
         .filter(|disk| is_usable(disk))
         .map(|disk| f64::from(disk.weight))
         .sum();
-    let slots = (rows.len() * SHARDS_PER_STRIPE) as f64;
-    loads(map, rows)
+    let total_slots = (groups.len() * SHARDS_PER_STRIPE) as f64;
+    slots_per_disk(map, groups)
         .iter()
         .map(|(id, &load)| (&map.disks[id], load as f64))
         .filter(|(disk, _)| is_usable(disk))
         .map(|(disk, load)| {
-            let share = slots * f64::from(disk.weight) / total_weight;
-            (load - share).abs() / share
+            let expected_slots = total_slots * f64::from(disk.weight) / total_weight;
+            (load - expected_slots).abs() / expected_slots
         })
         .fold(0.0, f64::max)
 }
 
 #[test]
 fn groups_are_maximally_spread_for_any_node_count() {
-    for nodes in 1..=30 {
+    for node_count in 1..=30 {
         for disks_per_node in [1, 2, 5] {
-            let map = cluster(&vec![disks_per_node; nodes], 3);
-            for row in plan(&map, 64) {
+            let map = cluster(&vec![disks_per_node; node_count], 3);
+            for group in plan(&map, 64) {
                 let shards_per_node =
-                    shards_per_domain(group_disks(&row), |disk| map.node_of(disk));
+                    shards_per_domain(group_disks(&group), |disk| map.node_of(disk));
                 assert_eq!(
                     shards_per_node,
-                    even_distribution(SHARDS_PER_STRIPE, nodes),
-                    "{nodes} nodes of {disks_per_node} disks"
+                    even_distribution(SHARDS_PER_STRIPE, node_count),
+                    "{node_count} nodes of {disks_per_node} disks"
                 );
             }
         }
@@ -126,54 +129,54 @@ fn groups_are_maximally_spread_for_any_node_count() {
 }
 
 #[test]
-fn disks_of_one_node_share_a_group_evenly() {
-    for count in 1..=20 {
-        let map = cluster(&[count], 1);
-        for row in plan(&map, 64) {
+fn group_is_spread_evenly_over_disks_of_single_node() {
+    for disk_count in 1..=20 {
+        let map = cluster(&[disk_count], 1);
+        for group in plan(&map, 64) {
             assert_eq!(
-                shards_per_domain(group_disks(&row), |target| target),
-                even_distribution(SHARDS_PER_STRIPE, count as usize)
+                shards_per_domain(group_disks(&group), |target| target),
+                even_distribution(SHARDS_PER_STRIPE, disk_count as usize)
             );
         }
     }
 }
 
 #[test]
-fn racks_share_a_group_evenly_when_their_nodes_allow_it() {
-    for racks in 1..=20 {
-        let map = cluster(&[1; 60], racks);
-        for row in plan(&map, 64) {
-            let rack = |disk| {
+fn group_is_spread_evenly_over_racks_with_enough_nodes() {
+    for rack_count in 1..=20 {
+        let map = cluster(&[1; 60], rack_count);
+        for group in plan(&map, 64) {
+            let rack_of_disk = |disk| {
                 map.nodes[&map.node_of(disk).expect("the disk should be in the map")]
                     .rack
                     .clone()
             };
             assert_eq!(
-                shards_per_domain(group_disks(&row), |target| map.node_of(target)),
+                shards_per_domain(group_disks(&group), |target| map.node_of(target)),
                 [1; SHARDS_PER_STRIPE],
-                "{racks} racks"
+                "{rack_count} racks"
             );
             assert_eq!(
-                shards_per_domain(group_disks(&row), rack),
-                even_distribution(SHARDS_PER_STRIPE, racks as usize),
-                "{racks} racks"
+                shards_per_domain(group_disks(&group), rack_of_disk),
+                even_distribution(SHARDS_PER_STRIPE, rack_count as usize),
+                "{rack_count} racks"
             );
         }
     }
 }
 
 #[test]
-fn small_rack_is_limited_by_its_nodes() {
+fn small_rack_gets_at_most_one_shard_per_node() {
     let mut map = cluster(&[1; 16], 1);
     add_node(&mut map, 100, "small", 4);
     add_node(&mut map, 101, "small", 4);
-    for row in plan(&map, 64) {
+    for group in plan(&map, 64) {
         assert_eq!(
-            shards_per_domain(group_disks(&row), |target| map.node_of(target)),
+            shards_per_domain(group_disks(&group), |target| map.node_of(target)),
             [1; SHARDS_PER_STRIPE]
         );
         assert_eq!(
-            shards_per_domain(group_disks(&row), |target| map.nodes
+            shards_per_domain(group_disks(&group), |target| map.nodes
                 [&map.node_of(target).expect("the disk should be in the map")]
                 .rack
                 .clone()),
@@ -184,18 +187,18 @@ fn small_rack_is_limited_by_its_nodes() {
 
 #[test]
 fn hundred_disks_are_balanced_within_ten_percent() {
-    for (disk_counts, racks) in [
+    for (disk_counts, rack_count) in [
         (vec![1; 100], 1),
         (vec![1; 100], 10),
         (vec![4; 25], 5),
         (vec![5; 20], 20),
     ] {
-        let map = cluster(&disk_counts, racks);
-        let rows = plan(&map, default_group_count(map.disks.len()));
-        let deviation = imbalance(&map, &rows);
+        let map = cluster(&disk_counts, rack_count);
+        let groups = plan(&map, default_group_count(map.disks.len()));
+        let deviation = max_imbalance(&map, &groups);
         assert!(
             deviation < 0.1,
-            "{disk_counts:?} in {racks} racks: {deviation}"
+            "{disk_counts:?} in {rack_count} racks: {deviation}"
         );
     }
 }
@@ -203,29 +206,33 @@ fn hundred_disks_are_balanced_within_ten_percent() {
 #[test]
 fn plans_and_rebalances_a_thousand_disks() {
     let mut map = cluster(&[10; 100], 20);
-    let rows = plan(&map, default_group_count(map.disks.len()));
-    let deviation = imbalance(&map, &rows);
+    let groups = plan(&map, default_group_count(map.disks.len()));
+    let deviation = max_imbalance(&map, &groups);
     assert!(deviation < 0.1, "{deviation}");
-    let minimum: usize = loads(&map, &rows).values().skip(500).take(10).sum();
+    let min_moves: usize = slots_per_disk(&map, &groups)
+        .values()
+        .skip(500)
+        .take(10)
+        .sum();
     map.nodes
         .get_mut(&NodeId(50))
         .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_near_minimum(
-        rebalance_and_check(&rows, &map, "a node of a hundred leaves").1,
-        minimum,
+        rebalance_and_check(&groups, &map, "a node of a hundred leaves").1,
+        min_moves,
         "a node of a hundred leaves",
     );
 }
 
 #[test]
-fn slots_follow_the_weights() {
+fn slot_counts_are_proportional_to_disk_weights() {
     let mut map = cluster(&[4; 25], 5);
     for (id, disk) in &mut map.disks {
         disk.weight = [1000, 2000, 4000, 3700][(id.0 % 4) as usize];
     }
-    let rows = plan(&map, default_group_count(map.disks.len()));
-    let deviation = imbalance(&map, &rows);
+    let groups = plan(&map, default_group_count(map.disks.len()));
+    let deviation = max_imbalance(&map, &groups);
     assert!(deviation < 0.1, "{deviation}");
 }
 
@@ -234,9 +241,12 @@ fn every_disk_shares_groups_with_nearly_every_other() {
     let mut map = cluster(&[1; 100], 1);
     let min_partner_count = |map: &ClusterMap| {
         let mut partners: BTreeMap<DiskId, BTreeSet<DiskId>> = BTreeMap::new();
-        for row in plan(map, 1024) {
-            for disk in group_disks(&row) {
-                partners.entry(disk).or_default().extend(group_disks(&row));
+        for group in plan(map, 1024) {
+            for disk in group_disks(&group) {
+                partners
+                    .entry(disk)
+                    .or_default()
+                    .extend(group_disks(&group));
             }
         }
         partners
@@ -260,99 +270,106 @@ fn every_disk_shares_groups_with_nearly_every_other() {
     );
 }
 
-/// Rebalances a table for `map`, and checks that the result is as good as a new plan. Returns it
-/// and the number of moved slots.
+/// Rebalances the placement groups for `map`, and checks that the result is as good as a new plan.
+/// Returns the new groups and the number of moved slots.
 fn rebalance_and_check(
-    old: &[PlacementGroup],
+    old_groups: &[PlacementGroup],
     map: &ClusterMap,
     label: &str,
 ) -> (Vec<PlacementGroup>, usize) {
-    let new = rebalance(old, map);
-    for (row, fresh_row) in new.iter().zip(plan(map, old.len())) {
-        let (nodes, fresh_nodes) = (
-            shards_per_domain(group_disks(row), |t| map.node_of(t)),
-            shards_per_domain(group_disks(&fresh_row), |t| map.node_of(t)),
+    let new_groups = rebalance(old_groups, map);
+    for (group, fresh_group) in new_groups.iter().zip(plan(map, old_groups.len())) {
+        let (shards_per_node, fresh_shards_per_node) = (
+            shards_per_domain(group_disks(group), |disk| map.node_of(disk)),
+            shards_per_domain(group_disks(&fresh_group), |disk| map.node_of(disk)),
         );
-        assert_eq!(nodes, fresh_nodes, "{label}: nodes");
-        let rack = |disk| {
+        assert_eq!(
+            shards_per_node, fresh_shards_per_node,
+            "{label}: the spread over nodes differs from a new plan"
+        );
+        let rack_of_disk = |disk| {
             map.nodes[&map.node_of(disk).expect("the disk should be in the map")]
                 .rack
                 .clone()
         };
         assert_eq!(
-            shards_per_domain(group_disks(row), rack),
-            shards_per_domain(group_disks(&fresh_row), rack),
-            "{label}: racks"
+            shards_per_domain(group_disks(group), rack_of_disk),
+            shards_per_domain(group_disks(&fresh_group), rack_of_disk),
+            "{label}: the spread over racks differs from a new plan"
         );
     }
-    let deviation = imbalance(map, &new);
+    let deviation = max_imbalance(map, &new_groups);
     assert!(deviation < 0.1, "{label}: imbalance of {deviation}");
-    let moves = diff(old, &new);
+    let moves = diff(old_groups, &new_groups);
     for slot_move in &moves {
-        let slot = new[slot_move.group.0 as usize].slot(slot_move.index);
-        let is_known = map.disks.contains_key(&slot_move.from);
+        let slot = new_groups[slot_move.group.0 as usize].slot(slot_move.index);
+        let is_old_disk_in_map = map.disks.contains_key(&slot_move.from);
         assert_eq!(
             slot.sources.contains(&slot_move.from),
-            is_known,
+            is_old_disk_in_map,
             "{label}: the old disk must be a source"
         );
         assert!(
             !slot.sources.contains(&slot.disk),
-            "{label}: no disk is its own source"
+            "{label}: a slot's current disk must not be among its sources"
         );
     }
-    let count = moves.len();
-    (new, count)
+    let move_count = moves.len();
+    (new_groups, move_count)
 }
 
-fn assert_near_minimum(moves: usize, minimum: usize, label: &str) {
+fn assert_near_minimum(move_count: usize, min_moves: usize, label: &str) {
     assert!(
-        moves >= minimum,
-        "{label}: {moves} moves, at least {minimum} were needed"
+        move_count >= min_moves,
+        "{label}: {move_count} moves, at least {min_moves} were needed"
     );
     assert!(
-        moves * 10 <= minimum * 13,
-        "{label}: {moves} moves, but the minimum is {minimum}"
+        move_count * 10 <= min_moves * 13,
+        "{label}: {move_count} moves, but the minimum is {min_moves}"
     );
 }
 
 #[test]
 fn removing_a_disk_moves_few_other_slots() {
-    for (disk_counts, racks) in [
+    for (disk_counts, rack_count) in [
         (vec![4; 25], 5),
         (vec![1; 100], 1),
         (vec![1; 30], 3),
         (vec![10; 4], 2),
         (vec![14], 1),
     ] {
-        let mut map = cluster(&disk_counts, racks);
-        let rows = plan(&map, default_group_count(map.disks.len()));
+        let mut map = cluster(&disk_counts, rack_count);
+        let groups = plan(&map, default_group_count(map.disks.len()));
         let removed_disk = DiskId(map.disks.len() as u32 / 2);
-        let minimum = loads(&map, &rows)[&removed_disk];
+        let min_moves = slots_per_disk(&map, &groups)[&removed_disk];
         map.disks
             .get_mut(&removed_disk)
             .expect("the disk should be in the map")
             .state = DiskState::Poisoned;
-        let label = format!("{disk_counts:?} in {racks} racks less one target");
-        let (new, moves) = rebalance_and_check(&rows, &map, &label);
-        assert_near_minimum(moves, minimum, &label);
-        assert_eq!(loads(&map, &new)[&removed_disk], 0, "{label}");
+        let label = format!("{disk_counts:?} in {rack_count} racks, after removing one disk");
+        let (new_groups, move_count) = rebalance_and_check(&groups, &map, &label);
+        assert_near_minimum(move_count, min_moves, &label);
+        assert_eq!(
+            slots_per_disk(&map, &new_groups)[&removed_disk],
+            0,
+            "{label}"
+        );
     }
 }
 
 #[test]
 fn removing_a_node_moves_few_other_slots() {
-    for (disk_counts, racks) in [
+    for (disk_counts, rack_count) in [
         (vec![4; 25], 5),
         (vec![1; 40], 1),
         (vec![2; 15], 1),
         (vec![1; 14], 1),
         (vec![1; 10], 1),
     ] {
-        let mut map = cluster(&disk_counts, racks);
-        let rows = plan(&map, default_group_count(map.disks.len()));
+        let mut map = cluster(&disk_counts, rack_count);
+        let groups = plan(&map, default_group_count(map.disks.len()));
         let removed_node = NodeId(disk_counts.len() as u32 / 2);
-        let minimum: usize = loads(&map, &rows)
+        let min_moves: usize = slots_per_disk(&map, &groups)
             .iter()
             .filter(|(disk, _)| map.node_of(**disk) == Some(removed_node))
             .map(|(_, load)| load)
@@ -361,15 +378,15 @@ fn removing_a_node_moves_few_other_slots() {
             .get_mut(&removed_node)
             .expect("the node should be in the map")
             .state = NodeState::Out;
-        let label = format!("{disk_counts:?} in {racks} racks less one node");
-        let (_, moves) = rebalance_and_check(&rows, &map, &label);
-        assert_near_minimum(moves, minimum, &label);
+        let label = format!("{disk_counts:?} in {rack_count} racks, after removing one node");
+        let (_, move_count) = rebalance_and_check(&groups, &map, &label);
+        assert_near_minimum(move_count, min_moves, &label);
     }
 }
 
 #[test]
-fn adding_a_node_moves_little_beyond_its_share() {
-    for (disk_counts, racks) in [
+fn adding_a_node_moves_few_slots_beyond_its_share() {
+    for (disk_counts, rack_count) in [
         (vec![4; 25], 1),
         (vec![4; 24], 5),
         (vec![1; 99], 1),
@@ -378,54 +395,55 @@ fn adding_a_node_moves_little_beyond_its_share() {
         (vec![1; 5], 1),
         (vec![14], 1),
     ] {
-        let mut map = cluster(&disk_counts, racks);
+        let mut map = cluster(&disk_counts, rack_count);
         let group_count = default_group_count(map.disks.len());
-        let rows = plan(&map, group_count);
-        let (node, disks_per_node) = (disk_counts.len() as u32, disk_counts[0]);
+        let groups = plan(&map, group_count);
+        let (node_id, disks_per_node) = (disk_counts.len() as u32, disk_counts[0]);
         add_node(
             &mut map,
-            node,
-            &format!("rack{}", node % racks),
+            node_id,
+            &format!("rack{}", node_id % rack_count),
             disks_per_node,
         );
-        let label = format!("{disk_counts:?} in {racks} racks and one node more");
-        let (new, moves) = rebalance_and_check(&rows, &map, &label);
-        let share: usize = loads(&map, &new)
+        let label = format!("{disk_counts:?} in {rack_count} racks, after adding one node");
+        let (new_groups, move_count) = rebalance_and_check(&groups, &map, &label);
+        let new_node_slot_count: usize = slots_per_disk(&map, &new_groups)
             .iter()
-            .filter(|(disk, _)| map.node_of(**disk) == Some(NodeId(node)))
+            .filter(|(disk, _)| map.node_of(**disk) == Some(NodeId(node_id)))
             .map(|(_, load)| load)
             .sum();
-        assert_near_minimum(moves, share, &label);
+        assert_near_minimum(move_count, new_node_slot_count, &label);
     }
 }
 
 #[test]
 fn down_node_keeps_its_slots() {
     let mut map = cluster(&[4; 25], 5);
-    let rows = plan(&map, 1024);
-    assert_eq!(rebalance(&rows, &map), rows);
+    let groups = plan(&map, 1024);
+    assert_eq!(rebalance(&groups, &map), groups);
     map.nodes
         .get_mut(&NodeId(3))
         .expect("the node should be in the map")
         .state = NodeState::Down;
-    assert_eq!(rebalance(&rows, &map), rows);
+    assert_eq!(rebalance(&groups, &map), groups);
 }
 
 #[test]
 fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     let mut map = cluster(&[14], 1);
-    let mut rows = plan(&map, 1024);
+    let mut groups = plan(&map, 1024);
     for node in 1..20 {
         add_node(&mut map, node, &format!("rack{node}"), 14);
-        rows = rebalance_and_check(&rows, &map, &format!("{} nodes", node + 1)).0;
+        groups = rebalance_and_check(&groups, &map, &format!("{} nodes", node + 1)).0;
         // Simulate the completion of repair.
-        rows.iter_mut()
-            .flat_map(|row| &mut row.slots)
+        groups
+            .iter_mut()
+            .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clear());
     }
-    for row in &rows {
+    for group in &groups {
         assert_eq!(
-            shards_per_domain(group_disks(row), |target| map.node_of(target)),
+            shards_per_domain(group_disks(group), |target| map.node_of(target)),
             [1; SHARDS_PER_STRIPE]
         );
     }
@@ -434,57 +452,58 @@ fn growth_to_twenty_nodes_stays_spread_and_balanced() {
 #[test]
 fn repeated_moves_list_each_source_once() {
     let mut map = cluster(&[1; 20], 1);
-    let rows = plan(&map, 64);
-    let first_disk = rows[0].slots[0].disk;
+    let groups = plan(&map, 64);
+    let first_disk = groups[0].slots[0].disk;
     map.nodes
         .get_mut(&NodeId(first_disk.0))
         .expect("the node should be in the map")
         .state = NodeState::Out;
-    let rows = rebalance(&rows, &map);
-    let second_disk = rows[0].slots[0].disk;
+    let groups = rebalance(&groups, &map);
+    let second_disk = groups[0].slots[0].disk;
     map.nodes
         .get_mut(&NodeId(second_disk.0))
         .expect("the node should be in the map")
         .state = NodeState::Out;
-    let rows = rebalance(&rows, &map);
-    assert_eq!(rows[0].slots[0].sources, [second_disk, first_disk]);
+    let groups = rebalance(&groups, &map);
+    assert_eq!(groups[0].slots[0].sources, [second_disk, first_disk]);
     map.disks.retain(|&disk, _| disk.0 == first_disk.0);
     map.nodes
         .get_mut(&NodeId(first_disk.0))
         .expect("the node should be in the map")
         .state = NodeState::Up;
-    let rows = rebalance(&rows, &map);
-    assert_eq!(rows[0].slots[0].disk, first_disk);
+    let groups = rebalance(&groups, &map);
+    assert_eq!(groups[0].slots[0].disk, first_disk);
     assert_eq!(
-        rows[0].slots[0].sources,
+        groups[0].slots[0].sources,
         [],
         "neither removed disks nor the slot's own disk are sources"
     );
 }
 
 #[test]
-fn slot_with_long_source_chain_is_not_moved() {
+fn slot_with_many_sources_is_not_moved_for_balance() {
     let mut map = cluster(&[1; 20], 1);
-    let mut rows = plan(&map, 64);
+    let mut groups = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
-    let set_source_chains = |rows: &mut Vec<PlacementGroup>, length: u32| {
-        let sources: Vec<DiskId> = (100..100 + length).map(DiskId).collect();
-        rows.iter_mut()
-            .flat_map(|row| &mut row.slots)
+    let set_source_count = |groups: &mut Vec<PlacementGroup>, source_count: u32| {
+        let sources: Vec<DiskId> = (100..100 + source_count).map(DiskId).collect();
+        groups
+            .iter_mut()
+            .flat_map(|group| &mut group.slots)
             .for_each(|slot| slot.sources.clone_from(&sources));
     };
-    set_source_chains(&mut rows, 4);
-    assert_eq!(diff(&rows, &rebalance(&rows, &map)), []);
-    set_source_chains(&mut rows, 3);
-    assert!(!diff(&rows, &rebalance(&rows, &map)).is_empty());
-    set_source_chains(&mut rows, 4);
+    set_source_count(&mut groups, 4);
+    assert_eq!(diff(&groups, &rebalance(&groups, &map)), []);
+    set_source_count(&mut groups, 3);
+    assert!(!diff(&groups, &rebalance(&groups, &map)).is_empty());
+    set_source_count(&mut groups, 4);
     map.nodes
         .get_mut(&NodeId(3))
         .expect("the node should be in the map")
         .state = NodeState::Out;
     assert_eq!(
-        diff(&rows, &rebalance(&rows, &map)).len(),
-        loads(&map, &rows)[&DiskId(3)],
+        diff(&groups, &rebalance(&groups, &map)).len(),
+        slots_per_disk(&map, &groups)[&DiskId(3)],
         "lost slots must still move"
     );
 }
@@ -492,17 +511,17 @@ fn slot_with_long_source_chain_is_not_moved() {
 #[test]
 fn no_disks_yield_no_plan() {
     let mut map = cluster(&[1; 14], 1);
-    let rows = plan(&map, 64);
+    let groups = plan(&map, 64);
     map.nodes
         .values_mut()
         .for_each(|node| node.state = NodeState::Out);
     assert_eq!(plan(&map, 64), []);
-    assert_eq!(rebalance(&rows, &map), rows);
+    assert_eq!(rebalance(&groups, &map), groups);
 }
 
 #[test]
 fn default_group_count_is_a_bounded_power_of_two() {
-    for (disks, groups) in [
+    for (disk_count, expected_group_count) in [
         (0, 64),
         (1, 64),
         (14, 128),
@@ -510,10 +529,15 @@ fn default_group_count_is_a_bounded_power_of_two() {
         (1000, 8192),
         (usize::MAX, 8192),
     ] {
-        assert_eq!(default_group_count(disks), groups, "{disks} disks");
+        assert_eq!(
+            default_group_count(disk_count),
+            expected_group_count,
+            "{disk_count} disks"
+        );
     }
     let recommended_counts = |level| {
-        [14, 1000, 1200, 2400, usize::MAX].map(|disks| recommended_group_count(disks, level))
+        [14, 1000, 1200, 2400, usize::MAX]
+            .map(|disk_count| recommended_group_count(disk_count, level))
     };
     assert_eq!(
         recommended_counts(Level(2)),
@@ -525,17 +549,17 @@ fn default_group_count_is_a_bounded_power_of_two() {
     );
 }
 
-/// Hashes all disks and sources of a table.
-fn digest(rows: &[PlacementGroup]) -> u64 {
-    let slots = rows.iter().flat_map(|row| &row.slots);
+/// Hashes the disks and sources of all slots.
+fn digest(groups: &[PlacementGroup]) -> u64 {
+    let slots = groups.iter().flat_map(|group| &group.slots);
     let ids = slots.flat_map(|slot| std::iter::once(&slot.disk).chain(&slot.sources));
     ids.fold(0xcbf2_9ce4_8422_2325, |hash: u64, id| {
         (hash ^ u64::from(id.0)).wrapping_mul(0x0100_0000_01b3)
     })
 }
 
-/// Replicas of different versions plan, refill and rebalance the same cluster, and must get
-/// identical results.
+/// Replicas of different releases plan, refill and rebalance the same cluster, and must get
+/// identical results. The expected digests are those of the first release.
 #[test]
 fn plan_matches_first_release() {
     let clusters = [
@@ -604,10 +628,14 @@ fn plan_matches_first_release() {
 }
 
 #[test]
-fn rebuild_parallelism_holds_in_large_clusters() {
-    for disks in (14..18_000).step_by(7) {
-        let slots = recommended_group_count(disks, Level::NEWEST) * SHARDS_PER_STRIPE / disks;
-        assert!(slots >= 100, "{slots} slots on each of {disks} disks");
+fn recommended_group_count_gives_each_disk_at_least_100_slots() {
+    for disk_count in (14..18_000).step_by(7) {
+        let slots_per_disk =
+            recommended_group_count(disk_count, Level::NEWEST) * SHARDS_PER_STRIPE / disk_count;
+        assert!(
+            slots_per_disk >= 100,
+            "{slots_per_disk} slots on each of {disk_count} disks"
+        );
     }
 }
 
@@ -621,16 +649,16 @@ fn healthy_groups_are_chosen_uniformly() {
         .state = NodeState::Down;
     let mut counts_by_group = BTreeMap::new();
     for seed in 0..6400 {
-        let group = map
+        let group_id = map
             .choose_group(seed)
             .expect("the map should have placement groups");
         assert!(
-            map.groups[group.0 as usize]
+            map.groups[group_id.0 as usize]
                 .slots
                 .iter()
                 .all(|slot| slot.disk != DiskId(7))
         );
-        *counts_by_group.entry(group).or_insert(0) += 1;
+        *counts_by_group.entry(group_id).or_insert(0) += 1;
     }
     assert_eq!(
         counts_by_group.len(),
@@ -665,34 +693,34 @@ fn indexes(positions: &[usize]) -> Vec<ShardIndex> {
         .collect()
 }
 
-/// Chooses substitutes for some shards of a placement group, using their own disks only as a last
-/// resort. Disks in `avoided_disks` are never chosen, and their nodes count as holding one more
-/// shard.
+/// Chooses substitutes for some shards of a placement group. The shards' own disks are used only as
+/// a last resort. Disks in `avoided_disks` are never chosen, and their nodes count as holding one
+/// more shard.
 fn substitutes(
     map: &ClusterMap,
-    group: PlacementGroupId,
+    group_id: PlacementGroupId,
     absent_shards: &[ShardIndex],
     avoided_disks: &[DiskId],
     seed: u64,
 ) -> Option<Vec<(ShardIndex, DiskId)>> {
-    let row = map.placement_group(group)?;
+    let placement_group = map.placement_group(group_id)?;
     let staying_disks = ShardIndex::all()
         .filter(|index| !absent_shards.contains(index))
-        .map(|index| row.slot(index).disk);
+        .map(|index| placement_group.slot(index).disk);
     let other_disks: Vec<DiskId> = staying_disks.chain(avoided_disks.iter().copied()).collect();
     let own_disks: Vec<DiskId> = absent_shards
         .iter()
-        .map(|index| row.slot(*index).disk)
+        .map(|index| placement_group.slot(*index).disk)
         .collect();
     let choose_excluding = |excluded_lists: &[&[DiskId]]| {
-        let space = |disk| {
+        let free_fraction = |disk| {
             u64::from(
                 !excluded_lists
                     .iter()
                     .any(|excluded_disks| excluded_disks.contains(&disk)),
             )
         };
-        map.substitutes(&other_disks, absent_shards, space, seed)
+        map.substitutes(&other_disks, absent_shards, free_fraction, seed)
     };
     choose_excluding(&[avoided_disks, &own_disks]).or_else(|| choose_excluding(&[avoided_disks]))
 }
@@ -736,9 +764,9 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
             .state = NodeState::Down;
     }
     for group in 0..128 {
-        let row = map.groups[group as usize].clone();
+        let placement_group = map.groups[group as usize].clone();
         let absent_shards: Vec<ShardIndex> = ShardIndex::all()
-            .filter(|&index| !map.is_usable(row.slot(index).disk))
+            .filter(|&index| !map.is_usable(placement_group.slot(index).disk))
             .collect();
         let substitutes = substitutes(
             &map,
@@ -750,7 +778,7 @@ fn substitutes_spread_evenly_with_four_of_fourteen_nodes_down() {
         .expect("ten nodes should still be usable");
         let remaining_disks = ShardIndex::all()
             .filter(|index| !absent_shards.contains(index))
-            .map(|index| row.slot(index).disk);
+            .map(|index| placement_group.slot(index).disk);
         let stripe_disks: Vec<DiskId> = remaining_disks
             .chain(substitutes.iter().map(|&(_, disk)| disk))
             .collect();
@@ -802,8 +830,8 @@ fn new_stripes_use_new_nodes_before_slots_move() {
         for group in 0..16 {
             let mut stripe_disks = homes(&map, group);
             let crowded_shards = map.overcrowded_shards(&stripe_disks, Shape::FULL, |_| true);
-            let staying_disks = ShardIndex::all().filter(|index| !crowded_shards.contains(index));
-            let staying_disks: Vec<DiskId> = staying_disks
+            let staying_shards = ShardIndex::all().filter(|index| !crowded_shards.contains(index));
+            let staying_disks: Vec<DiskId> = staying_shards
                 .map(|index| stripe_disks[index.get()])
                 .collect();
             let substitutes = map
@@ -821,7 +849,7 @@ fn new_stripes_use_new_nodes_before_slots_move() {
 }
 
 #[test]
-fn substitutes_follow_the_weights() {
+fn substitutes_are_chosen_in_proportion_to_disk_weights() {
     let mut map = cluster(&[1; 16], 1);
     map.groups = plan(&map, 1);
     let spare_disks: Vec<DiskId> = map
@@ -881,8 +909,8 @@ proptest! {
 
     #[test]
     fn removing_any_node_causes_near_minimal_movement(map in any_cluster(), which: prop::sample::Index) {
-        // Use equal weights: with mixed ones, the other shares shift too and more slots have to
-        // move.
+        // Use equal weights. With mixed weights, the other disks' shares change too, and more slots
+        // have to move.
         let mut map = map;
         map.disks.values_mut().for_each(|target| target.weight = 1);
         let old = plan(&map, 128);
@@ -929,14 +957,14 @@ proptest! {
                     prop_assert!(map.is_usable(target));
                     all[index.get()] = target;
                 }
-                // No substitute could move to a node with two fewer shards, or to a disk with two
-                // fewer shards on the same node.
+                // Check that no substitute could have gone to a node that has two fewer shards, or
+                // to another disk of its own node that has two fewer shards.
                 let shards_on_node = |node| all.iter().filter(|&&target| map.node_of(target) == node).count();
                 let on_disk = |id| all.iter().filter(|&&target| target == id).count();
                 for &(_, chosen_disk) in &substitutes {
                     for &other_disk in &usable_disks {
                         let (on_chosen_node, on_other_node) = (shards_on_node(map.node_of(chosen_disk)), shards_on_node(map.node_of(other_disk)));
-                        prop_assert!(on_chosen_node <= on_other_node + 1, "{} on the node of {}, {} on that of {}", on_chosen_node, chosen_disk, on_other_node, other_disk);
+                        prop_assert!(on_chosen_node <= on_other_node + 1, "{} shards on the node of substitute {}, but {} on the node of disk {}", on_chosen_node, chosen_disk, on_other_node, other_disk);
                         if map.node_of(chosen_disk) == map.node_of(other_disk) {
                             prop_assert!(on_disk(chosen_disk) <= on_disk(other_disk) + 1);
                         }

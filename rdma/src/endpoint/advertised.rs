@@ -5,10 +5,10 @@
 //! shm@41d6a3c8b2f0917e:/run/tenfour/node.sock     tcp:10.0.0.4:9201     verbs:10.0.0.4:9201
 //! ```
 //!
-//! A socket path is meaningful on one host only. The host id keeps other hosts from trying it,
-//! since an unrelated socket may exist at the same path there. It is only a hint: the peer is
-//! authenticated by the key in the handshake, and by the service's own checks before it accepts a
-//! connection.
+//! A socket path is meaningful on one host only. The host id keeps other hosts from trying the
+//! path, where they might find an unrelated socket. The id is only a hint, and not a security
+//! measure. The peer is authenticated by the key in the handshake, and by the service's own checks
+//! before it accepts a connection.
 
 use crate::{Endpoint, EndpointError};
 use std::fmt;
@@ -31,8 +31,8 @@ impl HostId {
     /// Returns this host's id, derived from the kernel's boot id and valid until reboot. `None` if
     /// the kernel provides none.
     pub fn current() -> Option<Self> {
-        static THIS_HOST: OnceLock<Option<HostId>> = OnceLock::new();
-        *THIS_HOST.get_or_init(|| {
+        static CURRENT_HOST_ID: OnceLock<Option<HostId>> = OnceLock::new();
+        *CURRENT_HOST_ID.get_or_init(|| {
             let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
             let hash = blake3::derive_key("tenfour host identity v1", boot_id.trim().as_bytes());
             Some(Self(u64::from_le_bytes(*hash.first_chunk()?)))
@@ -43,11 +43,14 @@ impl HostId {
 impl AdvertisedEndpoint {
     /// Returns the advertised form of an endpoint that this process listens on.
     pub fn local(endpoint: Endpoint) -> Self {
-        let host = match endpoint {
+        let host_id = match endpoint {
             Endpoint::Shm(_) => HostId::current(),
             _ => None,
         };
-        Self { endpoint, host }
+        Self {
+            endpoint,
+            host: host_id,
+        }
     }
 
     /// Whether the endpoint is worth trying from this host.
@@ -81,14 +84,19 @@ impl FromStr for AdvertisedEndpoint {
                 host: None,
             });
         };
-        let (host, path) = rest.split_once(':').unwrap_or_default();
+        let (host_id_hex, path) = rest.split_once(':').unwrap_or_default();
         let endpoint = format!("shm:{path}").parse()?;
-        let is_valid_hex = host.len() == 16 && host.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let host = u64::from_str_radix(host, 16).ok().filter(|_| is_valid_hex);
-        let host = host.map(HostId).ok_or_else(|| EndpointError::new(text))?;
+        let is_valid_hex =
+            host_id_hex.len() == 16 && host_id_hex.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let parsed_id = u64::from_str_radix(host_id_hex, 16)
+            .ok()
+            .filter(|_| is_valid_hex);
+        let host_id = parsed_id
+            .map(HostId)
+            .ok_or_else(|| EndpointError::new(text))?;
         Ok(Self {
             endpoint,
-            host: Some(host),
+            host: Some(host_id),
         })
     }
 }
@@ -103,9 +111,13 @@ mod tests {
         let parsed: AdvertisedEndpoint = local_endpoint.to_string().parse().unwrap();
         assert_eq!(parsed, local_endpoint);
         assert!(local_endpoint.host.is_some() && local_endpoint.is_reachable());
-        let remote: AdvertisedEndpoint = "shm@0123456789abcdef:/run/a.sock".parse().unwrap();
-        assert!(!remote.is_reachable());
-        assert_eq!(remote.to_string(), "shm@0123456789abcdef:/run/a.sock");
+        let remote_endpoint: AdvertisedEndpoint =
+            "shm@0123456789abcdef:/run/a.sock".parse().unwrap();
+        assert!(!remote_endpoint.is_reachable());
+        assert_eq!(
+            remote_endpoint.to_string(),
+            "shm@0123456789abcdef:/run/a.sock"
+        );
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! have a new address.
 //!
 //! The system resolver may take many seconds and cannot be interrupted, so concurrent callers share
-//! one lookup per name. If it fails or is slow, the last known addresses are used. That is safe
-//! because the peer must authenticate anyway.
+//! one lookup per name. If a lookup fails or is slow, the last known addresses are used. A stale
+//! address is safe, because the peer must authenticate anyway.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// How long to wait for a lookup before using the last known addresses.
-const CACHE_FALLBACK_AFTER: Duration = Duration::from_millis(500);
+const CACHE_FALLBACK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of cached names.
 const CACHE_ENTRIES_MAX: usize = 4096;
 
@@ -50,13 +50,17 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
     name: &HostName,
     resolver: impl FnOnce(String) -> F,
 ) -> io::Result<Vec<SocketAddr>> {
-    let (mut lookup, cached_addresses) = start_lookup(name.name(), resolver);
-    let addresses = match timeout(CACHE_FALLBACK_AFTER.scaled(), wait_for_lookup(&mut lookup)).await
+    let (mut lookup_rx, cached_addresses) = start_lookup(name.name(), resolver);
+    let addresses = match timeout(
+        CACHE_FALLBACK_TIMEOUT.scaled(),
+        wait_for_lookup(&mut lookup_rx),
+    )
+    .await
     {
         Ok(Ok(addresses)) => addresses,
         Ok(Err(_)) | Err(_) if !cached_addresses.is_empty() => cached_addresses,
         Ok(Err(reason)) => return Err(resolve_error(name, &reason)),
-        Err(_) => wait_for_lookup(&mut lookup)
+        Err(_) => wait_for_lookup(&mut lookup_rx)
             .await
             .map_err(|reason| resolve_error(name, &reason))?,
     };
@@ -66,8 +70,8 @@ async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
         .collect())
 }
 
-/// Connects to the first of a host's addresses that accepts. The timeout is split among the
-/// addresses, so that an unresponsive one cannot use all of it.
+/// Connects to the first of a host's addresses that accepts the connection. The timeout is split
+/// among the addresses, so that an unresponsive address cannot use all of it.
 pub async fn connect_stream(host_port: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     match host_port {
         HostPort::Ip(address) => TcpStream::connect(address).await,
@@ -95,11 +99,13 @@ async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     result
 }
 
-/// Returns the addresses to listen on for a name that peers resolve themselves. Many systems map
-/// their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`), which other machines
-/// cannot reach. If the machine's own name has no other address, the result is the wildcard
-/// address. Any other name with only loopback addresses is rejected, because it may be meant to
-/// stay local.
+/// Returns the addresses to listen on for a host name that peers resolve themselves.
+///
+/// Many systems map their own name to a loopback address (127.0.1.1 in Debian's `/etc/hosts`),
+/// which other machines cannot reach. If this machine's own name resolves only to loopback
+/// addresses, the result is the wildcard address. Any other name that resolves only to loopback
+/// addresses is rejected, except `localhost`. The wildcard is not used for such a name, because the
+/// operator may have meant the listener to stay local.
 pub fn listen_addresses_for_name(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     listen_addresses_on_host(
         &rustix::system::uname().nodename().to_string_lossy(),
@@ -137,14 +143,14 @@ fn listen_addresses_on_host(
     })
 }
 
-/// Returns the addresses of a name that other machines can reach. Loopback addresses are accepted
-/// only for `localhost`.
+/// Returns those of `addresses` that other machines can reach. Loopback addresses are kept only if
+/// `name` contains `localhost`.
 pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let is_localhost = name.to_ascii_lowercase().contains("localhost");
-    let (loopback, reachable): (Vec<_>, Vec<_>) = addresses
+    let (loopback_addresses, other_addresses): (Vec<_>, Vec<_>) = addresses
         .into_iter()
         .partition(|address| !is_localhost && address.to_canonical().is_loopback());
-    match (loopback.first(), reachable.is_empty()) {
+    match (loopback_addresses.first(), other_addresses.is_empty()) {
         (Some(address), true) => Err(io::Error::new(
             io::ErrorKind::AddrNotAvailable,
             format!(
@@ -153,7 +159,7 @@ pub fn reachable_addresses(name: &str, addresses: Vec<IpAddr>) -> io::Result<Vec
                  address"
             ),
         )),
-        _ => Ok(reachable),
+        _ => Ok(other_addresses),
     }
 }
 
@@ -167,8 +173,8 @@ fn resolve_error(name: &HostName, reason: &LookupError) -> io::Error {
     )
 }
 
-async fn wait_for_lookup(lookup: &mut watch::Receiver<Option<LookupResult>>) -> LookupResult {
-    match lookup.wait_for(Option::is_some).await {
+async fn wait_for_lookup(lookup_rx: &mut watch::Receiver<Option<LookupResult>>) -> LookupResult {
+    match lookup_rx.wait_for(Option::is_some).await {
         Ok(result) => result.clone().unwrap_or(Err(LookupError::Cancelled)),
         Err(_) => Err(LookupError::Cancelled),
     }
@@ -196,7 +202,7 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     let cached_addresses = entry
         .map(|entry| entry.cached_addresses.clone())
         .unwrap_or_default();
-    // A lookup whose runtime has shut down will never finish.
+    // A lookup whose runtime has shut down will never finish, so it does not count as running.
     let is_running =
         |entry: &&CacheEntry| entry.lookup.borrow().is_none() && entry.lookup.has_changed().is_ok();
     if let Some(entry) = entry.filter(is_running) {
@@ -213,9 +219,9 @@ fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
             cached_addresses: cached_addresses.clone(),
         },
     );
-    let (name, lookup) = (name.to_owned(), resolver(name.to_owned()));
+    let (name, lookup_future) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
-        let result = lookup.await;
+        let result = lookup_future.await;
         if let (Ok(addresses), Some(entry)) = (&result, CACHE.lock().get_mut(&name)) {
             entry.cached_addresses.clone_from(addresses);
         }
@@ -232,7 +238,7 @@ mod tests {
     fn host(text: &str) -> HostName {
         match text.parse() {
             Ok(HostPort::Name(name)) => name,
-            other => panic!("{other:?}"),
+            other => panic!("expected a host name, got {other:?}"),
         }
     }
 
@@ -252,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unresponsive_address_uses_only_its_share_of_timeout() {
+    async fn unresponsive_address_uses_only_its_share_of_the_timeout() {
         let addresses =
             [1, 2, 3].map(|last_octet| SocketAddr::from(([10, 0, 0, last_octet], 9101)));
         let connect = async |address: SocketAddr| match address == addresses[1] {
@@ -278,12 +284,12 @@ mod tests {
             reachable_addresses("localhost", vec![loopback]).unwrap(),
             [loopback]
         );
-        let reason = reachable_addresses("meta-1", vec![loopback])
+        let message = reachable_addresses("meta-1", vec![loopback])
             .unwrap_err()
             .to_string();
         assert!(
-            reason.contains("127.0.1.1") && reason.contains("/etc/hosts"),
-            "{reason}"
+            message.contains("127.0.1.1") && message.contains("/etc/hosts"),
+            "{message}"
         );
     }
 
@@ -312,14 +318,14 @@ mod tests {
         );
         assert!(
             listen_addresses("internal", &[loopback]).is_err(),
-            "another loopback name must not expose the listener"
+            "a loopback name other than the host's own must not listen on all addresses"
         );
     }
 
     #[tokio::test]
     async fn failed_lookup_falls_back_to_cached_address() {
         let name = host("host-that-moves:9101");
-        let address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
+        let test_address = |last_octet| IpAddr::from([10, 0, 0, last_octet]);
         let resolve_returning =
             async |result: LookupResult| resolve_with(&name, |_| async { result }).await;
         let unknown_host = || {
@@ -327,34 +333,34 @@ mod tests {
                 io::Error::other("no such host").into(),
             ))
         };
-        let reason = resolve_returning(unknown_host())
+        let message = resolve_returning(unknown_host())
             .await
             .unwrap_err()
             .to_string();
         assert_eq!(
-            reason,
+            message,
             "failed to resolve the host name \"host-that-moves\": no such host"
         );
         for last_octet in [1, 2] {
             assert_eq!(
-                resolve_returning(Ok(vec![address(last_octet)]))
+                resolve_returning(Ok(vec![test_address(last_octet)]))
                     .await
                     .unwrap(),
-                [SocketAddr::new(address(last_octet), 9101)]
+                [SocketAddr::new(test_address(last_octet), 9101)]
             );
         }
         assert_eq!(
             resolve_returning(unknown_host()).await.unwrap(),
-            [SocketAddr::new(address(2), 9101)]
+            [SocketAddr::new(test_address(2), 9101)]
         );
         // A hung lookup causes only a short delay, and no second lookup is started.
         let fallback_addresses = resolve_with(&name, |_| std::future::pending())
             .await
             .unwrap();
-        assert_eq!(fallback_addresses, [SocketAddr::new(address(2), 9101)]);
+        assert_eq!(fallback_addresses, [SocketAddr::new(test_address(2), 9101)]);
         assert_eq!(
-            resolve_returning(Ok(vec![address(3)])).await.unwrap(),
-            [SocketAddr::new(address(2), 9101)]
+            resolve_returning(Ok(vec![test_address(3)])).await.unwrap(),
+            [SocketAddr::new(test_address(2), 9101)]
         );
     }
 }

@@ -1,22 +1,25 @@
 //! The responder's grant table. A grant permits the peer of one connection to access a range of
 //! local memory. The granting side's handles are in `handles`.
 //!
-//! The engine *takes* a buffer out of its entry during an incoming WRITE, and puts it back
-//! afterwards, so the buffer is always held by exactly one of the table, the engine and the owner.
-//! A caller that revokes the grant during the WRITE gets the memory when the engine is done; until
-//! then the memory is quarantined.
+//! During an incoming WRITE, the engine (the code that executes the peer's operations) takes the
+//! buffer out of its entry, and puts it back afterwards. A buffer therefore always has exactly one
+//! holder: the table, the engine or the grant's owner. A caller that revokes the grant during the
+//! WRITE gets the memory when the engine is done. Until then, the memory is quarantined (not
+//! reused).
 //!
 //! If the RDMA device enforces access (`verbs`), an entry also has a revocation handle. Revoking
-//! through it invalidates the rkey, and the memory is quarantined until that completes. The engine
-//! never takes such memory out.
+//! the grant then invalidates the rkey, and the memory is quarantined until the invalidation
+//! completes. The engine never takes such memory out of its entry.
 //!
-//! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds; after `seal` returns,
-//! none is in progress either. A device may take slightly longer to invalidate a revoked or dropped
-//! key, and the memory is not reused before that.
+//! *Sealing* a grant means revoking it in order to read what the peer wrote.
+//!
+//! Invariant: after `seal`, `revoke` or drop returns, no new access succeeds. After `seal` returns,
+//! no access is in progress either. After `revoke` or drop, a device may take slightly longer to
+//! invalidate the key. The memory is not reused before it has done so.
 
 mod handles;
 
-pub use handles::{DeviceGrant, Grant, Open, ReadGrant, Sealed};
+pub use handles::{DeviceGrant, Grant, Open, ReadGrant, SealedBuffer};
 pub(crate) use handles::{grant_device, grant_read, grant_write, random_key};
 
 use super::guard::{Permission, RevocationHandle};
@@ -32,8 +35,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, oneshot};
 
-/// Start of registered memory in the address space that peers see. Non-zero, so that an unset field
-/// is not a valid address.
+/// Start of registered memory in the address space that peers see. It is nonzero, so that a zeroed
+/// address field is invalid.
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Maximum number of encrypted WRITEs per grant.
@@ -44,7 +47,7 @@ const ENCRYPTED_WRITES_MAX: usize = 4096;
 pub(crate) struct GrantTable {
     state: Mutex<State>,
     /// Notified when a grant is revoked while the engine is using it.
-    pub(crate) revoked_in_use: Notify,
+    pub(crate) revoked_during_write: Notify,
 }
 
 #[derive(Default)]
@@ -58,9 +61,9 @@ struct Entry {
     bytes: u32,
     /// `None` if the grant has no time limit.
     expires_at: Option<Instant>,
-    /// Declared before `memory`, so that it is dropped first.
+    /// Declared before `memory`, so that the peer's access is revoked before the memory is freed.
     revocation: Option<RevocationHandle>,
-    memory: Memory,
+    memory: GrantedMemory,
     /// Encrypted WRITEs that still have to be decrypted.
     encrypted_writes: Vec<EncryptedWrite>,
 }
@@ -70,9 +73,10 @@ impl Entry {
         self.expires_at.is_some_and(|expires_at| expires_at <= now)
     }
 
-    /// Returns the memory, or a receiver for it if the device must reject the key first. Must not
-    /// be called with the table locked.
-    fn reclaim(self, is_sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+    /// Returns the entry's memory as `Ok`. If the device must invalidate the key first, returns
+    /// `Err` with a receiver that gets the memory afterwards. Must not be called with the table
+    /// locked.
+    fn reclaim(self, is_sealing: bool) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let Self {
             revocation, memory, ..
         } = self;
@@ -81,9 +85,9 @@ impl Entry {
         };
         let (sender, receiver) = oneshot::channel();
         revocation.revoke(Box::new(move || match memory {
-            // If the caller of `seal` stopped waiting, the buffer is dropped with the error and
-            // returns to its pool.
-            Memory::Writable(buffer) if is_sealing => drop(sender.send(buffer)),
+            // If the caller of `seal` has stopped waiting, the send fails, and the buffer is
+            // dropped and returns to its pool.
+            GrantedMemory::Writable(buffer) if is_sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
         Err(receiver)
@@ -109,15 +113,15 @@ pub(crate) enum AccessRight {
     Write,
 }
 
-enum Memory {
+enum GrantedMemory {
     /// The peer may WRITE to it.
     Writable(Buffer),
     /// The peer may READ it.
     Readable(Frozen),
     /// An incoming WRITE is in progress.
     InUse(NextOwner),
-    /// Device memory. The revocation handle holds its registration, and the engine cannot access
-    /// it.
+    /// GPU memory, which the engine cannot access. The revocation handle holds the memory's
+    /// registration.
     OnDevice { _keepalive: Option<Keepalive> },
 }
 
@@ -129,15 +133,16 @@ enum NextOwner {
 }
 
 impl GrantTable {
-    /// Adds a grant. On failure, returns the memory after the device has released it.
+    /// Adds a grant. On failure, revokes any permission on the device and then hands the memory
+    /// back.
     fn insert(
         self: &Arc<Self>,
-        memory: Memory,
+        memory: GrantedMemory,
         address: u64,
         bytes: u32,
         ttl: Duration,
         key: GrantKey,
-    ) -> Result<GrantHandle, (GrantError, Memory)> {
+    ) -> Result<GrantHandle, (GrantError, GrantedMemory)> {
         let expires_at = Instant::now().checked_add(ttl);
         let (device_key, permission) = match key {
             GrantKey::Random => (None, None),
@@ -185,7 +190,8 @@ impl GrantTable {
         Err((error, memory))
     }
 
-    /// Checks an incoming WRITE of `bytes` at `address`, and takes the buffer out for it.
+    /// Checks an incoming WRITE of `bytes` bytes at `address`, and takes the buffer out of its
+    /// entry for the duration of the WRITE.
     pub(crate) fn begin_write(
         self: &Arc<Self>,
         key: u64,
@@ -194,11 +200,15 @@ impl GrantTable {
     ) -> Result<IncomingWrite, OperationError> {
         let mut state = self.state.lock();
         let entry = state.find(key, address, bytes)?;
-        let start = (entry.address - ADDRESS_BASE) as usize;
-        match std::mem::replace(&mut entry.memory, Memory::InUse(NextOwner::Grant)) {
-            Memory::Writable(buffer) => {
-                let start = start - buffer.pool_offset() + (address - entry.address) as usize;
-                let (buffer, range) = (Some(buffer), start..start + bytes as usize);
+        let grant_pool_offset = (entry.address - ADDRESS_BASE) as usize;
+        match std::mem::replace(&mut entry.memory, GrantedMemory::InUse(NextOwner::Grant)) {
+            GrantedMemory::Writable(buffer) => {
+                let offset_in_buffer =
+                    grant_pool_offset - buffer.pool_offset() + (address - entry.address) as usize;
+                let (buffer, range) = (
+                    Some(buffer),
+                    offset_in_buffer..offset_in_buffer + bytes as usize,
+                );
                 Ok(IncomingWrite {
                     table: self.clone(),
                     key,
@@ -206,15 +216,15 @@ impl GrantTable {
                     range,
                 })
             }
-            other => {
-                entry.memory = other;
+            other_memory => {
+                entry.memory = other_memory;
                 Err(OperationError::RemoteAccess)
             }
         }
     }
 
-    /// Checks an incoming READ of `bytes` at `address`, and returns the bytes, which are immutable
-    /// while held.
+    /// Checks an incoming READ of `bytes` bytes at `address`, and returns the data, which cannot
+    /// change while the caller holds it.
     pub(crate) fn begin_read(
         &self,
         key: u64,
@@ -223,16 +233,17 @@ impl GrantTable {
     ) -> Result<Frozen, OperationError> {
         let mut state = self.state.lock();
         let entry = state.find(key, address, bytes)?;
-        let Memory::Readable(source) = &entry.memory else {
+        let GrantedMemory::Readable(source) = &entry.memory else {
             return Err(OperationError::RemoteAccess);
         };
-        let start = (address - entry.address) as usize;
+        let offset_in_grant = (address - entry.address) as usize;
         source
-            .slice(start..start + bytes as usize)
+            .slice(offset_in_grant..offset_in_grant + bytes as usize)
             .ok_or(OperationError::RemoteAccess)
     }
 
-    /// Records the peer's notice of an encrypted WRITE. Ignored if the grant has ended.
+    /// Records the peer's notice that it has made an encrypted WRITE, so that the data is decrypted
+    /// when the grant is sealed. Does nothing if the grant has ended.
     pub(crate) fn record_encrypted_write(
         &self,
         notice: &WriteNotice,
@@ -256,7 +267,7 @@ impl GrantTable {
     /// Rejects all new accesses. The grants' owners keep their memory.
     pub(crate) fn close(&self) {
         self.state.lock().is_closed = true;
-        self.revoked_in_use.notify_waiters();
+        self.revoked_during_write.notify_waiters();
     }
 
     /// Revokes expired grants on the device, and returns the time of the next expiry.
@@ -300,42 +311,41 @@ impl GrantTable {
             .for_each(|revocation| revocation.revoke(Box::new(|| {})));
     }
 
-    /// Ends a grant. Returns its memory as `Ok`, or as `Err` a receiver that gets it once the
-    /// engine or device is done.
+    /// Ends a grant. Returns the grant's memory as `Ok` if the memory is idle. Otherwise returns
+    /// `Err` with a receiver that gets the memory once the engine or device has finished with it.
     fn revoke(
         &self,
         key: u64,
         is_sealing: bool,
-    ) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+    ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         let mut state = self.state.lock();
         let Slot::Occupied(mut slot) = state.entries.entry(key) else {
             return Ok(None);
         };
-        if !matches!(slot.get().memory, Memory::InUse(_)) {
-            // Unlock the table first. The device must still release the memory before the caller
-            // gets it.
+        if !matches!(slot.get().memory, GrantedMemory::InUse(_)) {
+            // `reclaim` may have to revoke the key on the device, so unlock the table first.
             let entry = slot.remove();
             drop(state);
             return entry.reclaim(is_sealing);
         }
         let (sender, receiver) = oneshot::channel();
-        let owner = if is_sealing {
+        let next_owner = if is_sealing {
             NextOwner::SealCaller(sender)
         } else {
             NextOwner::Released
         };
-        slot.get_mut().memory = Memory::InUse(owner);
+        slot.get_mut().memory = GrantedMemory::InUse(next_owner);
         drop(state);
-        self.revoked_in_use.notify_waiters();
+        self.revoked_during_write.notify_waiters();
         Err(receiver)
     }
 
-    /// Planted bug: returns a grant's memory to its pool without revoking the key.
+    /// Bug injected for testing: returns a grant's memory to its pool without revoking the key.
     #[cfg(feature = "planted-bugs")]
     fn release_without_revoking(&self, key: u64) {
         let mut state = self.state.lock();
         let memory = state.entries.get_mut(&key).map(|entry| &mut entry.memory);
-        let Some(Memory::Writable(buffer)) = memory else {
+        let Some(GrantedMemory::Writable(buffer)) = memory else {
             return;
         };
         let released_buffer = buffer
@@ -350,15 +360,15 @@ impl GrantTable {
         let Slot::Occupied(mut slot) = state.entries.entry(key) else {
             return;
         };
-        if matches!(slot.get().memory, Memory::InUse(NextOwner::Grant)) {
-            slot.get_mut().memory = Memory::Writable(buffer);
+        if matches!(slot.get().memory, GrantedMemory::InUse(NextOwner::Grant)) {
+            slot.get_mut().memory = GrantedMemory::Writable(buffer);
             return;
         }
         let entry = slot.remove();
         drop(state);
-        if let Memory::InUse(NextOwner::SealCaller(sender)) = entry.memory {
-            // If the caller of `seal` stopped waiting, the buffer is dropped with the error and
-            // returns to its pool.
+        if let GrantedMemory::InUse(NextOwner::SealCaller(sender)) = entry.memory {
+            // If the caller of `seal` has stopped waiting, the send fails, and the buffer is
+            // dropped and returns to its pool.
             drop(sender.send(buffer));
         }
     }
@@ -386,7 +396,7 @@ impl State {
     }
 }
 
-/// Granted memory during an incoming WRITE. Dropping it ends the access.
+/// The granted memory while an incoming WRITE is in progress. Dropping this value ends the access.
 pub(crate) struct IncomingWrite {
     table: Arc<GrantTable>,
     key: u64,
@@ -408,7 +418,7 @@ impl IncomingWrite {
         let state = self.table.state.lock();
         let entry = state.entries.get(&self.key).filter(|_| !state.is_closed);
         entry.is_some_and(|entry| {
-            matches!(entry.memory, Memory::InUse(NextOwner::Grant))
+            matches!(entry.memory, GrantedMemory::InUse(NextOwner::Grant))
                 && !entry.has_expired(Instant::now())
         })
     }
@@ -430,7 +440,8 @@ struct GrantHandle {
 }
 
 impl GrantHandle {
-    /// Takes the list of encrypted WRITEs, to be decrypted once the peer can no longer modify them.
+    /// Takes the list of encrypted WRITEs. The caller decrypts them once the peer can no longer
+    /// modify the memory.
     fn take_encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
         let entry = state
@@ -442,8 +453,12 @@ impl GrantHandle {
             .unwrap_or_default()
     }
 
-    /// Ends the grant at most once, because a device may then reuse its key for a newer grant.
-    fn revoke(&mut self, is_sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+    /// Ends the grant. Later calls do nothing, because the device may have reused the key for a
+    /// newer grant.
+    fn revoke(
+        &mut self,
+        is_sealing: bool,
+    ) -> Result<Option<GrantedMemory>, oneshot::Receiver<Buffer>> {
         match std::mem::replace(&mut self.is_revoked, true) {
             true => Ok(None),
             false => self.table.revoke(self.remote.key, is_sealing),

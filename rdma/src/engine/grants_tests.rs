@@ -5,7 +5,7 @@ use crate::WHILE_CONNECTED;
 use crate::memory::Pool;
 use proptest::prelude::*;
 
-const LONG_EXPIRY: Duration = Duration::from_secs(60);
+const LONG_TTL: Duration = Duration::from_secs(60);
 
 fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -14,7 +14,7 @@ fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
         &table,
         pool.try_lease(4096).unwrap(),
         range,
-        LONG_EXPIRY,
+        LONG_TTL,
         random_key,
     )
     .unwrap();
@@ -38,13 +38,13 @@ async fn seal_waits_for_current_write_and_blocks_new_ones() {
     assert!(!incoming_write.is_permitted());
     assert!(table.begin_write(remote.key, remote.address, 1).is_err());
     drop(incoming_write);
-    let sealed = seal_future.await;
-    assert_eq!(&sealed[..], &[7; 100]);
-    assert_eq!(sealed.into_buffer().len(), 4096);
+    let sealed_buffer = seal_future.await;
+    assert_eq!(&sealed_buffer[..], &[7; 100]);
+    assert_eq!(sealed_buffer.into_buffer().len(), 4096);
 }
 
 #[tokio::test]
-async fn grant_dropped_in_use_is_quarantined() {
+async fn grant_dropped_during_write_keeps_buffer_quarantined() {
     let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
     let incoming_write = table
@@ -63,7 +63,7 @@ async fn grant_dropped_in_use_is_quarantined() {
 }
 
 #[tokio::test]
-async fn cancelled_seal_leaks_nothing() {
+async fn cancelled_seal_returns_buffer_to_pool() {
     let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
     let incoming_write = table.begin_write(remote.key, remote.address, 1).unwrap();
@@ -80,11 +80,11 @@ async fn cancelled_seal_leaks_nothing() {
 }
 
 #[test]
-fn connection_lifetime_grant_never_expires() {
+fn grant_with_unlimited_ttl_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
-    let much_later = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
-    for (ttl, has_expired) in [(WHILE_CONNECTED, false), (LONG_EXPIRY, true)] {
+    let far_future = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
+    for (ttl, has_expired) in [(WHILE_CONNECTED, false), (LONG_TTL, true)] {
         let grant = grant_write(
             &table,
             pool.try_lease(4096).unwrap(),
@@ -95,7 +95,7 @@ fn connection_lifetime_grant_never_expires() {
         .unwrap();
         let state = table.state.lock();
         assert_eq!(
-            state.entries[&grant.remote().key].has_expired(much_later),
+            state.entries[&grant.remote().key].has_expired(far_future),
             has_expired,
             "{ttl:?}"
         );
@@ -107,14 +107,14 @@ fn connection_lifetime_grant_never_expires() {
 async fn seal_does_not_revoke_newer_grant_with_same_key() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
-    let same_key = |_, _, _| Ok(GrantKey::Fixed(7));
+    let allocate_same_key = |_, _, _| Ok(GrantKey::Fixed(7));
     let create_grant = || {
         grant_write(
             &table,
             pool.try_lease(4096).unwrap(),
             0..4096,
-            LONG_EXPIRY,
-            same_key,
+            LONG_TTL,
+            allocate_same_key,
         )
         .unwrap()
     };
@@ -141,7 +141,7 @@ async fn seal_does_not_revoke_newer_grant_with_same_key() {
 }
 
 #[tokio::test]
-async fn closed_table_rejects_and_returns_memory() {
+async fn closed_table_rejects_access_and_returns_memory() {
     let (pool, table, grant) = new_grant(0..10);
     let remote = grant.remote();
     table.close();
@@ -149,21 +149,21 @@ async fn closed_table_rejects_and_returns_memory() {
         table.begin_write(remote.key, remote.address, 1).err(),
         Some(OperationError::Flushed)
     );
-    let not_granted = grant_write(
+    let grant_error = grant_write(
         &table,
         pool.try_lease(1).unwrap(),
         0..1,
-        LONG_EXPIRY,
+        LONG_TTL,
         random_key,
     )
     .err()
     .unwrap();
     assert_eq!(
-        (not_granted.error, not_granted.buffer.len()),
+        (grant_error.error, grant_error.buffer.len()),
         (GrantError::Disconnected, 1),
         "a failed grant must return the buffer"
     );
-    drop(not_granted);
+    drop(grant_error);
     assert_eq!(grant.seal().await.into_buffer().len(), 4096);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
 }
@@ -176,35 +176,35 @@ fn grants_are_capped_and_ranges_checked() {
     let inverted_range = Range { start: 5, end: 4 };
     for range in [0..4097, 4097..4097, inverted_range, usize::MAX..usize::MAX] {
         assert_eq!(
-            grant_read(&table, &source, range, LONG_EXPIRY, random_key).err(),
+            grant_read(&table, &source, range, LONG_TTL, random_key).err(),
             Some(GrantError::OutOfRange)
         );
     }
     let grants: Vec<_> = (0..GRANTS_MAX)
-        .map(|_| grant_read(&table, &source, 0..1, LONG_EXPIRY, random_key).unwrap())
+        .map(|_| grant_read(&table, &source, 0..1, LONG_TTL, random_key).unwrap())
         .collect();
     assert_eq!(
-        grant_read(&table, &source, 0..1, LONG_EXPIRY, random_key).err(),
+        grant_read(&table, &source, 0..1, LONG_TTL, random_key).err(),
         Some(GrantError::TooMany)
     );
     let mut buffer = pool.try_lease(100).unwrap();
     buffer.fill(7);
-    let not_granted = grant_write(&table, buffer, 0..100, LONG_EXPIRY, random_key)
+    let grant_error = grant_write(&table, buffer, 0..100, LONG_TTL, random_key)
         .err()
         .unwrap();
     assert_eq!(
-        (not_granted.error, &not_granted.buffer[..]),
+        (grant_error.error, &grant_error.buffer[..]),
         (GrantError::TooMany, &[7; 100][..])
     );
-    let not_granted = grant_write(&table, not_granted.buffer, 0..101, LONG_EXPIRY, random_key)
+    let grant_error = grant_write(&table, grant_error.buffer, 0..101, LONG_TTL, random_key)
         .err()
         .unwrap();
     assert_eq!(
-        (not_granted.error, &not_granted.buffer[..]),
+        (grant_error.error, &grant_error.buffer[..]),
         (GrantError::OutOfRange, &[7; 100][..])
     );
     drop(grants);
-    assert!(grant_read(&table, &source, 0..1, LONG_EXPIRY, random_key).is_ok());
+    assert!(grant_read(&table, &source, 0..1, LONG_TTL, random_key).is_ok());
 }
 
 proptest! {

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// Called once the rkey has been invalidated.
-pub(crate) type OnRevoked = Box<dyn FnOnce() + Send>;
+pub(crate) type RevocationCallback = Box<dyn FnOnce() + Send>;
 
 /// A peer's access right on a device. Dropping it revokes the right synchronously.
 pub(crate) trait Permission: Send {
     /// Revokes the right, and calls `on_revoked` once the rkey has been invalidated, which may be
     /// before this returns.
-    fn revoke(self: Box<Self>, on_revoked: OnRevoked);
+    fn revoke(self: Box<Self>, on_revoked: RevocationCallback);
 }
 
 /// A shared handle through which a `Permission` can be revoked.
@@ -26,7 +26,7 @@ pub(super) struct RevocationHandle(Arc<Mutex<State>>);
 enum State {
     Open(Box<dyn Permission>),
     /// Revocation is in progress; these callbacks are waiting for it.
-    Revoking(Vec<OnRevoked>),
+    Revoking(Vec<RevocationCallback>),
     Revoked,
 }
 
@@ -35,16 +35,17 @@ impl RevocationHandle {
         Self(Arc::new(Mutex::new(State::Open(permission))))
     }
 
-    /// Revokes the key on the device, and calls `on_revoked` when that has taken effect.
-    pub(super) fn revoke(&self, on_revoked: OnRevoked) {
+    /// Revokes the key on the device, and calls `on_revoked` once the key is invalid.
+    pub(super) fn revoke(&self, on_revoked: RevocationCallback) {
         let mut state = self.0.lock();
         match std::mem::replace(&mut *state, State::Revoked) {
             State::Open(permission) => {
                 *state = State::Revoking(vec![on_revoked]);
                 drop(state);
-                let shared = self.0.clone();
+                let shared_state = self.0.clone();
                 permission.revoke(Box::new(move || {
-                    let previous_state = std::mem::replace(&mut *shared.lock(), State::Revoked);
+                    let previous_state =
+                        std::mem::replace(&mut *shared_state.lock(), State::Revoked);
                     if let State::Revoking(callbacks) = previous_state {
                         callbacks.into_iter().for_each(|on_revoked| on_revoked());
                     }
@@ -80,34 +81,37 @@ mod tests {
     use super::*;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// A mock device whose revocation completes only when the test says so.
-    struct SlowDevice(Arc<Mutex<Option<OnRevoked>>>);
+    /// A mock device whose revocation completes only when the test runs the stored callback.
+    struct SlowDevice(Arc<Mutex<Option<RevocationCallback>>>);
 
     impl Permission for SlowDevice {
-        fn revoke(self: Box<Self>, on_revoked: OnRevoked) {
+        fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
             *self.0.lock() = Some(on_revoked);
         }
     }
 
     #[test]
-    fn each_revoker_is_notified_once() {
-        let (pending_callback, calls) = (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
+    fn each_revocation_callback_runs_once() {
+        let (pending_callback, call_count) =
+            (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
         let handle = RevocationHandle::new(Box::new(SlowDevice(pending_callback.clone())));
         let revoke = || {
-            let calls = calls.clone();
-            handle.revoke(Box::new(move || _ = calls.fetch_add(1, Ordering::Relaxed)));
+            let call_count = call_count.clone();
+            handle.revoke(Box::new(move || {
+                _ = call_count.fetch_add(1, Ordering::Relaxed);
+            }));
             pending_callback.lock().is_some()
         };
         assert!(revoke() && revoke());
         assert_eq!(
-            calls.load(Ordering::Relaxed),
+            call_count.load(Ordering::Relaxed),
             0,
-            "the device has not confirmed yet"
+            "no callback may run before the device confirms the revocation"
         );
-        let confirm: OnRevoked = pending_callback.lock().take().unwrap();
-        confirm();
-        assert_eq!(calls.load(Ordering::Relaxed), 2);
+        let confirm_revocation: RevocationCallback = pending_callback.lock().take().unwrap();
+        confirm_revocation();
+        assert_eq!(call_count.load(Ordering::Relaxed), 2);
         assert!(!revoke(), "the key must not be revoked twice");
-        assert_eq!(calls.load(Ordering::Relaxed), 3);
+        assert_eq!(call_count.load(Ordering::Relaxed), 3);
     }
 }

@@ -1,8 +1,8 @@
-//! Emulates a NIC for providers without one: grants, queue pair state, ordering, receiver-not-ready
-//! and flush on error.
+//! Emulates a NIC for providers that have none. Covers grants, queue pair state, ordering,
+//! receiver-not-ready errors, and flushing operations after an error.
 //!
-//! The engine runs at the responder, so that revocation and connection failure take effect exactly
-//! there. It does not move bytes itself.
+//! The engine checks each operation at the responder (the end whose memory is accessed), so a
+//! revocation or connection failure there takes effect immediately. The providers move the bytes.
 
 pub(crate) mod grants;
 pub(crate) mod guard;
@@ -53,10 +53,11 @@ impl QueuePair {
         }
     }
 
-    /// Enters the error state. The oldest outstanding operation fails with
-    /// `oldest_operation_error`, and all later ones are flushed. Returns the operations, whose
-    /// memory the provider frees once no peer can access it, or `None` if already in the error
-    /// state.
+    /// Puts the queue pair in the error state. The oldest outstanding operation fails with
+    /// `oldest_operation_error`, and all later ones are flushed.
+    ///
+    /// Returns the outstanding operations. The provider must free their memory once no peer can
+    /// access that memory. Returns `None` if the queue pair was already in the error state.
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,

@@ -1,9 +1,9 @@
-//! The bounded, ordered queue of messages and immediates waiting for `recv`. Reports
-//! receiver-not-ready if it stays full.
+//! The bounded, ordered queue of messages and immediate values that wait for `recv`. If the queue
+//! stays full, the sender's operation fails with receiver-not-ready.
 //!
 //! Invariant: everything that arrived before the error state is delivered before the error.
 
-use crate::config::{RECEIVE_QUEUE_ENTRIES, Tunables};
+use crate::config::{RECEIVE_QUEUE_ENTRIES_MAX, Tunables};
 use crate::{ConnectionError, OperationError};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// A message or immediate received from the peer.
+/// A message or immediate value received from the peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Received {
     /// A SEND.
@@ -60,8 +60,9 @@ impl ReceiveQueue {
         }
     }
 
-    /// Waits for space for one entry, with the configured timer and retries. Only the engine
-    /// pushes, one operation at a time, so the space is still free at the following `push`.
+    /// Waits until there is space for one entry, within the receiver-not-ready delay and retry
+    /// count. The space is still free at the following `push`, because only the engine pushes, one
+    /// operation at a time.
     pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {
@@ -69,14 +70,14 @@ impl ReceiveQueue {
                 if state.close_reason.is_some() {
                     return Err(OperationError::Flushed);
                 }
-                if state.queue.len() < RECEIVE_QUEUE_ENTRIES {
+                if state.queue.len() < RECEIVE_QUEUE_ENTRIES_MAX {
                     return Ok(());
                 }
                 state.has_space_waiter = true;
             }
-            // A timeout just uses up one retry.
+            // Each timeout uses up one retry.
             let _ = timeout(
-                tunables.receiver_not_ready_timer,
+                tunables.receiver_not_ready_delay,
                 self.space_available.notified(),
             )
             .await;
@@ -91,7 +92,7 @@ impl ReceiveQueue {
             let notified = self.space_available.notified();
             {
                 let mut state = self.state.lock();
-                if state.close_reason.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES {
+                if state.close_reason.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES_MAX {
                     return;
                 }
                 state.has_space_waiter = true;
@@ -101,7 +102,7 @@ impl ReceiveQueue {
     }
 
     pub(crate) fn has_space(&self) -> bool {
-        self.state.lock().queue.len() < RECEIVE_QUEUE_ENTRIES
+        self.state.lock().queue.len() < RECEIVE_QUEUE_ENTRIES_MAX
     }
 
     /// Adds an entry, after `wait_for_space` has succeeded.
@@ -126,12 +127,12 @@ mod tests {
     #[tokio::test]
     async fn full_queue_reports_receiver_not_ready() {
         let tunables = Tunables {
-            receiver_not_ready_timer: Duration::from_millis(1),
+            receiver_not_ready_delay: Duration::from_millis(1),
             receiver_not_ready_retries: 3,
             ..Tunables::default()
         };
         let queue = ReceiveQueue::default();
-        for value in 0..RECEIVE_QUEUE_ENTRIES as u32 {
+        for value in 0..RECEIVE_QUEUE_ENTRIES_MAX as u32 {
             queue.wait_for_space(&tunables).await.unwrap();
             queue.push(Received::Immediate { value, bytes: 0 });
         }
@@ -145,7 +146,7 @@ mod tests {
         );
         queue.wait_for_space(&tunables).await.unwrap();
         queue.close(ConnectionError::PeerGone);
-        for _ in 1..RECEIVE_QUEUE_ENTRIES {
+        for _ in 1..RECEIVE_QUEUE_ENTRIES_MAX {
             queue.receive().await.unwrap();
         }
         assert_eq!(queue.receive().await, Err(ConnectionError::PeerGone));

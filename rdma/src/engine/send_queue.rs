@@ -4,7 +4,7 @@
 //! Invariant: an entry is removed only by its completion or by `fail`, never because a caller
 //! stopped waiting.
 
-use crate::config::SEND_QUEUE_OPERATIONS;
+use crate::config::SEND_QUEUE_OPERATIONS_MAX;
 use crate::memory::{Buffer, Frozen};
 use crate::{OperationError, Remote};
 use bytes::Bytes;
@@ -33,7 +33,8 @@ pub(crate) enum Operation {
 /// Where an operation's result is delivered.
 #[derive(Debug)]
 pub(crate) enum Completer {
-    /// Has no completion of its own: the next operation in the chain reports the result.
+    /// The operation has no completion of its own: the next operation in the chain reports the
+    /// result.
     Unsignaled,
     Unit(oneshot::Sender<Result<(), OperationError>>),
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
@@ -50,8 +51,8 @@ pub(crate) struct PendingOperation {
 }
 
 impl PendingOperation {
-    /// Reports success, returning a READ's buffer. The operation's memory is released before the
-    /// waiter is notified.
+    /// Reports success to the waiter. For a READ, the waiter gets the buffer back. For a WRITE or
+    /// SEND, the memory is released before the waiter is notified.
     pub(crate) fn succeed(self) {
         // If the waiter is gone, the buffer returns to its pool here.
         match (self.completer, self.operation) {
@@ -59,14 +60,14 @@ impl PendingOperation {
                 drop(operation);
                 let _ = sender.send(Ok(()));
             }
-            (Completer::Buffer(sender), Operation::Read { buffer: into, .. }) => {
-                drop(sender.send(Ok(into)));
+            (Completer::Buffer(sender), Operation::Read { buffer, .. }) => {
+                drop(sender.send(Ok(buffer)));
             }
             (Completer::Unsignaled | Completer::Buffer(_), _) => {}
         }
     }
 
-    fn fail(self, error: OperationError) -> Operation {
+    fn report_failure(self, error: OperationError) -> Operation {
         match self.completer {
             Completer::Unit(sender) => drop(sender.send(Err(error))),
             Completer::Buffer(sender) => drop(sender.send(Err(error))),
@@ -89,7 +90,7 @@ pub(crate) struct SendState {
     pub(crate) is_failed: bool,
     /// Sequence number of the operation that was at the head of the queue at the last check, and
     /// when it was first seen there.
-    head_since: Option<(u64, Instant)>,
+    head_first_seen: Option<(u64, Instant)>,
 }
 
 impl Default for SendQueue {
@@ -98,10 +99,10 @@ impl Default for SendQueue {
             pending: VecDeque::new(),
             last_sequence: 0,
             is_failed: false,
-            head_since: None,
+            head_first_seen: None,
         };
         Self {
-            permits: Semaphore::new(SEND_QUEUE_OPERATIONS),
+            permits: Semaphore::new(SEND_QUEUE_OPERATIONS_MAX),
             state: Mutex::new(state),
         }
     }
@@ -129,13 +130,13 @@ impl SendQueue {
     pub(crate) async fn reserve(
         &self,
         operation_count: u32,
-    ) -> Result<Reservation<'_>, OperationError> {
+    ) -> Result<SendQueueReservation<'_>, OperationError> {
         self.permits
             .acquire_many(operation_count)
             .await
             .map_err(|_| OperationError::Flushed)?
             .forget();
-        Ok(Reservation {
+        Ok(SendQueueReservation {
             queue: self,
             operation_count: operation_count as usize,
         })
@@ -152,7 +153,8 @@ impl SendQueue {
         }
     }
 
-    /// Completes everything up to `sequence`, for providers whose completions carry no data.
+    /// Completes all operations up to and including `sequence`, for providers whose completions
+    /// carry no data. Fails if one of them is a READ.
     pub(crate) fn complete_through(&self, sequence: u64) -> Result<(), OperationError> {
         let mut completed_count = 0;
         let mut state = self.state.lock();
@@ -175,84 +177,85 @@ impl SendQueue {
         Ok(())
     }
 
-    /// Completes everything up to `sequence`, including READs, whose bytes the device has already
-    /// placed.
+    /// Completes all operations up to and including `sequence`. These may include READs, because
+    /// the device has already written their data to the buffers.
     #[cfg(feature = "verbs")]
-    pub(crate) fn complete_placed_through(&self, sequence: u64) {
+    pub(crate) fn complete_through_including_reads(&self, sequence: u64) {
         let completed_operations = {
             let mut state = self.state.lock();
-            let count = state
+            let completed_count = state
                 .pending
                 .iter()
                 .take_while(|entry| entry.sequence <= sequence)
                 .count();
-            state.pending.drain(..count).collect::<Vec<_>>()
+            state.pending.drain(..completed_count).collect::<Vec<_>>()
         };
-        let count = completed_operations.len();
+        let completed_count = completed_operations.len();
         completed_operations
             .into_iter()
             .for_each(PendingOperation::succeed);
-        self.release(count);
+        self.release(completed_count);
     }
 
     /// Fails the oldest operation with `oldest_operation_error`, flushes the rest, and returns all
     /// operations with their memory.
     pub(crate) fn fail(&self, oldest_operation_error: OperationError) -> Vec<Operation> {
-        let pending = {
+        let pending_operations = {
             let mut state = self.state.lock();
             state.is_failed = true;
             std::mem::take(&mut state.pending)
         };
         self.permits.close();
         let mut error = oldest_operation_error;
-        let mut operation_count = Vec::with_capacity(pending.len());
-        for entry in pending {
-            let is_reported = !matches!(entry.completer, Completer::Unsignaled);
-            operation_count.push(entry.fail(error));
-            if is_reported {
+        let mut operations = Vec::with_capacity(pending_operations.len());
+        for entry in pending_operations {
+            let has_completion = !matches!(entry.completer, Completer::Unsignaled);
+            operations.push(entry.report_failure(error));
+            if has_completion {
                 error = OperationError::Flushed;
             }
         }
-        operation_count
+        operations
     }
 
-    /// Returns how long the oldest operation has been seen at the head of the queue. Time spent
-    /// behind earlier operations does not count, so a slow link that keeps making progress does not
-    /// time out.
-    pub(crate) fn oldest_age(&self) -> Option<Duration> {
+    /// Returns how long the oldest operation has been at the head of the queue, counted from the
+    /// first call that saw it there. Time spent behind earlier operations does not count, so a slow
+    /// link that keeps making progress does not time out.
+    pub(crate) fn oldest_operation_age(&self) -> Option<Duration> {
         let mut state = self.state.lock();
         let (head_sequence, now) = (state.pending.front()?.sequence, Instant::now());
-        let at_head_since = state
-            .head_since
+        let first_seen_at = state
+            .head_first_seen
             .filter(|(sequence, _)| *sequence == head_sequence)
-            .map_or(now, |(_, at_head_since)| at_head_since);
-        state.head_since = Some((head_sequence, at_head_since));
-        Some(now - at_head_since)
+            .map_or(now, |(_, first_seen_at)| first_seen_at);
+        state.head_first_seen = Some((head_sequence, first_seen_at));
+        Some(now - first_seen_at)
     }
 }
 
-/// Reserved queue entries, released if the caller is dropped before it posts.
-pub(crate) struct Reservation<'a> {
+/// Reserved queue entries. They are released on drop, unless the caller has posted its operations
+/// and called `commit`.
+pub(crate) struct SendQueueReservation<'a> {
     queue: &'a SendQueue,
     operation_count: usize,
 }
 
-impl Reservation<'_> {
+impl SendQueueReservation<'_> {
     /// Transfers the reservation to the posted operations.
     pub(crate) fn commit(mut self) {
         self.operation_count = 0;
     }
 }
 
-impl Drop for Reservation<'_> {
+impl Drop for SendQueueReservation<'_> {
     fn drop(&mut self) {
         self.queue.release(self.operation_count);
     }
 }
 
 impl SendState {
-    /// Adds an operation for which an entry was reserved. The provider must send operations to the
-    /// peer in this order.
+    /// Appends an operation, for which the caller must have reserved an entry. The provider must
+    /// send operations to the peer in the order in which they were appended.
     pub(crate) fn push(
         &mut self,
         operation: Operation,
@@ -283,21 +286,21 @@ mod tests {
         const DELAY: Duration = Duration::from_millis(5);
         let queue = SendQueue::default();
         for _ in 0..3 {
-            let send = Operation::Send {
+            let send_operation = Operation::Send {
                 message: Bytes::new(),
             };
             queue
                 .lock()
-                .push(send, Completer::Unit(oneshot::channel().0))
+                .push(send_operation, Completer::Unit(oneshot::channel().0))
                 .unwrap();
         }
         for sequence in 0..3 {
             queue.complete_through(sequence).unwrap();
-            assert_eq!(queue.oldest_age(), Some(Duration::ZERO));
+            assert_eq!(queue.oldest_operation_age(), Some(Duration::ZERO));
             sleep(DELAY);
-            assert!(queue.oldest_age() >= Some(DELAY));
+            assert!(queue.oldest_operation_age() >= Some(DELAY));
         }
         queue.complete_through(3).unwrap();
-        assert_eq!(queue.oldest_age(), None);
+        assert_eq!(queue.oldest_operation_age(), None);
     }
 }

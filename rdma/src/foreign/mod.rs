@@ -2,12 +2,14 @@
 //! numbers, GIDs and packet sequence numbers are exchanged out of band (in HTTP headers, for S3
 //! over RDMA), without connection management or the fabric's handshake.
 //!
-//! A foreign domain has its own protection domain and pool, so foreign peers share nothing with the
-//! cluster's connections. By default it grants no access: READs and WRITEs are *posted locally* and
-//! target the peer's memory. Local memory can be exposed to a single peer
+//! These clients are called *foreign* peers. A foreign domain has its own protection domain and
+//! pool, so foreign peers share nothing with the cluster's connections. By default the peer gets no
+//! access to local memory: this end posts all READs and WRITEs, which access the peer's memory.
+//!
+//! Local memory can be exposed to a single peer
 //! ([`ForeignPair::expose_for_write`](crate::ForeignPair::expose_for_write),
 //! [`ForeignPair::expose_for_read`](crate::ForeignPair::expose_for_read)) for exactly as long as
-//! the returned value lives. A queue pair created for that has its own protection domain, so its
+//! the returned value lives. A queue pair that exposes memory has its own protection domain, so its
 //! keys are useless to other peers.
 //!
 //! A peer with a dynamically connected (DC) target is reached without any exchange
@@ -17,9 +19,10 @@
 //! Deliberately not provided: peer authentication (left to the out-of-band exchange), flow control,
 //! messages and retries.
 //!
-//! Invariant: an operation owns its memory until the device can no longer access it; dropping a
-//! future stops waiting, but never cancels a transfer. The exception is a WRITE that is still being
-//! posted: dropping it closes the queue pair, since its completion could not be detected.
+//! Invariant: an operation owns its memory until the device can no longer access that memory.
+//! Dropping a future stops waiting, but does not cancel the transfer. The exception is a WRITE that
+//! is still being posted. Dropping its future closes the queue pair, because the WRITE's completion
+//! could no longer be detected.
 //!
 //! Every build has these types. Without the `verbs` feature,
 //! [`ForeignDomain::open`](crate::ForeignDomain::open) fails.
@@ -35,7 +38,7 @@ use thiserror::Error;
 /// Options for opening a [`ForeignDomain`](crate::ForeignDomain).
 #[derive(Debug, Clone)]
 pub struct ForeignConfig {
-    /// Used in logs, and as the name of the memory in `/proc`.
+    /// Name of the domain in logs, and of its memory mapping in `/proc`.
     pub name: String,
     /// Size of the registered memory in bytes, rounded up to 4 KiB. All of it is resident.
     pub pool_bytes: usize,
@@ -51,11 +54,11 @@ pub struct ForeignConfig {
 pub struct QueuePairAddress {
     /// The queue pair's number: 24 bits.
     pub number: u32,
-    /// The GID of its port. All zeros means the same GID as the local port.
+    /// The GID of the queue pair's port. All zeros means the same GID as the local port.
     pub gid: [u8; 16],
-    /// The first packet sequence number that it sends: 24 bits.
+    /// The first packet sequence number that the queue pair sends: 24 bits.
     pub psn: u32,
-    /// The port number on its device.
+    /// The port number on the queue pair's device.
     pub port: u8,
     /// The port's local identifier; zero on Ethernet.
     pub lid: u16,
@@ -130,7 +133,7 @@ pub enum ForeignError {
     #[error("the queue pair is already connected or has failed")]
     InvalidState,
     /// The memory belongs to another domain.
-    #[error("the memory belongs to another domain")]
+    #[error("the memory belongs to another RDMA domain")]
     OtherDomain,
 }
 

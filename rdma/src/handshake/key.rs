@@ -5,7 +5,7 @@ use std::fmt;
 use std::hint::black_box;
 use thiserror::Error;
 
-/// The text is not a valid cluster key.
+/// Error for text that is not a valid cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("a cluster key must be 64 hexadecimal digits")]
 pub struct KeyError;
@@ -26,9 +26,9 @@ impl ClusterKey {
             return Err(KeyError);
         }
         let mut key = Self([0; 32]);
-        for (byte, pair) in key.0.iter_mut().zip(digits.chunks_exact(2)) {
-            let text = std::str::from_utf8(pair).map_err(|_| KeyError)?;
-            if !pair.iter().all(u8::is_ascii_hexdigit) {
+        for (byte, digit_pair) in key.0.iter_mut().zip(digits.chunks_exact(2)) {
+            let text = std::str::from_utf8(digit_pair).map_err(|_| KeyError)?;
+            if !digit_pair.iter().all(u8::is_ascii_hexdigit) {
                 return Err(KeyError);
             }
             *byte = u8::from_str_radix(text, 16).map_err(|_| KeyError)?;
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_is_strict_and_debug_is_redacted() {
+    fn invalid_hex_is_rejected_and_debug_output_hides_the_key() {
         let key = ClusterKey::from_hex(&format!(" {}\n", "0a".repeat(32))).unwrap();
         assert_eq!(key.expose(), &[10; 32]);
         assert_eq!(format!("{key:?}"), "ClusterKey(hidden)");

@@ -1,5 +1,5 @@
-//! Limits the number of unauthenticated peers, with eviction, so that silent peers cannot lock
-//! others out.
+//! Limits the number of unauthenticated peers. At the limit, the least recently active peer is
+//! evicted, so that silent peers cannot lock others out.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -17,7 +17,8 @@ pub struct UnauthenticatedPeers {
 #[derive(Default)]
 struct State {
     next_sequence: u64,
-    /// Ordered by last activity, oldest first.
+    /// Each peer's eviction signal, keyed by a sequence number that orders the peers by last
+    /// activity, oldest first.
     peers: BTreeMap<u64, Arc<Notify>>,
 }
 
@@ -29,10 +30,10 @@ pub struct UnauthenticatedPeer {
 }
 
 impl UnauthenticatedPeers {
-    /// Creates a registry for up to `limit` peers (at least one).
-    pub fn new(limit: usize) -> Arc<Self> {
+    /// Creates a registry for up to `max_peers` peers (at least one).
+    pub fn new(max_peers: usize) -> Arc<Self> {
         Arc::new(Self {
-            limit: limit.max(1),
+            limit: max_peers.max(1),
             state: Mutex::default(),
         })
     }
@@ -41,9 +42,9 @@ impl UnauthenticatedPeers {
     pub fn admit(self: &Arc<Self>) -> UnauthenticatedPeer {
         let mut state = self.state.lock();
         if state.peers.len() >= self.limit
-            && let Some((_, oldest)) = state.peers.pop_first()
+            && let Some((_, oldest_peer_notify)) = state.peers.pop_first()
         {
-            oldest.notify_one();
+            oldest_peer_notify.notify_one();
         }
         let eviction_notify = Arc::<Notify>::default();
         let sequence = state.add(eviction_notify.clone()).into();
@@ -66,7 +67,7 @@ impl State {
 }
 
 impl UnauthenticatedPeer {
-    /// Records that the peer sent something, so that others are evicted first.
+    /// Records that the peer sent something, so that other peers are evicted first.
     pub fn mark_active(&self) {
         let mut state = self.registry.state.lock();
         if let Some(eviction_notify) = state.peers.remove(&self.sequence.load(Ordering::Relaxed)) {
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
     use std::future::{pending, ready};
 
-    async fn is_admitted(peer: &UnauthenticatedPeer) -> bool {
+    async fn is_still_admitted(peer: &UnauthenticatedPeer) -> bool {
         tokio::select! {
             biased;
             _ = peer.unless_evicted(pending::<()>()) => false,
@@ -115,12 +116,12 @@ mod tests {
         let third = peers.admit();
         assert_eq!(first.unless_evicted(pending::<()>()).await, None);
         assert_eq!(second.unless_evicted(ready(2)).await, Some(2));
-        // An authenticated peer no longer counts against the limit.
+        // Dropping the handle, as happens after authentication, frees its place under the limit.
         drop(third);
         let fourth = peers.admit();
-        assert!(is_admitted(&second).await && is_admitted(&fourth).await);
+        assert!(is_still_admitted(&second).await && is_still_admitted(&fourth).await);
         let _fifth = peers.admit();
-        assert!(is_admitted(&fourth).await);
+        assert!(is_still_admitted(&fourth).await);
         assert_eq!(second.unless_evicted(pending::<()>()).await, None);
         drop((first, second));
         assert_eq!(peers.state.lock().peers.len(), 2);
@@ -132,7 +133,7 @@ mod tests {
         let (first, second) = (peers.admit(), peers.admit());
         first.mark_active();
         let third = peers.admit();
-        assert!(is_admitted(&first).await && is_admitted(&third).await);
+        assert!(is_still_admitted(&first).await && is_still_admitted(&third).await);
         assert_eq!(second.unless_evicted(pending::<()>()).await, None);
         second.mark_active();
         drop((first, second, third));

@@ -1,8 +1,9 @@
-//! A pool's page allocator: best fit, lowest address first, with adjacent free runs merged. Every
-//! operation is O(log n).
+//! A pool's page allocator. It tracks *runs* (ranges of consecutive free pages), and merges
+//! adjacent ones. It allocates from the smallest run that fits, and among equal runs from the
+//! lowest address. Every operation is O(log n).
 //!
-//! Best fit reuses pages, so that the untouched end of a pool stays out of the resident set. The
-//! allocator only counts pages, and never touches memory.
+//! This best-fit policy tends to reuse pages, so the end of a pool stays untouched and never
+//! becomes resident. The allocator only tracks page numbers, and never touches memory.
 //!
 //! Invariant: `runs_by_page` and `runs_by_size` hold the same runs, which are non-empty, disjoint
 //! and never adjacent.
@@ -17,58 +18,68 @@ const SCAN_RUNS_MAX: usize = 64;
 pub(crate) struct Allocator {
     runs_by_page: BTreeMap<u32, u32>,
     runs_by_size: BTreeSet<(u32, u32)>,
-    free_pages: u32,
+    free_page_count: u32,
 }
 
 impl Allocator {
-    /// Creates an allocator with all `pages` free.
-    pub(crate) fn new(pages: u32) -> Self {
+    /// Creates an allocator with `page_count` free pages.
+    pub(crate) fn new(page_count: u32) -> Self {
         let mut allocator = Self {
             runs_by_page: BTreeMap::new(),
             runs_by_size: BTreeSet::new(),
-            free_pages: 0,
+            free_page_count: 0,
         };
-        allocator.release(0, pages);
+        allocator.release(0, page_count);
         allocator
     }
 
-    /// Allocates a run of `pages`, and returns its first page.
-    pub(crate) fn allocate(&mut self, pages: u32) -> Option<u32> {
-        let (run_len, first_page) = self.runs_by_size.range((pages, 0)..).next().copied()?;
-        Some(self.allocate_from_run((run_len, first_page), first_page, pages))
+    /// Allocates `page_count` consecutive pages, and returns the first one.
+    pub(crate) fn allocate(&mut self, page_count: u32) -> Option<u32> {
+        let (run_len, first_page) = self.runs_by_size.range((page_count, 0)..).next().copied()?;
+        Some(self.allocate_from_run((run_len, first_page), first_page, page_count))
     }
 
-    /// Like `allocate`, within `range`. Gives up after `SCAN_RUNS_MAX` candidates.
-    pub(crate) fn allocate_within(&mut self, pages: u32, range: &Range<u32>) -> Option<u32> {
-        let mut runs = self.runs_by_size.range((pages, 0)..).take(SCAN_RUNS_MAX);
+    /// Like `allocate`, but only from pages within `page_range`. Gives up after examining
+    /// `SCAN_RUNS_MAX` runs.
+    pub(crate) fn allocate_within(
+        &mut self,
+        page_count: u32,
+        page_range: &Range<u32>,
+    ) -> Option<u32> {
+        let mut runs = self
+            .runs_by_size
+            .range((page_count, 0)..)
+            .take(SCAN_RUNS_MAX);
         let (run, start) = runs.find_map(|&(run, first_page)| {
             let (start, end) = (
-                first_page.max(range.start),
-                (first_page + run).min(range.end),
+                first_page.max(page_range.start),
+                (first_page + run).min(page_range.end),
             );
-            (end.saturating_sub(start) >= pages).then_some(((run, first_page), start))
+            (end.saturating_sub(start) >= page_count).then_some(((run, first_page), start))
         })?;
-        Some(self.allocate_from_run(run, start, pages))
+        Some(self.allocate_from_run(run, start, page_count))
     }
 
-    /// Removes `pages` from a free run, beginning at `start`.
+    /// Takes `page_count` pages out of a free run, beginning at `start_page`.
     fn allocate_from_run(
         &mut self,
         (run_len, first_page): (u32, u32),
-        start: u32,
-        pages: u32,
+        start_page: u32,
+        page_count: u32,
     ) -> u32 {
         self.remove(first_page, run_len);
-        let (pages_before, pages_after) =
-            (start - first_page, first_page + run_len - start - pages);
+        let (pages_before, pages_after) = (
+            start_page - first_page,
+            first_page + run_len - start_page - page_count,
+        );
         if pages_before > 0 {
             self.insert(first_page, pages_before);
         }
         if pages_after > 0 {
-            self.insert(start + pages, pages_after);
+            self.insert(start_page + page_count, pages_after);
         }
-        self.free_pages -= pages;
-        start
+        self.free_page_count -= page_count;
+        start_page
     }
 
     /// Frees a run that `allocate` returned, or a part of one.
@@ -76,7 +87,7 @@ impl Allocator {
         if pages == 0 {
             return;
         }
-        self.free_pages += pages;
+        self.free_page_count += pages;
         let (mut first_page, mut pages) = (first_page, pages);
         if let Some((&previous_start, &previous_len)) =
             self.runs_by_page.range(..first_page).next_back()
@@ -93,7 +104,7 @@ impl Allocator {
     }
 
     pub(crate) fn free_pages(&self) -> u32 {
-        self.free_pages
+        self.free_page_count
     }
 
     fn insert(&mut self, first_page: u32, pages: u32) {

@@ -7,8 +7,8 @@ use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
 use std::sync::Arc;
 
-/// A unique, writable buffer: either page-aligned pool memory, which is returned on drop, or a part
-/// of externally owned memory ([`super::HostRegion`]).
+/// An exclusively owned, writable buffer: either page-aligned pool memory, which returns to the
+/// pool on drop, or a part of externally owned memory ([`super::HostRegion`]).
 ///
 /// A new pool buffer has unspecified contents: zeroes, or an earlier owner's data.
 pub struct Buffer {
@@ -22,7 +22,8 @@ pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 /// The owner of a buffer's memory.
 enum Backing {
     Pool(Pages),
-    /// Unless `is_writable`, the buffer may leave this module only inside a `Frozen`.
+    /// Externally owned memory that the domain has adopted. If `is_writable` is false, the buffer
+    /// may leave this module only inside a `Frozen`.
     Adopted {
         memory: Arc<AdoptedMemory>,
         start: usize,
@@ -32,7 +33,7 @@ enum Backing {
 }
 
 impl Buffer {
-    /// Creates a buffer of `bytes` that owns `pages`.
+    /// Creates a buffer of length `bytes` that owns `pages`.
     pub(super) fn from_pool(pages: Pages, bytes: usize) -> Self {
         Self {
             backing: Backing::Pool(pages),
@@ -40,9 +41,10 @@ impl Buffer {
         }
     }
 
-    /// The caller must ensure that the range is in bounds and not accessed elsewhere, and must
-    /// freeze the buffer immediately if it is not writable.
-    pub(super) fn from_host(
+    /// Creates a buffer in externally owned memory. The caller must ensure that the range is in
+    /// bounds and not accessed elsewhere, and must freeze the buffer immediately if it is not
+    /// writable.
+    pub(super) fn from_adopted_memory(
         memory: Arc<AdoptedMemory>,
         start: usize,
         bytes: usize,
@@ -74,7 +76,8 @@ impl Buffer {
         self.bytes = self.bytes.min(bytes);
     }
 
-    /// Returns the offset in the pool. Externally owned memory has offsets beyond any pool.
+    /// Returns the buffer's offset in the pool. For externally owned memory, returns a made-up
+    /// offset that lies beyond any pool.
     pub(crate) fn pool_offset(&self) -> usize {
         match &self.backing {
             Backing::Pool(pages) => pages.offset(),
@@ -103,8 +106,8 @@ impl Buffer {
         }
     }
 
-    /// Aliases the buffer's memory, for planted bugs only. The pages return to the pool with the
-    /// original.
+    /// Returns a second buffer over the same memory. This is unsound, and exists only to inject
+    /// bugs in tests. The pages return to the pool when the original is dropped.
     #[cfg(feature = "planted-bugs")]
     pub(crate) fn duplicate_unsound(&self) -> Option<Self> {
         let Backing::Pool(pages) = &self.backing else {
@@ -131,9 +134,10 @@ impl Deref for Buffer {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the memory is initialised (a new memfd is zeroed, and an external owner
-        // guarantees it), stays mapped while `self.backing` lives, and belongs only to this buffer.
-        // `&self` excludes `&mut self`, and peers can only read it.
+        // SAFETY: the memory is initialised, because a new memfd is zeroed and an external owner
+        // guarantees initialisation. It stays mapped while `self.backing` lives, and belongs only
+        // to this buffer. Nothing can modify it meanwhile: `&self` excludes `&mut self`, and peers
+        // can only read the memory.
         unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }
@@ -141,8 +145,8 @@ impl Deref for Buffer {
 impl DerefMut for Buffer {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer
-        // that reads concurrently through its read-only mapping may see partial updates, and
-        // expects that. Read-only memory never leaves this module as a `Buffer` (see
+        // that reads concurrently through its read-only mapping may see partial updates, and must
+        // tolerate them. Read-only memory never leaves this module as a `Buffer` (see
         // `try_unfreeze`).
         unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.bytes) }
     }
@@ -177,8 +181,9 @@ impl Frozen {
         })
     }
 
-    /// Returns the whole original buffer, even for a slice, if no clone, operation or grant shares
-    /// it. Fails for externally owned memory that was frozen read-only.
+    /// Makes the buffer writable again. Returns the whole original buffer, even if `self` is a
+    /// slice of it. Fails if a clone, operation or grant shares the buffer, or if it is externally
+    /// owned, read-only memory.
     pub fn try_unfreeze(self) -> Result<Buffer, Frozen> {
         if matches!(
             self.buffer.backing,
@@ -194,7 +199,7 @@ impl Frozen {
     }
 
     /// Returns whether [`Frozen::try_unfreeze`] would succeed and return exactly these bytes.
-    pub(crate) fn is_unique(&self) -> bool {
+    pub(crate) fn is_exclusively_owned(&self) -> bool {
         !matches!(
             self.buffer.backing,
             Backing::Adopted {
@@ -205,7 +210,8 @@ impl Frozen {
             && self.range == (0..self.buffer.bytes)
     }
 
-    /// Returns the offset in the pool. Externally owned memory has offsets beyond any pool.
+    /// Returns the view's offset in the pool. For externally owned memory, returns a made-up offset
+    /// that lies beyond any pool.
     pub(crate) fn pool_offset(&self) -> usize {
         self.buffer.pool_offset() + self.range.start
     }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// A snapshot of a domain's use of externally owned memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct HostCounters {
-    /// Bytes currently adopted.
-    pub held_bytes: u64,
+    /// Bytes of externally owned memory that the domain currently uses.
+    pub adopted_bytes: u64,
     /// Number of device registrations since the domain was opened.
     pub registrations: u64,
     /// Number of zero-copy transfers: device grants and device WRITEs.
@@ -38,7 +38,7 @@ impl AtomicHostCounters {
     pub(super) fn snapshot(&self) -> HostCounters {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         HostCounters {
-            held_bytes: load(&self.adopted_bytes),
+            adopted_bytes: load(&self.adopted_bytes),
             registrations: load(&self.registrations),
             device_transfers: load(&self.device_transfers),
             device_bytes: load(&self.device_bytes),

@@ -1,10 +1,12 @@
 //! Device memory, such as a GPU's, that a domain's peers can read and write. Only an RDMA device
-//! can access it, through a DMA-BUF, the kernel's mechanism for sharing memory between drivers.
+//! can access that memory. It does so through a DMA-BUF, the kernel's mechanism for sharing memory
+//! between drivers.
 //!
-//! The CPU never touches its bytes, so it has no buffers, only grants
+//! The CPU never touches device memory, so there are no buffers for it, only grants
 //! ([`crate::Connection::grant_device_read`]).
 //!
-//! Invariant: as in [`super::host`], the owner is dropped after the last grant and registration.
+//! Invariant: as in [`super::host`], the memory's owner is dropped after the last grant and
+//! registration.
 
 use super::buffer::Keepalive;
 use super::host::{AdoptedMemory, DmaBuf};
@@ -16,15 +18,16 @@ use std::sync::Arc;
 
 /// A range of device memory, as described by its driver.
 pub struct DeviceMemory {
-    /// Device address of the first byte. Its offset within a page is the same in the DMA-BUF.
+    /// Device address of the first byte. The address and `offset` must be equal modulo the page
+    /// size.
     pub address: u64,
     pub bytes: usize,
-    /// Whether peers may write to it.
+    /// Whether peers may write to the memory.
     pub is_writable: bool,
     pub dma_buf_fd: OwnedFd,
     /// Offset of the first byte in the DMA-BUF.
     pub offset: u64,
-    /// Dropped once no device can access the memory.
+    /// Keeps the memory allocated. Dropped once no device can access the memory.
     pub owner: Box<dyn Any + Send + Sync>,
 }
 
@@ -36,7 +39,8 @@ pub struct DeviceRegion {
 }
 
 impl Pool {
-    /// Makes device memory usable by this domain's connections. It is registered lazily.
+    /// Makes device memory usable by this domain's connections. The memory is registered with the
+    /// RDMA device on first use.
     pub fn adopt_device(&self, memory: DeviceMemory) -> DeviceRegion {
         let DeviceMemory {
             address,
@@ -50,7 +54,7 @@ impl Pool {
             file: dma_buf_fd,
             offset,
         };
-        let adopted_memory = AdoptedMemory::on_device(
+        let adopted_memory = AdoptedMemory::for_device_memory(
             self.shared().clone(),
             (address, bytes, is_writable),
             dma_buf,
@@ -72,13 +76,13 @@ impl DeviceRegion {
         self.memory.bytes()
     }
 
-    /// Whether peers may write to it.
+    /// Whether peers may write to the region.
     pub fn is_writable(&self) -> bool {
         self.memory.is_writable()
     }
 
-    /// Returns a handle to the same memory that holds `keepalive` until the handle and its grants
-    /// are dropped, regardless of other handles' grants.
+    /// Returns another handle to the same memory. `keepalive` is dropped once that handle and the
+    /// grants made through it are gone; grants made through other handles do not delay this.
     pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),

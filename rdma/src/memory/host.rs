@@ -1,22 +1,23 @@
 //! Externally owned memory that a domain's connections use directly, such as the buffers of a
 //! training job.
 //!
-//! It is never copied into the pool. A [`HostRegion`](super::HostRegion) hands out the same
-//! [`Buffer`](super::Buffer)s and [`Frozen`](super::Frozen)s as the pool does, which can be granted
-//! and posted as usual over the providers that can reach them:
+//! Such memory is *adopted* by the domain, and never copied into the pool. A
+//! [`HostRegion`](super::HostRegion) hands out the same [`Buffer`](super::Buffer)s and
+//! [`Frozen`](super::Frozen)s as the pool does. They can be granted and posted as usual, over the
+//! providers that can reach them:
 //!
 //! | | `shm` | `tcp` | `verbs` |
 //! |---|---|---|---|
 //! | granted for writing, target of a READ | yes | yes | yes |
 //! | granted for reading, source of a WRITE | no: a peer maps the pool and nothing else | yes | yes |
 //!
-//! It is registered with a device once, on first use, in the pool's protection domain and without
-//! remote access rights. As with the pool, a peer can access it only through a grant: an exact
-//! range, one right, one connection.
+//! Adopted memory is registered with a device once, on first use, in the pool's protection domain
+//! and without remote access rights. As with the pool, a peer can access the memory only through a
+//! grant, which covers an exact range, one access right and one connection.
 //!
-//! Invariant: the owner is dropped after the last buffer, operation, grant, window and registration
-//! that uses its memory. So a dropped future or a caller's timeout never frees memory during a
-//! transfer.
+//! Invariant: the owner is dropped after the last buffer, operation, grant, memory window and
+//! registration that uses its memory. A dropped future or a caller's timeout therefore never frees
+//! memory during a transfer.
 #![allow(unsafe_code)] // This module describes memory by pointer and length.
 
 #[cfg(feature = "verbs")]
@@ -31,11 +32,12 @@ use std::sync::Arc;
 #[cfg(feature = "verbs")]
 use std::time::Instant;
 
-/// Base of adopted memory in the address space that peers see: beyond any pool, and not a real
-/// address. Peers tell regions apart by their grants' keys.
+/// Base address of adopted memory in the address space that peers see. It lies beyond any pool, and
+/// is not a real address. All adopted regions share it, and are told apart by their grants' keys.
 const ADOPTED_MEMORY_BASE: usize = 1 << 45;
-/// Devices require an I/O address to have the same page offset as the real address, also for huge
-/// pages.
+/// RDMA devices require an I/O address to have the same offset within its page as the real address.
+/// Peer-visible offsets preserve the real address modulo this size, so that the requirement is also
+/// met for huge pages.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The owner of memory that a domain may use for as long as the owner lives.
@@ -58,11 +60,11 @@ pub unsafe trait HostMemory: Send + Sync + 'static {
 /// The device registrations of some adopted memory.
 #[cfg(feature = "verbs")]
 #[derive(Default)]
-pub(crate) struct Registrations {
+pub(crate) struct DeviceRegistrations {
     /// Provider-specific registrations. Dropping one deregisters it.
     pub(crate) entries: Vec<Arc<dyn Any + Send + Sync>>,
     /// When a registration last failed.
-    pub(crate) last_failure: Option<Instant>,
+    pub(crate) last_failure_at: Option<Instant>,
 }
 
 /// The DMA-BUF through which RDMA devices access device memory.
@@ -75,9 +77,9 @@ pub(crate) struct DmaBuf {
 
 /// Externally owned memory, shared by all its buffers and grants.
 pub(crate) struct AdoptedMemory {
-    /// Must be dropped before the memory.
+    /// Declared first, because registrations must be dropped before the memory.
     #[cfg(feature = "verbs")]
-    pub(crate) registrations: Mutex<Registrations>,
+    pub(crate) registrations: Mutex<DeviceRegistrations>,
     /// The domain's pool.
     pub(super) pool: Arc<PagePool>,
     /// For device memory, this is a device address and is never dereferenced.
@@ -86,7 +88,7 @@ pub(crate) struct AdoptedMemory {
     is_writable: bool,
     /// Set for device memory.
     dma_buf: Option<DmaBuf>,
-    /// Must be dropped last.
+    /// Declared last, because dropping the owner frees the memory.
     _owner: Box<dyn Any + Send + Sync>,
 }
 
@@ -103,7 +105,7 @@ impl AdoptedMemory {
     }
 
     /// Adopts device memory, which can only be used for grants.
-    pub(super) fn on_device(
+    pub(super) fn for_device_memory(
         pool: Arc<PagePool>,
         (address, bytes, is_writable): (u64, usize, bool),
         dma_buf: DmaBuf,

@@ -14,8 +14,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{NonNull, null_mut};
 use std::sync::Once;
 
-/// The seals that a peer requires before it maps our memory.
-pub(crate) const SEALS: SealFlags = SealFlags::SHRINK
+/// The memfd seals that a peer requires before it maps this process's memory.
+pub(crate) const REQUIRED_SEALS: SealFlags = SealFlags::SHRINK
     .union(SealFlags::GROW)
     .union(SealFlags::FUTURE_WRITE)
     .union(SealFlags::SEAL);
@@ -38,10 +38,10 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps `bytes` of zeroed memory (a positive multiple of the page size), shown as `name` in
-    /// `/proc/PID/maps`. Pages become resident on first access.
+    /// Maps `bytes` bytes of zeroed memory, shown as `name` in `/proc/PID/maps`. `bytes` must be a
+    /// positive multiple of the page size. Pages become resident on first access.
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
-        Self::with_flags(name, bytes, MemfdFlags::empty())
+        Self::create_with_flags(name, bytes, MemfdFlags::empty())
     }
 
     /// Like `create`, but requests transparent huge pages. By default the kernel does not use them
@@ -51,13 +51,14 @@ impl Mapping {
         let mapping = Self::create(name, bytes)?;
         mapping.advise_huge_pages();
         if bytes >= HUGE_PAGE_BYTES {
-            static LOGGED: Once = Once::new();
-            LOGGED.call_once(log_huge_page_hint);
+            static HUGE_PAGE_HINT_LOGGED: Once = Once::new();
+            HUGE_PAGE_HINT_LOGGED.call_once(log_huge_page_hint);
         }
         Ok(mapping)
     }
 
-    /// Like `create_with_transparent_huge_pages`, with each partition preferring its NUMA node.
+    /// Like `create_with_transparent_huge_pages`, but places each partition on its NUMA node if
+    /// possible.
     #[cfg(feature = "verbs")]
     pub(super) fn create_on_numa_nodes(
         name: &str,
@@ -67,44 +68,50 @@ impl Mapping {
         let mapping = Self::create_with_transparent_huge_pages(name, bytes)?;
         partitions
             .iter()
-            .for_each(|partition| mapping.prefer_node(partition));
+            .for_each(|partition| mapping.set_preferred_node(partition));
         Ok(mapping)
     }
 
-    /// Like `create_on_numa_nodes`, but uses reserved huge pages if there are enough, which speeds
-    /// up address translation for devices and CPUs. Such memory is fully resident immediately, and
-    /// `shm` peers reject it.
+    /// Like `create_on_numa_nodes`, but uses reserved huge pages (hugetlb) if there are enough,
+    /// which speeds up address translation for devices and CPUs. Such memory is fully resident
+    /// immediately, and `shm` peers refuse to map it.
     #[cfg(feature = "verbs")]
     pub(super) fn create_for_devices(
         name: &str,
         bytes: usize,
         partitions: &[NumaPartition],
     ) -> io::Result<Self> {
-        Self::with_huge_pages(name, bytes, partitions).or_else(|error| {
-            tracing::debug!(%error, "no reserved huge pages are available");
+        Self::create_with_reserved_huge_pages(name, bytes, partitions).or_else(|error| {
+            tracing::debug!(%error, "failed to allocate reserved huge pages; using ordinary shared memory instead");
             Self::create_on_numa_nodes(name, bytes, partitions)
         })
     }
 
     #[cfg(feature = "verbs")]
-    fn with_huge_pages(name: &str, bytes: usize, partitions: &[NumaPartition]) -> io::Result<Self> {
+    fn create_with_reserved_huge_pages(
+        name: &str,
+        bytes: usize,
+        partitions: &[NumaPartition],
+    ) -> io::Result<Self> {
         if !bytes.is_multiple_of(HUGE_PAGE_BYTES) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let mapping = Self::with_flags(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
+        let mapping =
+            Self::create_with_flags(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
         // Before Linux 5.13, a sealed hugetlb file could still be written through another mapping.
         if !mapping.is_sealed() {
             return Err(io::ErrorKind::Unsupported.into());
         }
         partitions
             .iter()
-            .for_each(|partition| mapping.prefer_node(partition));
+            .for_each(|partition| mapping.set_preferred_node(partition));
         mapping.populate()?;
         Ok(mapping)
     }
 
-    /// Faults in all pages now. Until then huge pages are only reserved, and touching one raises
-    /// SIGBUS if the cgroup allows none. `fallocate` would ignore the preferred NUMA node.
+    /// Faults in all pages now, so that a shortage of huge pages is reported as an error. Otherwise
+    /// the first access to a page would raise SIGBUS if the cgroup allows no huge pages.
+    /// `fallocate` is not used, because it would ignore the preferred NUMA node.
     #[cfg(feature = "verbs")]
     fn populate(&self) -> io::Result<()> {
         // SAFETY: the range is this mapping, and the advice changes no contents.
@@ -121,14 +128,14 @@ impl Mapping {
     /// Returns whether the file rejects new writable mappings.
     #[cfg(any(test, feature = "verbs"))]
     fn is_sealed(&self) -> bool {
-        let access = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: a fresh mapping at an address that the kernel chooses, if it grants one; it is
-        // never touched.
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: if the call succeeds, it creates a fresh mapping at an address that the kernel
+        // chooses, and that mapping is never accessed.
         let Ok(writable_mapping) = (unsafe {
             mmap(
                 null_mut(),
                 self.bytes,
-                access,
+                protection,
                 MapFlags::SHARED,
                 &self.file,
                 0,
@@ -138,18 +145,19 @@ impl Mapping {
         };
         // SAFETY: this is the mapping created above, to which there are no references.
         if let Err(error) = unsafe { munmap(writable_mapping, self.bytes) } {
-            tracing::debug!(%error, "failed to unmap memory");
+            tracing::debug!(%error, "failed to unmap the temporary mapping that tests the memfd seals");
         }
         false
     }
 
-    fn with_flags(name: &str, bytes: usize, extra_flags: MemfdFlags) -> io::Result<Self> {
+    fn create_with_flags(name: &str, bytes: usize, extra_flags: MemfdFlags) -> io::Result<Self> {
         let file = memfd_create(
             name,
             MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | extra_flags,
         )?;
         ftruncate(&file, bytes as u64)?;
-        // SAFETY: a fresh mapping at an address that the kernel chooses; nothing is overlaid.
+        // SAFETY: this creates a fresh mapping at an address that the kernel chooses, so no
+        // existing mapping is replaced.
         let base = unsafe {
             mmap(
                 null_mut(),
@@ -162,7 +170,7 @@ impl Mapping {
         };
         let base = NonNull::new(base.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
         let mapping = Self { base, bytes, file };
-        fcntl_add_seals(&mapping.file, SEALS)?;
+        fcntl_add_seals(&mapping.file, REQUIRED_SEALS)?;
         Ok(mapping)
     }
 
@@ -179,8 +187,8 @@ impl Mapping {
     /// Sets the preferred NUMA node for a partition, whose pages must not be resident yet. Failure
     /// only costs performance.
     #[cfg(feature = "verbs")]
-    fn prefer_node(&self, partition: &NumaPartition) {
-        const MPOL_PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
+    fn set_preferred_node(&self, partition: &NumaPartition) {
+        const MPOL_PREFERRED: libc::c_long = 1; // From linux/mempolicy.h.
         let mut node_mask = [0u64; 16];
         let (node, range) = (partition.node, partition.bytes());
         let Some(word) = node_mask.get_mut(node / 64) else {
@@ -240,8 +248,8 @@ fn log_huge_page_hint() {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: mapped in `create` with this base and length, and unmapped only here, after all
-        // its buffers are gone.
+        // SAFETY: the memory was mapped in `create_with_flags` with this base and length. It is
+        // unmapped only here, after all its buffers are gone.
         if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
             tracing::error!(%error, "failed to unmap registered memory");
         }
@@ -253,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_memory_is_sealed_and_zeroed_for_any_page_size() {
+    fn mapping_is_sealed_and_zeroed_for_any_page_size() {
         for bytes in [4096, HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let mapping =
                 Mapping::create_with_transparent_huge_pages("tenfour-test", bytes).unwrap();
@@ -277,8 +285,8 @@ mod tests {
             // SAFETY: the address is inside the mapping, and there are no writers.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);
         }
-        // SAFETY: a mapping is made and never touched.
-        let unsealed = unsafe {
+        // SAFETY: this creates a fresh mapping that is never accessed.
+        let unsealed_mapping = unsafe {
             let file = memfd_create("tenfour-open", MemfdFlags::CLOEXEC).unwrap();
             ftruncate(&file, 4096).unwrap();
             let base = mmap(
@@ -297,7 +305,7 @@ mod tests {
             }
         };
         assert!(
-            !unsealed.is_sealed(),
+            !unsealed_mapping.is_sealed(),
             "an unsealed mapping must be detected"
         );
     }
@@ -308,7 +316,8 @@ mod tests {
         assert!(ftruncate(mapping.file(), 4096).is_err());
         assert!(ftruncate(mapping.file(), 16384).is_err());
         assert!(rustix::io::pwrite(mapping.file(), b"x", 0).is_err());
-        // SAFETY: a fresh mapping, if the kernel wrongly granted it; it is never touched.
+        // SAFETY: the call should fail. If it succeeds, it creates a fresh mapping that is never
+        // accessed.
         let mmap_result = unsafe {
             mmap(
                 null_mut(),

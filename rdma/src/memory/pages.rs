@@ -1,9 +1,10 @@
-//! A pool's pages, leased in FIFO order.
+//! A pool's pages. Requests for pages are served in FIFO order. An allocation is called a *lease*,
+//! and lasts until it is dropped.
 //!
-//! The queue is deliberately fair: a waiting large lease is served before later, smaller ones, so
-//! that it cannot starve.
+//! The queue is deliberately fair: a waiting request for many pages is served before later, smaller
+//! requests, so that the large request cannot starve.
 //!
-//! Invariant: while a lease is waiting, no later lease gets memory.
+//! Invariant: while a request is waiting, no later request gets memory.
 
 use super::PAGE_BYTES;
 use super::allocator::Allocator;
@@ -25,11 +26,13 @@ const WAITERS_MAX: usize = 65_536;
 /// Failure to lease a buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum LeaseError {
-    /// The request can never be satisfied.
-    #[error("requested {bytes} bytes from a pool of only {capacity_bytes}")]
+    /// The request is larger than the whole pool, so it can never be satisfied.
+    #[error(
+        "requested {bytes} bytes, but the fabric memory pool has only {capacity_bytes} bytes in total"
+    )]
     LargerThanPool { bytes: usize, capacity_bytes: usize },
     /// Too many leases are already waiting.
-    #[error("too many requests are waiting for pool memory")]
+    #[error("too many requests are waiting for memory from the RDMA buffer pool")]
     Overloaded,
 }
 
@@ -79,7 +82,8 @@ impl Pages {
         self.first_page as usize * PAGE_BYTES
     }
 
-    /// Aliases the pages, for planted bugs only. They return to the pool with the original.
+    /// Returns a second handle to the same pages. This is unsound, and exists only to inject bugs
+    /// in tests. The pages return to the pool when the original is dropped.
     #[cfg(feature = "planted-bugs")]
     pub(super) fn duplicate_unsound(&self) -> Self {
         Self {
@@ -97,8 +101,8 @@ impl Drop for Pages {
 }
 
 impl PagePool {
-    /// Creates a pool of at least `bytes`, partitioned over the NUMA `nodes`. `create_mapping` maps
-    /// the memory.
+    /// Creates a pool of at least `bytes`, partitioned over `numa_nodes`. `create_mapping` maps the
+    /// memory.
     pub(super) fn create(
         bytes: usize,
         nodes: &[usize],
@@ -115,48 +119,56 @@ impl PagePool {
             allocator: Allocator::new(page_count),
             waiters: VecDeque::new(),
         });
-        let (has_waiters, reclaim) = (AtomicBool::new(false), OnceLock::new());
+        let (has_waiters, reclaim_callback) = (AtomicBool::new(false), OnceLock::new());
         Ok(Arc::new(Self {
             mapping,
             partitions,
             state,
             has_waiters,
-            reclaim_callback: reclaim,
+            reclaim_callback,
             host_counters: AtomicHostCounters::default(),
         }))
     }
 
-    /// Leases `count` pages if they are free and no other lease is waiting. Prefers the NUMA node
-    /// `numa_node`, or else that of the calling thread.
+    /// Leases `page_count` pages if they are free and no other lease is waiting. Prefers the NUMA
+    /// node `numa_node`, or else the calling thread's node.
     pub(super) fn try_lease(
         self: &Arc<Self>,
-        count: u32,
+        page_count: u32,
         numa_node: Option<usize>,
     ) -> Option<Pages> {
-        self.try_allocate(count, numa_node).or_else(|| {
+        self.try_allocate(page_count, numa_node).or_else(|| {
             self.reclaim();
-            self.try_allocate(count, numa_node)
+            self.try_allocate(page_count, numa_node)
         })
     }
 
-    fn try_allocate(self: &Arc<Self>, count: u32, numa_node: Option<usize>) -> Option<Pages> {
+    fn try_allocate(self: &Arc<Self>, page_count: u32, numa_node: Option<usize>) -> Option<Pages> {
         let mut state = self.state.lock();
         if !state.waiters.is_empty() {
             return None;
         }
-        let first_page = self.allocate(&mut state, count, numa_node)?;
+        let first_page = self.allocate(&mut state, page_count, numa_node)?;
         Some(Pages {
             pool: self.clone(),
             first_page,
-            page_count: count,
+            page_count,
         })
     }
 
-    fn allocate(&self, state: &mut State, count: u32, numa_node: Option<usize>) -> Option<u32> {
-        let preferred_page = self
-            .preferred_partition(numa_node)
-            .and_then(|partition| state.allocator.allocate_within(count, &partition.pages));
-        preferred_page.or_else(|| state.allocator.allocate(count))
+    fn allocate(
+        &self,
+        state: &mut State,
+        page_count: u32,
+        numa_node: Option<usize>,
+    ) -> Option<u32> {
+        let first_page_on_preferred_node =
+            self.preferred_partition(numa_node).and_then(|partition| {
+                state
+                    .allocator
+                    .allocate_within(page_count, &partition.pages)
+            });
+        first_page_on_preferred_node.or_else(|| state.allocator.allocate(page_count))
     }
 
     fn preferred_partition(&self, numa_node: Option<usize>) -> Option<&NumaPartition> {
@@ -169,32 +181,29 @@ impl PagePool {
             .find(|partition| partition.node == node)
     }
 
-    /// Leases `count` pages, waiting in FIFO order; dropping the future leaves the queue. A lease
-    /// that has to wait ignores NUMA preferences.
+    /// Leases `page_count` pages, waiting in FIFO order. Dropping the future removes the request
+    /// from the queue. A request that has to wait ignores NUMA preferences.
     pub(super) async fn lease(
         self: &Arc<Self>,
-        count: u32,
+        page_count: u32,
         numa_node: Option<usize>,
     ) -> Result<Pages, LeaseError> {
         let receiver = {
             let mut state = self.state.lock();
             if state.waiters.is_empty()
-                && let Some(first_page) = self.allocate(&mut state, count, numa_node)
+                && let Some(first_page) = self.allocate(&mut state, page_count, numa_node)
             {
                 return Ok(Pages {
                     pool: self.clone(),
                     first_page,
-                    page_count: count,
+                    page_count,
                 });
             }
             if state.waiters.len() >= WAITERS_MAX {
                 return Err(LeaseError::Overloaded);
             }
             let (sender, receiver) = oneshot::channel();
-            state.waiters.push_back(Waiter {
-                page_count: count,
-                sender,
-            });
+            state.waiters.push_back(Waiter { page_count, sender });
             self.has_waiters.store(true, Ordering::Release);
             receiver
         };
@@ -204,15 +213,15 @@ impl PagePool {
         };
         self.reclaim();
         match guard.receiver.as_mut() {
-            // The sender is never dropped without sending: it is in the queue of a pool that `self`
-            // keeps alive.
+            // The receive cannot fail: the sender stays in the pool's queue until it sends, and
+            // `self` keeps the pool alive.
             Some(receiver) => receiver.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
         }
     }
 
     /// Returns the number of free pages, which need not be contiguous.
-    pub(super) fn free_pages(&self) -> u32 {
+    pub(super) fn free_page_count(&self) -> u32 {
         self.state.lock().allocator.free_pages()
     }
 
@@ -221,25 +230,25 @@ impl PagePool {
         self.has_waiters.load(Ordering::Acquire)
     }
 
-    /// Sets the callback for memory shortages, which may release the buffers of completed
-    /// operations. Can be set only once.
-    pub(super) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
+    /// Sets the callback that runs when the pool is short of memory. The callback may release the
+    /// buffers of completed operations. It can be set only once.
+    pub(super) fn set_reclaim_callback(&self, callback: impl Fn() + Send + Sync + 'static) {
         // Cannot fail, since a pool belongs to a single domain.
-        let _ = self.reclaim_callback.set(Box::new(reclaim));
+        let _ = self.reclaim_callback.set(Box::new(callback));
     }
 
-    /// Runs the shortage callback. Must be called without locks, since freed pages are returned
+    /// Runs the reclaim callback. Must be called with no lock held, since the callback frees pages
     /// through `release`, which takes the state lock.
     fn reclaim(&self) {
-        if let Some(reclaim) = self.reclaim_callback.get() {
-            reclaim();
+        if let Some(callback) = self.reclaim_callback.get() {
+            callback();
         }
     }
 
-    fn release(self: &Arc<Self>, first_page: u32, count: u32) {
+    fn release(self: &Arc<Self>, first_page: u32, page_count: u32) {
         let served_waiters = {
             let mut state = self.state.lock();
-            state.allocator.release(first_page, count);
+            state.allocator.release(first_page, page_count);
             self.serve_waiters(&mut state)
         };
         wake_waiters(served_waiters);
@@ -274,15 +283,15 @@ impl PagePool {
     }
 }
 
-/// Must be called outside the lock: the pages of a cancelled waiter are dropped here, which takes
-/// the lock again.
+/// Sends each waiter its pages. Must be called without the state lock: the pages of a cancelled
+/// waiter are dropped here, and dropping them takes that lock.
 fn wake_waiters(served_waiters: Vec<(oneshot::Sender<Pages>, Pages)>) {
     for (sender, pages) in served_waiters {
         drop(sender.send(pages));
     }
 }
 
-/// A position in the wait queue. Dropping it may unblock the waiters behind it.
+/// A waiter's position in the queue. Dropping the guard may unblock the waiters behind it.
 struct WaitGuard<'a> {
     pool: &'a Arc<PagePool>,
     receiver: Option<oneshot::Receiver<Pages>>,

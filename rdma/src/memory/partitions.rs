@@ -1,7 +1,7 @@
-//! NUMA partitions of a pool: an equal share on each node that has a device.
+//! NUMA partitions of a pool: an equal share on each NUMA node that has an RDMA device.
 //!
-//! The pool remains a single mapping, with one registration per device. With a single node there is
-//! one partition, which allocation ignores.
+//! The pool remains a single mapping, with one registration per device. With a single NUMA node
+//! there is one partition, and allocation ignores partitions.
 
 #[cfg(feature = "verbs")]
 use super::PAGE_BYTES;
@@ -10,7 +10,7 @@ use std::ops::Range;
 /// Partitions are aligned to huge pages, since a huge page belongs to one node.
 const PAGES_PER_HUGE_PAGE: u32 = 512;
 
-/// The pages on one node.
+/// The pages of a pool that are placed on one NUMA node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct NumaPartition {
     pub(super) node: usize,
@@ -25,12 +25,12 @@ impl NumaPartition {
     }
 }
 
-/// Divides `pages` among `nodes`.
-pub(super) fn partition(pages: u32, nodes: &[usize]) -> Vec<NumaPartition> {
-    let pages_per_node = pages
+/// Divides `page_count` pages evenly among `numa_nodes`.
+pub(super) fn partition(page_count: u32, nodes: &[usize]) -> Vec<NumaPartition> {
+    let pages_per_node = page_count
         .div_ceil(nodes.len().max(1) as u32)
         .next_multiple_of(PAGES_PER_HUGE_PAGE);
-    let boundary = |index: u32| index.saturating_mul(pages_per_node).min(pages);
+    let boundary = |index: u32| index.saturating_mul(pages_per_node).min(page_count);
     (0..)
         .zip(nodes)
         .map(|(index, node)| NumaPartition {

@@ -29,9 +29,9 @@ impl Pool {
     pub(crate) fn create_on_numa_nodes(
         name: &str,
         bytes: usize,
-        nodes: impl IntoIterator<Item = usize>,
+        numa_nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::with_partitions(bytes, nodes, |bytes, partitions| {
+        Self::with_partitions(bytes, numa_nodes, |bytes, partitions| {
             Mapping::create_on_numa_nodes(name, bytes, partitions)
         })
     }
@@ -42,60 +42,61 @@ impl Pool {
     pub(crate) fn create_for_devices(
         name: &str,
         bytes: usize,
-        nodes: impl IntoIterator<Item = usize>,
+        numa_nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::with_partitions(bytes, nodes, |bytes, partitions| {
+        Self::with_partitions(bytes, numa_nodes, |bytes, partitions| {
             Mapping::create_for_devices(name, bytes, partitions)
         })
     }
 
     fn with_partitions(
         bytes: usize,
-        nodes: impl IntoIterator<Item = usize>,
+        numa_nodes: impl IntoIterator<Item = usize>,
         create_mapping: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Self> {
-        let nodes: Vec<usize> = nodes.into_iter().collect();
+        let numa_nodes: Vec<usize> = numa_nodes.into_iter().collect();
         Ok(Self {
-            shared: PagePool::create(bytes, &nodes, create_mapping)?,
+            shared: PagePool::create(bytes, &numa_nodes, create_mapping)?,
             preferred_node: None,
         })
     }
 
     /// Returns a handle to the same pool that prefers the given NUMA node.
     #[cfg(feature = "verbs")]
-    pub(crate) fn preferring_node(&self, node: Option<usize>) -> Self {
+    pub(crate) fn with_preferred_node(&self, numa_node: Option<usize>) -> Self {
         Self {
             shared: self.shared.clone(),
-            preferred_node: node,
+            preferred_node: numa_node,
         }
     }
 
     /// Leases a buffer of `bytes` if there is space and no other lease is waiting.
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
-        let pages = self.pages_for(bytes)?;
+        let page_count = self.page_count_for(bytes)?;
         Some(Buffer::from_pool(
-            self.shared.try_lease(pages, self.preferred_node)?,
+            self.shared.try_lease(page_count, self.preferred_node)?,
             bytes,
         ))
     }
 
-    /// Leases a buffer of `bytes`, waiting in FIFO order. Dropping the future leaves the queue.
+    /// Leases a buffer of `bytes` bytes, waiting in FIFO order. Dropping the future removes the
+    /// request from the queue.
     pub async fn lease(&self, bytes: usize) -> Result<Buffer, LeaseError> {
         let too_large_error = LeaseError::LargerThanPool {
             bytes,
             capacity_bytes: self.capacity_bytes(),
         };
-        let pages = self.pages_for(bytes).ok_or(too_large_error)?;
+        let page_count = self.page_count_for(bytes).ok_or(too_large_error)?;
         Ok(Buffer::from_pool(
-            self.shared.lease(pages, self.preferred_node).await?,
+            self.shared.lease(page_count, self.preferred_node).await?,
             bytes,
         ))
     }
 
     /// Returns the number of pages for `bytes`, or `None` if that exceeds the pool.
-    fn pages_for(&self, bytes: usize) -> Option<u32> {
-        let pages = u32::try_from(bytes.div_ceil(PAGE_BYTES).max(1)).ok();
-        pages.filter(|_| bytes <= self.capacity_bytes())
+    fn page_count_for(&self, bytes: usize) -> Option<u32> {
+        let page_count = u32::try_from(bytes.div_ceil(PAGE_BYTES).max(1)).ok();
+        page_count.filter(|_| bytes <= self.capacity_bytes())
     }
 
     /// Returns the pool's virtual address range, which is valid while any clone exists.
@@ -111,7 +112,7 @@ impl Pool {
 
     /// Returns the free bytes, which need not be contiguous.
     pub fn free_bytes(&self) -> usize {
-        self.shared.free_pages() as usize * PAGE_BYTES
+        self.shared.free_page_count() as usize * PAGE_BYTES
     }
 
     /// Returns whether any lease is waiting.
@@ -119,10 +120,10 @@ impl Pool {
         self.shared.has_waiters()
     }
 
-    /// Sets the callback for memory shortages, which may release the buffers of completed
-    /// operations. Can be set only once.
-    pub(crate) fn on_shortage(&self, reclaim: impl Fn() + Send + Sync + 'static) {
-        self.shared.on_shortage(reclaim);
+    /// Sets the callback that runs when the pool is short of memory. The callback may release the
+    /// buffers of completed operations. It can be set only once.
+    pub(crate) fn set_reclaim_callback(&self, callback: impl Fn() + Send + Sync + 'static) {
+        self.shared.set_reclaim_callback(callback);
     }
 
     pub(crate) fn mapping(&self) -> &Mapping {
@@ -169,7 +170,7 @@ mod tests {
         assert!(timeout(SHORT_WAIT, &mut large_lease).await.is_err());
         assert!(
             pool.try_lease(1).is_none(),
-            "a free page must not bypass a waiting lease"
+            "a new lease must not overtake a waiting one, even if a page is free"
         );
         let mut small_lease = Box::pin(pool.lease(1));
         assert!(timeout(SHORT_WAIT, &mut small_lease).await.is_err());
@@ -201,8 +202,10 @@ mod tests {
     async fn prefers_local_numa_partition() {
         const PARTITION_BYTES: usize = 2 << 20;
         let pool = Pool::create_on_numa_nodes("test", 2 * PARTITION_BYTES, [0, 1]).unwrap();
-        let (node_0_pool, node_1_pool) =
-            (pool.preferring_node(Some(0)), pool.preferring_node(Some(1)));
+        let (node_0_pool, node_1_pool) = (
+            pool.with_preferred_node(Some(0)),
+            pool.with_preferred_node(Some(1)),
+        );
         let mut buffers = Vec::new();
         for (node_pool, expected_partition) in [
             (&node_1_pool, 1),

@@ -18,7 +18,8 @@ pub struct HostRegion {
 }
 
 impl Pool {
-    /// Makes externally owned memory usable by this domain's connections. It is registered lazily.
+    /// Makes externally owned memory usable by this domain's connections. The memory is registered
+    /// with the RDMA device on first use.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
         HostRegion {
             memory: AdoptedMemory::new(self.shared().clone(), memory),
@@ -26,13 +27,13 @@ impl Pool {
         }
     }
 
-    /// Wraps a heap allocation in a buffer. When its last owner is dropped, it is freed instead of
-    /// joining the pool.
+    /// Wraps a heap allocation in a buffer. When the buffer's last owner is dropped, the allocation
+    /// is freed; it does not join the pool.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let len = bytes.len();
         let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
         // This is the region's only buffer, and the box owned the memory exclusively.
-        Buffer::from_host(region.memory, 0, len, true, None)
+        Buffer::from_adopted_memory(region.memory, 0, len, true, None)
     }
 
     /// Returns the counters for externally owned memory.
@@ -56,8 +57,8 @@ impl HostRegion {
         self.memory.start()
     }
 
-    /// Returns a handle to the same memory that holds `keepalive` until this handle and the buffers
-    /// created from it are dropped.
+    /// Returns another handle to the same memory. `keepalive` is dropped once that handle and the
+    /// buffers created from it are gone.
     pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
         Self {
             memory: self.memory.clone(),
@@ -70,19 +71,19 @@ impl HostRegion {
         Arc::strong_count(&self.memory) > 1
     }
 
-    /// Returns a writable buffer for `range`, or `None` if it is out of bounds or the memory is
-    /// read-only.
+    /// Returns a writable buffer for `range`, or `None` if the range is out of bounds or the memory
+    /// is read-only.
     ///
     /// # Safety
     ///
     /// Nothing else may access these bytes until the buffer, and everything made from it, is
     /// dropped. If the caller cannot prevent such access, the contents of the bytes are
-    /// unspecified; no memory management decision ever depends on them.
+    /// unspecified, but this crate's memory management never depends on those contents.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
         let bytes = self
             .checked_len(&range)
             .filter(|_| self.memory.is_writable())?;
-        Some(Buffer::from_host(
+        Some(Buffer::from_adopted_memory(
             self.memory.clone(),
             range.start,
             bytes,
@@ -100,7 +101,7 @@ impl HostRegion {
     pub unsafe fn frozen(&self, range: Range<usize>) -> Option<Frozen> {
         let bytes = self.checked_len(&range)?;
         Some(
-            Buffer::from_host(
+            Buffer::from_adopted_memory(
                 self.memory.clone(),
                 range.start,
                 bytes,
@@ -128,12 +129,13 @@ impl fmt::Debug for HostRegion {
 /// A leaked box, which is freed on drop.
 struct LeakedBox(NonNull<[u8]>);
 
-// SAFETY: it owns its bytes as the box did.
+// SAFETY: a `LeakedBox` owns its bytes, as the box did.
 unsafe impl Send for LeakedBox {}
-// SAFETY: as above; it exposes only the address.
+// SAFETY: as above; a shared reference exposes only the address.
 unsafe impl Sync for LeakedBox {}
 
-// SAFETY: the bytes of a box, initialised and writable, mapped until it is dropped.
+// SAFETY: the bytes come from a box, so they are initialised and writable, and they stay allocated
+// until the `LeakedBox` is dropped.
 unsafe impl HostMemory for LeakedBox {
     fn start(&self) -> NonNull<u8> {
         self.0.cast()
@@ -164,7 +166,7 @@ mod tests {
     struct DropTracker {
         bytes: LeakedBox,
         is_writable: bool,
-        dropped: Arc<AtomicBool>,
+        is_dropped: Arc<AtomicBool>,
     }
 
     // SAFETY: as for `LeakedBox`.
@@ -184,42 +186,42 @@ mod tests {
 
     impl Drop for DropTracker {
         fn drop(&mut self) {
-            self.dropped.store(true, Ordering::Release);
+            self.is_dropped.store(true, Ordering::Release);
         }
     }
 
     fn tracked_memory(is_writable: bool) -> (DropTracker, Arc<AtomicBool>) {
-        let dropped = Arc::new(AtomicBool::new(false));
+        let is_dropped = Arc::new(AtomicBool::new(false));
         let bytes = LeakedBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
         (
             DropTracker {
                 bytes,
                 is_writable,
-                dropped: dropped.clone(),
+                is_dropped: is_dropped.clone(),
             },
-            dropped,
+            is_dropped,
         )
     }
 
     #[test]
     fn owner_is_dropped_with_last_buffer() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, dropped) = tracked_memory(true);
+        let (memory, is_dropped) = tracked_memory(true);
         let region = pool.adopt(memory);
         // SAFETY: nothing else accesses the memory.
         let mut buffer = unsafe { region.buffer(10..30) }.unwrap();
-        assert!(region.is_in_use() && pool.host_counters().held_bytes == 100);
+        assert!(region.is_in_use() && pool.host_counters().adopted_bytes == 100);
         drop(region);
         buffer.fill(7);
         let frozen = buffer.freeze();
         let part = frozen.slice(5..20).unwrap();
         drop(frozen);
         assert_eq!(&part[..], &[7; 15]);
-        assert!(!dropped.load(Ordering::Acquire));
+        assert!(!is_dropped.load(Ordering::Acquire));
         let buffer = part.try_unfreeze().unwrap();
         assert_eq!(buffer.len(), 20);
         drop(buffer);
-        assert!(dropped.load(Ordering::Acquire) && pool.host_counters().held_bytes == 0);
+        assert!(is_dropped.load(Ordering::Acquire) && pool.host_counters().adopted_bytes == 0);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
@@ -243,7 +245,7 @@ mod tests {
         assert_eq!(
             Arc::strong_count(&keepalive),
             1,
-            "the other buffer does not hold the keepalive"
+            "a buffer from another handle must not hold the keepalive"
         );
         drop(other_buffer);
     }

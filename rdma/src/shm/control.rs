@@ -1,5 +1,5 @@
-//! The control block through which one end of a connection publishes its state. Only its owner
-//! writes it, and only the peer reads it.
+//! The control block through which one end of a connection publishes its state. Only the owning end
+//! writes the block, and the peer only reads it.
 //!
 //! ```text
 //! 0    produced    total bytes of descriptors written to the ring
@@ -25,9 +25,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) const RING_BYTES: u64 = 64 << 10;
 /// Size of a control block.
 pub(super) const CONTROL_BYTES: usize = RING_OFFSET + RING_BYTES as usize;
-/// Value of `closed` while this end is in the error state.
+/// Value of the `Closed` word while this end is in the error state, but may still access the peer's
+/// memory.
 pub(super) const CLOSING: u64 = 1;
-/// Value of `closed` once this end no longer accesses the peer's memory.
+/// Value of the `Closed` word once this end no longer accesses the peer's memory.
 pub(super) const STOPPED: u64 = 2;
 
 const RING_OFFSET: usize = 4096;
@@ -61,7 +62,8 @@ impl OwnControl {
         self.word(word).load(Ordering::Acquire)
     }
 
-    /// Release store: a reader that sees this value also sees all earlier writes.
+    /// Stores with release ordering, so that a reader that sees this value also sees all earlier
+    /// writes.
     pub(super) fn store(&self, word: ControlWord, value: u64) {
         self.word(word).store(value, Ordering::Release);
     }
@@ -70,17 +72,17 @@ impl OwnControl {
         self.word(word).fetch_max(value, Ordering::AcqRel);
     }
 
-    /// Copies into the ring. The caller must hold the ring's lock, and have checked that the peer
-    /// has consumed these bytes.
+    /// Copies `bytes` into the ring at `position`. The caller must hold the ring's lock, and must
+    /// have checked that the peer has consumed the bytes that are overwritten.
     pub(super) fn write_ring(&self, position: u64, bytes: &[u8]) {
         let start = (position % RING_BYTES) as usize;
         let (head, tail) = bytes.split_at(bytes.len().min(RING_BYTES as usize - start));
-        for (start, part) in [(start, head), (0, &tail[..tail.len().min(start)])] {
-            // SAFETY: the split ensures `start + part.len() <= RING_BYTES`, so the destination lies
-            // in our mapping. No Rust reference to ring bytes exists anywhere (the peer copies them
-            // out with raw pointers).
+        for (ring_offset, part) in [(start, head), (0, &tail[..tail.len().min(start)])] {
+            // SAFETY: the split ensures `ring_offset + part.len() <= RING_BYTES`, so the
+            // destination lies in this end's mapping. No Rust reference to ring bytes exists
+            // anywhere (the peer copies them out with raw pointers).
             unsafe {
-                let destination = self.mapping.base().as_ptr().add(RING_OFFSET + start);
+                let destination = self.mapping.base().as_ptr().add(RING_OFFSET + ring_offset);
                 std::ptr::copy_nonoverlapping(part.as_ptr(), destination, part.len());
             }
         }
@@ -116,7 +118,8 @@ impl PeerControl {
             .load(Ordering::Acquire)
     }
 
-    /// Copies bytes out of the ring, reading each only once.
+    /// Copies bytes out of the ring. Each byte is read only once, since the peer may change it at
+    /// any time.
     pub(super) fn read_ring(&self, position: u64, buffer: &mut [u8]) {
         let start = position % RING_BYTES;
         let (head, tail) = buffer.split_at_mut(buffer.len().min((RING_BYTES - start) as usize));

@@ -29,7 +29,7 @@ pub(crate) enum Descriptor {
 }
 
 impl Descriptor {
-    /// Returns the ring space for the descriptor and its message.
+    /// Returns the number of ring bytes that the descriptor and its message occupy.
     pub(crate) fn ring_bytes(self) -> u64 {
         let message_bytes = match self {
             Self::Send { bytes } => u64::from(bytes),

@@ -15,19 +15,19 @@ pub(super) struct WakeEvent {
 
 impl WakeEvent {
     pub(super) fn new() -> io::Result<Self> {
-        let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
+        let event_fd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self {
             // SAFETY: the `AsyncFd` now owns the eventfd, and nothing else closes or replaces it.
-            event: unsafe { AsyncFd::register_with_interest(event, Interest::READABLE)? },
+            event: unsafe { AsyncFd::register_with_interest(event_fd, Interest::READABLE)? },
         })
     }
 
-    /// Waits for a wake-up, which may be spurious. Every write is a new edge for epoll, so the
-    /// counter is never read. That saves a system call per wake-up, and the counter cannot overflow
-    /// in 500 years.
+    /// Waits for a wake-up, which may be spurious. The eventfd's counter is never read, which saves
+    /// a system call per wake-up. Reading is unnecessary, because edge-triggered epoll reports
+    /// every write anyway, and the counter would take over 500 years to overflow.
     pub(super) async fn wait(&self) {
-        if let Ok(mut ready) = self.event.readable().await {
-            ready.clear_ready();
+        if let Ok(mut ready_guard) = self.event.readable().await {
+            ready_guard.clear_ready();
         }
     }
 
@@ -45,15 +45,18 @@ pub(super) struct Doorbell {
 }
 
 impl Doorbell {
-    pub(super) fn new(event: OwnedFd) -> Self {
+    pub(super) fn new(event_fd: OwnedFd) -> Self {
         Self {
-            event,
+            event: event_fd,
             last_sleep_count: AtomicU64::new(0),
         }
     }
 
-    /// Wakes the peer if it is asleep, at most once per sleep. No wake-up is lost: the peer checks
-    /// for work again after announcing its sleep, and both sides store, fence, then load.
+    /// Wakes the peer if it is asleep, at most once per sleep.
+    ///
+    /// No wake-up is lost. This end stores new work, fences, then loads the peer's sleep counter.
+    /// The peer stores its sleep counter, fences, then checks for work again. At least one of the
+    /// two therefore sees the other's store.
     pub(super) fn ring(&self, peer_control: &PeerControl) {
         fence(Ordering::SeqCst);
         let sleep_count = peer_control.load(ControlWord::Sleeping);

@@ -1,5 +1,5 @@
-//! The initiator side: writes descriptors to our ring, and reads completions from the peer's
-//! counters. Runs on whichever thread posts or waits.
+//! The initiator side: writes descriptors to this end's ring, and reads completions from the peer's
+//! counters. This code runs on whichever thread posts an operation or waits for one.
 
 use super::ShmLink;
 use super::control::{ControlWord, RING_BYTES};
@@ -12,19 +12,21 @@ use std::sync::atomic::{Ordering, fence};
 /// Producer state of our ring. Locked only while the send queue is locked.
 #[derive(Default)]
 pub(super) struct RingProducer {
-    /// Total bytes written to the ring; `freed_bytes` is the total released.
+    /// Total bytes ever written to the ring. The next field counts those of them that belong to
+    /// completed operations, and are therefore free again.
     produced_bytes: u64,
     freed_bytes: u64,
     /// Sequence number of the newest operation in the ring.
     last_sequence: u64,
     /// Number of operations at the tail of the send queue that did not fit in the ring.
-    backlog: usize,
-    reads_done: u64,
+    backlog_len: usize,
+    copied_read_count: u64,
 }
 
 impl ShmLink {
-    /// Posts a chain to the ring, or to the backlog if the ring is full. Requests a completion
-    /// wake-up if the ring or the pool is out of space.
+    /// Posts a chain to the ring, or to the backlog if the ring is full. If the ring or the pool is
+    /// out of space, also asks the peer to wake this end on completion, so that the space is freed
+    /// promptly.
     pub(crate) fn post(
         &self,
         chain: impl Iterator<Item = (Operation, Completer)>,
@@ -35,10 +37,10 @@ impl ShmLink {
             let mut ring = self.ring.lock();
             for (operation, completer) in chain {
                 last_sequence = state.push(operation, completer)?;
-                ring.backlog += 1;
+                ring.backlog_len += 1;
             }
             self.flush_backlog(&mut state, &mut ring);
-            ring.backlog > 0 || self.queue_pair.pool.has_waiters()
+            ring.backlog_len > 0 || self.queue_pair.pool.has_waiters()
         };
         self.doorbell.ring(&self.peer_control);
         if needs_wakeup {
@@ -47,8 +49,8 @@ impl ShmLink {
         Ok(last_sequence)
     }
 
-    /// Asks the peer to wake us when operation `sequence` completes. `u64::MAX` means all posted
-    /// operations.
+    /// Asks the peer to wake this end when operation `sequence` completes. `u64::MAX` means all
+    /// posted operations.
     pub(crate) fn request_completion(&self, sequence: u64) {
         let sequence = if sequence == u64::MAX {
             self.queue_pair.send_queue.lock().last_sequence
@@ -56,8 +58,8 @@ impl ShmLink {
             sequence
         };
         self.own_control.store_max(ControlWord::Awaited, sequence);
-        // Either the peer sees the request when it completes the operation, or we see the
-        // completion.
+        // The fence ensures that either the peer sees this request when it completes the operation,
+        // or the load below sees the completion.
         fence(Ordering::SeqCst);
         if self.peer_control.load(ControlWord::Completed)
             > self.reaped_count.load(Ordering::Acquire)
@@ -77,19 +79,19 @@ impl ShmLink {
             if state.is_failed {
                 return;
             }
-            let previous_counters = (ring.produced_bytes, ring.reads_done);
+            let previous_counters = (ring.produced_bytes, ring.copied_read_count);
             let reap_result = self.complete_through(&mut state, &mut ring, completed_count);
             self.flush_backlog(&mut state, &mut ring);
             (
                 reap_result,
-                previous_counters != (ring.produced_bytes, ring.reads_done),
+                previous_counters != (ring.produced_bytes, ring.copied_read_count),
             )
         };
         match reap_result {
-            Ok(count) => self.queue_pair.send_queue.release(count),
+            Ok(reaped_count) => self.queue_pair.send_queue.release(reaped_count),
             Err(error) => self.fail(ConnectionError::Operation(error), error),
         }
-        // Reaping completions alone is no reason to wake the peer.
+        // Wake the peer only if there are new descriptors or finished READs for it to process.
         if should_wake_peer {
             self.doorbell.ring(&self.peer_control);
         }
@@ -100,7 +102,7 @@ impl ShmLink {
     }
 
     /// Completes operations up to `completed_count`, copying the data of READs from the peer's
-    /// pool.
+    /// pool. Returns the number of operations completed.
     fn complete_through(
         &self,
         state: &mut SendState,
@@ -110,51 +112,47 @@ impl ShmLink {
         if completed_count > ring.last_sequence {
             return Err(OperationError::RemoteOperation);
         }
-        let mut count = 0;
+        let mut reaped_count = 0;
         while let Some(mut front) = state
             .pending
             .pop_front_if(|front| front.sequence <= completed_count)
         {
-            if let Operation::Read {
-                buffer: into,
-                source: from,
-            } = &mut front.operation
-            {
-                let destination = into.get_mut(..from.bytes as usize).unwrap_or_default();
-                let offset = from.address.wrapping_sub(ADDRESS_BASE);
+            if let Operation::Read { buffer, source } = &mut front.operation {
+                let destination = buffer.get_mut(..source.bytes as usize).unwrap_or_default();
+                let offset = source.address.wrapping_sub(ADDRESS_BASE);
                 if !self.peer_pool.copy_out(offset, destination) {
                     return Err(OperationError::RemoteOperation);
                 }
-                ring.reads_done += 1;
+                ring.copied_read_count += 1;
                 self.own_control
-                    .store(ControlWord::ReadsDone, ring.reads_done);
+                    .store(ControlWord::ReadsDone, ring.copied_read_count);
             }
             ring.freed_bytes = front.ring_end.unwrap_or(ring.freed_bytes);
             front.succeed();
-            count += 1;
+            reaped_count += 1;
         }
         self.reaped_count
             .fetch_max(completed_count, Ordering::AcqRel);
-        Ok(count)
+        Ok(reaped_count)
     }
 
     /// Moves backlogged operations into the ring, in order, while they fit.
     fn flush_backlog(&self, state: &mut SendState, ring: &mut RingProducer) {
-        let backlog_start = state.pending.len().saturating_sub(ring.backlog);
+        let backlog_start = state.pending.len().saturating_sub(ring.backlog_len);
         for entry in state.pending.range_mut(backlog_start..) {
             let (descriptor, message) = to_descriptor(entry);
-            let end = ring.produced_bytes + descriptor.ring_bytes();
-            if end - ring.freed_bytes > RING_BYTES {
+            let ring_end = ring.produced_bytes + descriptor.ring_bytes();
+            if ring_end - ring.freed_bytes > RING_BYTES {
                 break;
             }
             self.own_control
                 .write_ring(ring.produced_bytes, &descriptor.encode());
             self.own_control
                 .write_ring(ring.produced_bytes + DESCRIPTOR_BYTES as u64, message);
-            ring.produced_bytes = end;
+            ring.produced_bytes = ring_end;
             ring.last_sequence = entry.sequence;
-            ring.backlog -= 1;
-            entry.ring_end = Some(end);
+            ring.backlog_len -= 1;
+            entry.ring_end = Some(ring_end);
         }
         self.own_control
             .store(ControlWord::Produced, ring.produced_bytes);
@@ -165,11 +163,11 @@ fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
     match &entry.operation {
         Operation::Write {
             source,
-            destination: to,
+            destination,
             immediate,
         } => {
             let (bytes, offset) = (source.len() as u32, source.pool_offset() as u64);
-            let (key, address, immediate) = (to.key, to.address, *immediate);
+            let (key, address, immediate) = (destination.key, destination.address, *immediate);
             (
                 Descriptor::Write {
                     key,
@@ -181,11 +179,11 @@ fn to_descriptor(entry: &PendingOperation) -> (Descriptor, &[u8]) {
                 &[],
             )
         }
-        Operation::Read { source: from, .. } => (
+        Operation::Read { source, .. } => (
             Descriptor::Read {
-                key: from.key,
-                address: from.address,
-                bytes: from.bytes,
+                key: source.key,
+                address: source.address,
+                bytes: source.bytes,
             },
             &[],
         ),

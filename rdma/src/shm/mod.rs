@@ -1,27 +1,28 @@
 //! The `shm` provider: connects processes on one host through shared memory that each end exports
 //! read-only.
 //!
-//! Each end exports one **control block** ([`control`]) per connection, with a ring of its posted
-//! descriptors and counters of the peer's operations that it has executed. It also exports its
-//! **pool**, which all its connections share. The peer maps both read-only from sealed memfds, so
-//! neither end can modify or truncate memory that the other relies on. A Unix socket passes the
-//! file descriptors after both ends have authenticated with the cluster key, and closes when the
-//! peer dies for any reason.
+//! Each end exports one **control block** ([`control`]) per connection. The block holds a ring of
+//! descriptors for the operations that this end has posted, and counters of the peer's operations
+//! that this end has executed. Each end also exports its **pool**, which all its connections share.
+//!
+//! The peer maps both read-only from sealed memfds, so neither end can modify or truncate memory
+//! that the other relies on. The file descriptors are passed over a Unix socket, after both ends
+//! have authenticated with the cluster key. The socket closes when the peer dies for any reason.
 //!
 //! - WRITE: the responder checks the grant and copies from the initiator's pool. This takes one
-//!   copy, and an initiator whose grant was revoked can never touch the destination, however late
-//!   it runs.
+//!   copy. Because the responder does the copy, even a stalled initiator cannot touch the
+//!   destination after its grant is revoked.
 //! - READ: the responder checks the grant and pins the immutable bytes. The initiator copies them
-//!   from the responder's pool and reports that it is done, which unpins them. This takes one copy;
-//!   the pin also ends if the initiator dies.
+//!   from the responder's pool and reports that it is done, which unpins them. This takes one copy.
+//!   The bytes are also unpinned if the initiator dies.
 //! - SEND: the message travels in the ring.
 //!
-//! Limits: a peer can *read* the rest of the pool. Peers of one pool must trust each other with its
-//! contents, so an external client gets its own domain. A hostile peer can also make the eventfd
-//! that it shares with us block.
+//! Limits: a peer can *read* the whole pool, not only granted ranges. Peers of one pool must trust
+//! each other with its contents, so an external client gets its own domain. A hostile peer can also
+//! cause this end's writes to the shared eventfd to block.
 //!
-//! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A
-//! malicious peer harms only itself.
+//! Peer memory is never read twice: a descriptor is copied out, then validated, then used. A peer
+//! that changes its memory meanwhile harms only itself.
 //!
 //! An eventfd is signalled only if the other end has announced that it is sleeping, and at most
 //! once per sleep. A completion signals the eventfd only if the completion is awaited.
@@ -61,9 +62,9 @@ pub(crate) struct ShmLink {
     own_control: OwnControl,
     peer_control: PeerControl,
     peer_pool: PeerMapping,
-    /// Wakes us.
+    /// Wakes this end's reactor.
     wake_event: WakeEvent,
-    /// Wakes the peer.
+    /// Wakes the peer's reactor.
     doorbell: Doorbell,
     /// Used only to detect the peer's hangup.
     socket: UnixStream,
@@ -80,14 +81,14 @@ impl ShmLink {
         queue_pair: QueuePair,
         own_control: OwnControl,
         wake_event: WakeEvent,
-        peer: setup::PeerResources,
+        peer_resources: setup::PeerResources,
         socket: UnixStream,
     ) -> Arc<Self> {
         let setup::PeerResources {
             control,
             pool,
             doorbell,
-        } = peer;
+        } = peer_resources;
         let link = Arc::new(Self {
             queue_pair,
             shutdown: ShutdownSignal::default(),
@@ -110,8 +111,8 @@ impl ShmLink {
         self.socket.as_fd()
     }
 
-    /// Enters the error state. The buffers of outstanding WRITEs are quarantined until the reactor
-    /// knows that the peer has stopped.
+    /// Puts the connection in the error state. The buffers of outstanding WRITEs are quarantined
+    /// (not reused) until the reactor knows that the peer has stopped copying from them.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
         let Some(mut quarantined_operations) = self.queue_pair.fail(reason, oldest_operation_error)
         else {
@@ -136,7 +137,7 @@ impl Drop for ShmLink {
         {
             tracing::warn!(
                 operations = quarantined_operations.len(),
-                "leaking quarantined memory: the peer may still be accessing it"
+                "leaking the buffers of a closed shm connection: the peer may still be reading them"
             );
             std::mem::forget(quarantined_operations);
         }

@@ -1,7 +1,7 @@
 //! A read-only mapping of a peer's memory. It is accessed by bounds-checked copies, never by
 //! reference.
 
-use crate::memory::SEALS;
+use crate::memory::REQUIRED_SEALS;
 use parking_lot::Mutex;
 use rustix::fs::{fcntl_get_seals, fstat, fstatfs};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
@@ -34,18 +34,21 @@ unsafe impl Send for PeerMapping {}
 unsafe impl Sync for PeerMapping {}
 
 impl PeerMapping {
-    /// Maps a memfd of exactly `bytes`, after checking that it can never shrink or fault.
+    /// Maps a memfd, after checking that it is exactly `bytes` bytes long and can never shrink or
+    /// fault.
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid_data = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
             return Err(invalid_data(
-                "shared memory size differs from the announced size",
+                "the size of the peer's shared memory differs from the size that the peer announced",
             ));
         }
-        if !fcntl_get_seals(file)?.contains(SEALS)
+        if !fcntl_get_seals(file)?.contains(REQUIRED_SEALS)
             || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC
         {
-            return Err(invalid_data("shared memory is not sealed"));
+            return Err(invalid_data(
+                "the peer's shared memory is not a sealed tmpfs memfd",
+            ));
         }
         // SAFETY: a fresh read-only mapping at an address that the kernel chooses.
         let base = unsafe {
@@ -70,9 +73,9 @@ impl PeerMapping {
         self.base
     }
 
-    /// Copies a range out, or returns `false` if it is out of bounds. The copy is not atomic: a
-    /// peer that writes concurrently gets a mix of old and new bytes, which corrupts only its own
-    /// data.
+    /// Copies a range of the peer's memory into `buffer`, or returns `false` if the range is out of
+    /// bounds. The copy is not atomic. If the peer writes concurrently, `buffer` gets a mix of old
+    /// and new bytes, which corrupts only the peer's own data.
     pub(super) fn copy_out(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let Ok(offset) = usize::try_from(offset) else {
             return false;
@@ -104,12 +107,12 @@ impl PeerMapping {
     }
 
     fn release_pages(&self) {
-        // SAFETY: the range is this mapping. It is shared and read-only: dropping its pages loses
-        // nothing, the next access maps them again.
+        // SAFETY: the range is this mapping. It is shared and read-only, so dropping its pages
+        // loses nothing; the next access maps them again.
         let result =
             unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
         if let Err(error) = result {
-            tracing::debug!(%error, "failed to release a peer's pages");
+            tracing::debug!(%error, "failed to release the resident pages of an shm peer's memory");
         }
     }
 }
@@ -118,7 +121,7 @@ impl Drop for PeerMapping {
     fn drop(&mut self) {
         // SAFETY: mapped in `map` with this base and length, and unmapped only here.
         if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
-            tracing::error!(%error, "failed to unmap a peer's memory");
+            tracing::error!(%error, "failed to unmap an shm peer's memory");
         }
     }
 }
@@ -136,10 +139,10 @@ mod tests {
         assert!(PeerMapping::map(sealed_mapping.file(), 8192).is_ok());
         assert!(PeerMapping::map(sealed_mapping.file(), 4096).is_err());
         assert!(PeerMapping::map(sealed_mapping.file(), 1 << 40).is_err());
-        let unsealed =
+        let unsealed_memfd =
             memfd_create("test", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING).unwrap();
-        ftruncate(&unsealed, 8192).unwrap();
-        assert!(PeerMapping::map(unsealed.as_fd(), 8192).is_err());
+        ftruncate(&unsealed_memfd, 8192).unwrap();
+        assert!(PeerMapping::map(unsealed_memfd.as_fd(), 8192).is_err());
         let pool = Pool::create("test", 2 << 20).unwrap();
         let map_result = PeerMapping::map(pool.mapping().file(), 2 << 20);
         assert!(
@@ -153,9 +156,12 @@ mod tests {
     #[test]
     fn copies_are_bounds_checked() {
         let sealed_mapping = Mapping::create("test", 8192).unwrap();
-        let peer = PeerMapping::map(sealed_mapping.file(), 8192).unwrap();
-        assert!(peer.copy_out(8191, &mut [0; 1]) && peer.copy_out(8192, &mut []));
-        assert!(!peer.copy_out(8191, &mut [0; 2]) && !peer.copy_out(u64::MAX, &mut [0; 2]));
+        let peer_mapping = PeerMapping::map(sealed_mapping.file(), 8192).unwrap();
+        assert!(peer_mapping.copy_out(8191, &mut [0; 1]) && peer_mapping.copy_out(8192, &mut []));
+        assert!(
+            !peer_mapping.copy_out(8191, &mut [0; 2])
+                && !peer_mapping.copy_out(u64::MAX, &mut [0; 2])
+        );
     }
 
     /// Copying from a peer's pool must not grow our resident set without bound.
@@ -163,13 +169,13 @@ mod tests {
     fn copied_pages_do_not_stay_resident() {
         const BYTES: usize = 64 << 20;
         let sealed_mapping = Mapping::create("test", BYTES).unwrap();
-        let peer = PeerMapping::map(sealed_mapping.file(), BYTES).unwrap();
+        let peer_mapping = PeerMapping::map(sealed_mapping.file(), BYTES).unwrap();
         let mut buffer = vec![0; 1 << 20];
         for offset in (0..BYTES).step_by(buffer.len()) {
-            assert!(peer.copy_out(offset as u64, &mut buffer));
+            assert!(peer_mapping.copy_out(offset as u64, &mut buffer));
         }
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        let address_prefix = format!("{:x}-", peer.base().as_ptr() as usize);
+        let address_prefix = format!("{:x}-", peer_mapping.base().as_ptr() as usize);
         let mut entry_lines = maps
             .lines()
             .skip_while(|line| !line.starts_with(&address_prefix));
@@ -177,7 +183,7 @@ mod tests {
         let rss_kib: usize = rss_line.split_whitespace().nth(1).unwrap().parse().unwrap();
         assert!(
             rss_kib << 10 <= RESIDENT_BYTES_MAX + (4 << 20),
-            "{rss_kib} KiB"
+            "{rss_kib} KiB of the peer's mapping are still resident"
         );
     }
 }

@@ -1,12 +1,13 @@
-//! The responder side, with one task per connection: executes the peer's ring, processes our
-//! completions, and sleeps when idle.
+//! The reactor: one task per connection that executes the operations in the peer's ring, processes
+//! this end's completions, and sleeps when idle.
 //!
-//! Invariant: `closed` becomes STOPPED only once this end no longer copies from the peer's memory.
+//! Invariant: the `Closed` word becomes `STOPPED` only once this end no longer copies from the
+//! peer's memory.
 
 use super::ShmLink;
 use super::control::{CLOSING, ControlWord, RING_BYTES, STOPPED};
 use super::descriptor::{DESCRIPTOR_BYTES, Descriptor};
-use crate::config::SEND_QUEUE_OPERATIONS;
+use crate::config::SEND_QUEUE_OPERATIONS_MAX;
 use crate::engine::receive_queue::Received;
 use crate::memory::Frozen;
 use crate::{ConnectionError, OperationError};
@@ -16,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::Instant;
 
-/// Bytes copied before completions are announced and the task yields.
-const YIELD_BYTES: usize = 512 << 10;
-/// Nominal cost of each operation, counted toward `YIELD_BYTES`, so that a stream of empty
+/// Number of bytes to copy before the task notifies the peer of its completions and yields.
+const BYTES_PER_YIELD: usize = 512 << 10;
+/// Nominal cost of each operation, counted toward the next yield, so that a stream of empty
 /// operations also yields.
 const OPERATION_COST_BYTES: usize = 4 << 10;
 /// Number of spin polls between yields.
@@ -35,13 +36,14 @@ pub(super) async fn run(link: Arc<ShmLink>) {
 
 struct Reactor<'a> {
     link: &'a ShmLink,
-    /// Bytes consumed from the peer's ring; `completed_count` counts their operations.
+    /// Total bytes consumed from the peer's ring. `completed_count` is the number of operations in
+    /// those bytes.
     consumed_bytes: u64,
     completed_count: u64,
-    /// The value of `completed_count` at the last check for whether to wake the peer.
+    /// The value of `completed_count` when `notify_peer` last ran.
     notified_count: u64,
-    /// READ sources that the peer may still be copying, oldest first. `unpinned_count` counts those
-    /// already released.
+    /// The source memory of READs that the peer may still be copying, oldest first.
+    /// `unpinned_count` counts the sources that were already released.
     pinned_sources: VecDeque<Frozen>,
     unpinned_count: u64,
     sleep_count: u64,
@@ -76,8 +78,8 @@ impl<'a> Reactor<'a> {
     /// Does all pending work. Returns `true` once the connection has ended.
     async fn run_once(&mut self) -> bool {
         let link = self.link;
-        // Load this before the ring, so that everything the peer posted before it closed or died is
-        // executed.
+        // Load the peer's close state before reading the ring, so that every operation that the
+        // peer posted before it closed or died is executed.
         let peer_close_state = link.peer_control.load(ControlWord::Closed);
         let is_peer_gone = self.peer_gone;
         let ring_result = self.process_ring().await;
@@ -96,8 +98,9 @@ impl<'a> Reactor<'a> {
         } else if is_peer_gone {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
-        // Stop only once `fail` has finished, on any thread: until then a READ may still be
-        // copying.
+        // Test the `Closed` word instead of the error state, because `fail` sets that word last.
+        // `fail` may be running on another thread, and until it finishes, a READ may still be
+        // copying from the peer's memory.
         link.own_control.load(ControlWord::Closed) >= CLOSING
     }
 
@@ -122,7 +125,7 @@ impl<'a> Reactor<'a> {
                     .own_control
                     .store(ControlWord::Completed, self.completed_count);
                 self.bytes_since_yield += OPERATION_COST_BYTES;
-                if self.bytes_since_yield >= YIELD_BYTES {
+                if self.bytes_since_yield >= BYTES_PER_YIELD {
                     self.bytes_since_yield = 0;
                     self.notify_peer();
                     tokio::task::yield_now().await;
@@ -135,14 +138,14 @@ impl<'a> Reactor<'a> {
     /// ring.
     async fn execute_next(&mut self, available_bytes: u64) -> Result<(), OperationError> {
         let protocol_error = OperationError::RemoteOperation;
-        let mut encoded = [0; DESCRIPTOR_BYTES];
+        let mut encoded_descriptor = [0; DESCRIPTOR_BYTES];
         if available_bytes < DESCRIPTOR_BYTES as u64 {
             return Err(protocol_error);
         }
         self.link
             .peer_control
-            .read_ring(self.consumed_bytes, &mut encoded);
-        let descriptor = Descriptor::decode(&encoded).ok_or(protocol_error)?;
+            .read_ring(self.consumed_bytes, &mut encoded_descriptor);
+        let descriptor = Descriptor::decode(&encoded_descriptor).ok_or(protocol_error)?;
         if descriptor.ring_bytes() > available_bytes {
             return Err(protocol_error);
         }
@@ -155,7 +158,7 @@ impl<'a> Reactor<'a> {
                 immediate,
             } => {
                 if immediate.is_some() {
-                    self.wait_for_space().await?;
+                    self.wait_for_receive_queue_space().await?;
                 }
                 self.execute_write((key, address, bytes), offset)?;
                 if let Some(value) = immediate {
@@ -170,10 +173,10 @@ impl<'a> Reactor<'a> {
                 address,
                 bytes,
             } => {
-                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS {
+                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
                     self.unpin_finished_reads();
                 }
-                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS {
+                if self.pinned_sources.len() >= SEND_QUEUE_OPERATIONS_MAX {
                     return Err(protocol_error);
                 }
                 self.pinned_sources.push_back(
@@ -193,7 +196,7 @@ impl<'a> Reactor<'a> {
     fn execute_write(
         &mut self,
         (key, address, bytes): (u64, u64, u32),
-        offset: u64,
+        source_offset: u64,
     ) -> Result<(), OperationError> {
         if bytes == 0 {
             return Ok(());
@@ -206,7 +209,7 @@ impl<'a> Reactor<'a> {
         if !self
             .link
             .peer_pool
-            .copy_out(offset, incoming_write.bytes_mut())
+            .copy_out(source_offset, incoming_write.bytes_mut())
         {
             return Err(OperationError::RemoteOperation);
         }
@@ -214,12 +217,12 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    async fn receive_message(&mut self, bytes: usize) -> Result<(), OperationError> {
-        if bytes > self.link.queue_pair.message_bytes_max() {
+    async fn receive_message(&mut self, message_bytes: usize) -> Result<(), OperationError> {
+        if message_bytes > self.link.queue_pair.message_bytes_max() {
             return Err(OperationError::MessageTooLong);
         }
-        self.wait_for_space().await?;
-        let mut message = vec![0; bytes];
+        self.wait_for_receive_queue_space().await?;
+        let mut message = vec![0; message_bytes];
         self.link
             .peer_control
             .read_ring(self.consumed_bytes + DESCRIPTOR_BYTES as u64, &mut message);
@@ -230,9 +233,9 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    /// Waits for space in the receive queue. Keeps processing our completions meanwhile, since the
-    /// queue's consumer may be waiting for one.
-    async fn wait_for_space(&mut self) -> Result<(), OperationError> {
+    /// Waits for space in the receive queue. Keeps processing this end's completions meanwhile,
+    /// since the queue's consumer may be waiting for a completion.
+    async fn wait_for_receive_queue_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
         if link.queue_pair.receive_queue.has_space() {
             return Ok(());
@@ -260,7 +263,8 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Wakes the peer if it is asleep and awaits an operation completed since the last call.
+    /// Wakes the peer if it is asleep and is waiting for an operation that has completed since the
+    /// last call.
     fn notify_peer(&mut self) {
         if self.completed_count == self.notified_count {
             return;
@@ -280,16 +284,17 @@ impl<'a> Reactor<'a> {
         }
     }
 
-    /// Whether `run_once` has work to do. Counters that have decreased are ignored; otherwise a
-    /// faulty peer could cause a busy loop.
+    /// Whether `run_once` has work to do. A peer counter that has decreased does not count as work,
+    /// because a faulty peer could otherwise cause a busy loop.
     fn has_work(&self) -> bool {
-        let peer = &self.link.peer_control;
-        peer.load(ControlWord::Produced) != self.consumed_bytes
-            || peer.load(ControlWord::Completed) > self.link.reaped_count.load(Ordering::Acquire)
+        let peer_control = &self.link.peer_control;
+        peer_control.load(ControlWord::Produced) != self.consumed_bytes
+            || peer_control.load(ControlWord::Completed)
+                > self.link.reaped_count.load(Ordering::Acquire)
             || (!self.pinned_sources.is_empty()
-                && peer.load(ControlWord::ReadsDone) > self.unpinned_count)
-            || peer.load(ControlWord::Closed) != 0
-            || peer.load(ControlWord::Status) != 0
+                && peer_control.load(ControlWord::ReadsDone) > self.unpinned_count)
+            || peer_control.load(ControlWord::Closed) != 0
+            || peer_control.load(ControlWord::Status) != 0
     }
 
     async fn sleep(&mut self) {
@@ -318,8 +323,8 @@ impl<'a> Reactor<'a> {
         if spin_duration.is_zero() {
             return false;
         }
-        let started = Instant::now();
-        while started.elapsed() < spin_duration {
+        let started_at = Instant::now();
+        while started_at.elapsed() < spin_duration {
             for _ in 0..POLLS_PER_YIELD {
                 if self.has_work() {
                     return true;
@@ -331,13 +336,13 @@ impl<'a> Reactor<'a> {
         false
     }
 
-    /// After a failure, announces that we have stopped, and holds the quarantine until the peer has
-    /// stopped or died.
+    /// After a failure, tells the peer that this end has stopped accessing the peer's memory. Then
+    /// waits until the peer has also stopped or has died, and frees the quarantined buffers.
     async fn stop(&mut self) {
         let link = self.link;
         link.own_control.store(ControlWord::Closed, STOPPED);
-        // Only a few more wake-ups are needed, so ring the doorbell unconditionally and stop
-        // announcing sleeps.
+        // Only a few more wake-ups are needed. From here on, ring the doorbell unconditionally, and
+        // stop announcing sleeps in the control block.
         link.doorbell.ring_always();
         while !self.peer_gone && link.peer_control.load(ControlWord::Closed) != STOPPED {
             tokio::select! {
@@ -351,8 +356,8 @@ impl<'a> Reactor<'a> {
 }
 
 /// Resolves when the peer has died or dropped the connection. The kernel closes a dead process's
-/// socket only after its memory is gone. No data is expected after setup, and any that arrives is
-/// ignored.
+/// socket only after unmapping its memory, so the peer can no longer be copying. No data is
+/// expected after setup, and any that arrives is ignored.
 async fn wait_for_hangup(link: &ShmLink) {
     let mut buffer = [0; 64];
     loop {

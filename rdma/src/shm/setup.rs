@@ -23,15 +23,15 @@ use tokio::io::Interest;
 use tokio::net::UnixListener;
 
 /// Number of file descriptors that each end sends: control block, pool and eventfd.
-const EXPORT_COUNT: usize = 3;
-/// Capacity of the receive buffer, in descriptors. Larger than `EXPORT_COUNT`, so that excess
-/// descriptors can be detected.
-const EXPORTS_MAX: usize = 8;
+const EXPORTED_FD_COUNT: usize = 3;
+/// Capacity of the control message buffer, in file descriptors. It is larger than
+/// `EXPORTED_FD_COUNT`, so that excess descriptors can be detected.
+const RECEIVED_FDS_MAX: usize = 8;
 
 /// Unvalidated file descriptors received from a peer.
 pub(crate) struct ExportedFds(Vec<OwnedFd>);
 
-/// A peer's exports, validated and mapped.
+/// The file descriptors that a peer exported, validated and mapped.
 pub(super) struct PeerResources {
     pub(super) control: PeerControl,
     pub(super) pool: PeerMapping,
@@ -68,12 +68,12 @@ pub(crate) async fn connect(
         encryption: offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Shm, private_data)
     };
-    let request = request
+    let request_bytes = request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    send_exports(
+    send_setup(
         &socket,
-        &request,
+        &request_bytes,
         &[
             own_control.file(),
             local_end.pool.mapping().file(),
@@ -81,17 +81,17 @@ pub(crate) async fn connect(
         ],
     )
     .await?;
-    let (response, exports) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
+    let (response, exported_fds) = receive_setup(&socket, &session.key, Role::Acceptor).await?;
     let protection = session
         .into_protection(&mut socket, offer, response.negotiate_encryption(offer)?)
         .await?;
-    let peer = map_exports(&response, exports)?;
+    let peer_resources = map_exported_fds(&response, exported_fds)?;
     let queue_pair = local_end.new_queue_pair(response.private_data, protection);
     Ok(ShmLink::start(
         queue_pair,
         own_control,
         wake_event,
-        peer,
+        peer_resources,
         socket,
     ))
 }
@@ -99,7 +99,7 @@ pub(crate) async fn connect(
 pub(crate) async fn accept(
     local_end: &LocalEnd,
     mut socket: UnixStream,
-    exports: ExportedFds,
+    exported_fds: ExportedFds,
     session: Session,
     request: Setup,
     private_data: Vec<u8>,
@@ -117,8 +117,8 @@ pub(crate) async fn accept(
             return Err(error.into());
         }
     };
-    let peer = match map_exports(&request, exports) {
-        Ok(peer) => peer,
+    let peer_resources = match map_exported_fds(&request, exported_fds) {
+        Ok(peer_resources) => peer_resources,
         Err(error) => {
             write_reject(
                 &socket,
@@ -131,12 +131,12 @@ pub(crate) async fn accept(
     };
     let (own_control, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
     let response = local_end.accept_message(Provider::Shm, is_encrypted, private_data);
-    let response = response
+    let response_bytes = response
         .encode(&session.key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    send_exports(
+    send_setup(
         &socket,
-        &response,
+        &response_bytes,
         &[
             own_control.file(),
             local_end.pool.mapping().file(),
@@ -152,7 +152,7 @@ pub(crate) async fn accept(
         queue_pair,
         own_control,
         wake_event,
-        peer,
+        peer_resources,
         socket,
     ))
 }
@@ -172,41 +172,50 @@ pub(crate) async fn write_reject(
     let bytes = setup
         .encode(key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    Ok(send_exports(socket, &bytes, &[]).await?)
+    Ok(send_setup(socket, &bytes, &[]).await?)
 }
 
-fn map_exports(setup: &Setup, exports: ExportedFds) -> Result<PeerResources, ConnectError> {
-    let Ok([control, pool, wake_event]) = <[OwnedFd; EXPORT_COUNT]>::try_from(exports.0) else {
-        return Err(ConnectError::Setup("expected three file descriptors"));
+fn map_exported_fds(
+    setup: &Setup,
+    exported_fds: ExportedFds,
+) -> Result<PeerResources, ConnectError> {
+    let Ok([control_fd, pool_fd, event_fd]) =
+        <[OwnedFd; EXPORTED_FD_COUNT]>::try_from(exported_fds.0)
+    else {
+        return Err(ConnectError::Setup(
+            "expected three file descriptors (control block, pool and eventfd)",
+        ));
     };
-    let pool_bytes =
-        usize::try_from(setup.pool_bytes).map_err(|_| ConnectError::Setup("pool too large"))?;
+    let pool_bytes = usize::try_from(setup.pool_bytes)
+        .map_err(|_| ConnectError::Setup("the peer's pool is too large to map"))?;
     Ok(PeerResources {
-        control: PeerControl::map(control.as_fd())?,
-        pool: PeerMapping::map(pool.as_fd(), pool_bytes)?,
-        doorbell: Doorbell::new(wake_event),
+        control: PeerControl::map(control_fd.as_fd())?,
+        pool: PeerMapping::map(pool_fd.as_fd(), pool_bytes)?,
+        doorbell: Doorbell::new(event_fd),
     })
 }
 
-/// Sends a setup message with the descriptors attached to its first byte. A new socket always takes
-/// the whole message at once.
-async fn send_exports(
+/// Sends a setup message with the file descriptors attached to its first byte. A new socket's
+/// buffer always has space for the whole message.
+async fn send_setup(
     socket: &UnixStream,
     bytes: &[u8; SETUP_BYTES],
-    exports: &[BorrowedFd<'_>],
+    exported_fds: &[BorrowedFd<'_>],
 ) -> io::Result<()> {
     let sent_bytes = socket
         .async_io(Interest::WRITABLE, || {
             let mut cmsg_buffer =
-                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORT_COUNT))];
-            let mut control = SendAncillaryBuffer::new(&mut cmsg_buffer);
-            if !exports.is_empty() && !control.push(SendAncillaryMessage::ScmRights(exports)) {
+                [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORTED_FD_COUNT))];
+            let mut ancillary_data = SendAncillaryBuffer::new(&mut cmsg_buffer);
+            if !exported_fds.is_empty()
+                && !ancillary_data.push(SendAncillaryMessage::ScmRights(exported_fds))
+            {
                 return Err(io::ErrorKind::InvalidInput.into());
             }
             Ok(sendmsg(
                 socket,
                 &[IoSlice::new(bytes)],
-                &mut control,
+                &mut ancillary_data,
                 SendFlags::NOSIGNAL,
             )?)
         })
@@ -221,10 +230,10 @@ async fn send_exports(
 async fn receive_setup(
     socket: &UnixStream,
     key: &ClusterKey,
-    role: Role,
+    sender_role: Role,
 ) -> Result<(Setup, ExportedFds), ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
-    let mut exports = Vec::new();
+    let mut exported_fds = Vec::new();
     let mut filled_bytes = 0;
     while let Some(rest) = bytes
         .get_mut(filled_bytes..)
@@ -233,17 +242,17 @@ async fn receive_setup(
         let received_bytes = socket
             .async_io(Interest::READABLE, || {
                 let mut cmsg_buffer =
-                    [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(EXPORTS_MAX))];
-                let mut control = RecvAncillaryBuffer::new(&mut cmsg_buffer);
+                    [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(RECEIVED_FDS_MAX))];
+                let mut ancillary_data = RecvAncillaryBuffer::new(&mut cmsg_buffer);
                 let result = recvmsg(
                     socket,
                     &mut [IoSliceMut::new(rest)],
-                    &mut control,
+                    &mut ancillary_data,
                     RecvFlags::CMSG_CLOEXEC,
                 )?;
-                for message in control.drain() {
-                    if let RecvAncillaryMessage::ScmRights(files) = message {
-                        exports.extend(files);
+                for message in ancillary_data.drain() {
+                    if let RecvAncillaryMessage::ScmRights(fds) = message {
+                        exported_fds.extend(fds);
                     }
                 }
                 Ok(result.bytes)
@@ -253,11 +262,13 @@ async fn receive_setup(
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
         filled_bytes += received_bytes;
-        if exports.len() > EXPORT_COUNT {
-            return Err(ConnectError::Setup("too many file descriptors"));
+        if exported_fds.len() > EXPORTED_FD_COUNT {
+            return Err(ConnectError::Setup(
+                "too many file descriptors were attached",
+            ));
         }
     }
-    let setup =
-        Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))?;
-    Ok((setup, ExportedFds(exports)))
+    let setup = Setup::decode(&bytes, key, sender_role)
+        .ok_or(ConnectError::Setup("malformed setup message"))?;
+    Ok((setup, ExportedFds(exported_fds)))
 }

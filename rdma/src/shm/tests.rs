@@ -40,7 +40,7 @@ impl MaliciousPeer {
             OwnControl::create().unwrap(),
             Mapping::create("liar", 1 << 16).unwrap(),
         );
-        let peer = setup::PeerResources {
+        let peer_resources = setup::PeerResources {
             control: PeerControl::map(control.file()).unwrap(),
             pool: PeerMapping::map(peer_pool.file(), 1 << 16).unwrap(),
             doorbell: Doorbell::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap()),
@@ -51,7 +51,7 @@ impl MaliciousPeer {
             queue_pair,
             OwnControl::create().unwrap(),
             WakeEvent::new().unwrap(),
-            peer,
+            peer_resources,
             local_socket,
         );
         let config = DomainConfig::new(Provider::Shm, "liar", ClusterKey::generate(), 4096);
@@ -164,7 +164,7 @@ async fn error_after_tampering(tamper: impl FnOnce(&MaliciousPeer)) -> Connectio
 }
 
 #[tokio::test]
-async fn each_violation_has_its_own_error() {
+async fn each_protocol_violation_yields_the_expected_error() {
     let protocol_error = ConnectionError::Rejected(OperationError::RemoteOperation);
     assert_eq!(
         error_after_tampering(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1))

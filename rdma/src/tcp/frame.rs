@@ -13,7 +13,7 @@ pub(crate) const HEADER_BYTES: usize = 40;
 /// A decoded frame header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Frame {
-    /// Request: `bytes` of payload follow, for the granted range.
+    /// Request: `bytes` bytes of payload follow, to be written to the granted range.
     Write {
         sequence: u64,
         key: u64,
@@ -28,7 +28,7 @@ pub(crate) enum Frame {
         address: u64,
         bytes: u32,
     },
-    /// Request: a message of `bytes` follows.
+    /// Request: a message of `bytes` bytes follows.
     Send { sequence: u64, bytes: u32 },
     /// Response: all requests up to this one were executed.
     Ack { sequence: u64 },

@@ -2,19 +2,20 @@
 //!
 //! A stream carries frames in both directions ([`frame`]): this end's requests, interleaved with
 //! its responses to the peer's requests. The responder checks each request against its grants (the
-//! memory ranges that the peer may access) before accepting any payload, and receives the payload
-//! directly into the granted memory. Executed requests are acknowledged in order and in batches.
+//! memory ranges that the peer may access) before it accepts any payload. It then receives the
+//! payload directly into the granted memory. Executed requests are acknowledged in order and in
+//! batches.
 //!
-//! Limits: an incoming remote write cannot be interrupted while `read(2)` fills the granted memory,
-//! so closing a grant (`seal`) may block for one system call. A silent peer is detected only by the
-//! operation timeout or the kernel's keep-alive.
+//! Limits: an incoming WRITE cannot be interrupted while `read(2)` fills the granted memory, so
+//! sealing (revoking) a grant may block for one system call. An unresponsive peer is detected only
+//! by the operation timeout or the kernel's keep-alive.
 //!
 //! If both ends agreed to encrypt, the frames are wrapped in encrypted records
 //! ([`crate::wire::stream`]). This costs a copy at each end, and a record's contents are used only
-//! after it is authenticated.
+//! after the record is authenticated.
 //!
-//! Invariant: frame parsing never loses synchronization: after a rejected frame, no further bytes
-//! are parsed as frames.
+//! Invariant: after a rejected frame, no further bytes are parsed as frames. The parser therefore
+//! never mistakes payload for a frame header.
 
 pub(crate) mod frame;
 mod reader;
@@ -54,7 +55,7 @@ pub(crate) struct TcpLink {
 }
 
 impl TcpLink {
-    /// `channel` is set for an encrypted connection.
+    /// Starts the connection's reader and writer. `channel` is set if the connection is encrypted.
     fn start(queue_pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
         let (sealer, opener) = channel
             .map(|channel| (channel.sealer, channel.opener))
@@ -98,16 +99,16 @@ impl TcpLink {
         self.stream.as_fd()
     }
 
-    /// Enters the error state, sends the peer `final_frame` (by default `Bye`), and lets the tasks
-    /// end.
+    /// Puts the connection in the error state, and sends the peer `final_frame` (by default `Bye`).
+    /// The reader and writer then exit.
     pub(crate) fn fail(
         &self,
         reason: ConnectionError,
         oldest_operation_error: OperationError,
         final_frame: Option<Frame>,
     ) {
-        // A TCP peer never reads our memory, so the buffers are freed immediately, except for the
-        // payload of a partly written frame.
+        // A TCP peer never reads this process's memory, so the buffers can be freed immediately.
+        // Only the payload of a partly written frame stays alive, in the outbox.
         if let Some(pending_operations) = self.queue_pair.fail(reason, oldest_operation_error) {
             drop(pending_operations);
             self.outbox.finish(final_frame.unwrap_or(Frame::Bye));
@@ -125,10 +126,10 @@ fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
     match operation {
         Operation::Write {
             source,
-            destination: to,
+            destination,
             immediate,
         } => {
-            let (key, address, bytes) = (to.key, to.address, source.len() as u32);
+            let (key, address, bytes) = (destination.key, destination.address, source.len() as u32);
             (
                 Frame::Write {
                     sequence,
@@ -140,12 +141,12 @@ fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
                 Payload::Frozen(source.clone()),
             )
         }
-        Operation::Read { source: from, .. } => (
+        Operation::Read { source, .. } => (
             Frame::Read {
                 sequence,
-                key: from.key,
-                address: from.address,
-                bytes: from.bytes,
+                key: source.key,
+                address: source.address,
+                bytes: source.bytes,
             },
             Payload::None,
         ),

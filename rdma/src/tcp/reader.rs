@@ -1,4 +1,5 @@
-//! Incoming frames: executes the peer's requests, and handles the responses to ours.
+//! Handles incoming frames: executes the peer's requests, and processes the responses to this end's
+//! requests.
 //!
 //! Invariant: payload is written only to memory whose grant was checked beforehand and is still
 //! valid.
@@ -21,13 +22,14 @@ use tokio::time::timeout;
 /// Size of the read-ahead buffer: enough for a page with its header, and for most messages.
 const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Bytes read between yields.
-const YIELD_BYTES: usize = 2 << 20;
-/// Nominal cost of each frame toward `YIELD_BYTES`.
+const BYTES_PER_YIELD: usize = 2 << 20;
+/// Nominal cost of each frame, counted toward the next yield, so that a stream of small frames also
+/// yields.
 const FRAME_COST_BYTES: usize = 8 << 10;
 /// Maximum number of executed requests per acknowledgement.
 const REQUESTS_PER_ACK_MAX: u64 = 16;
-/// Maximum bytes read and discarded after a failure, so that our last frame reaches a peer that is
-/// still sending.
+/// Maximum bytes read and discarded after a failure. Draining lets this end's last frame reach a
+/// peer that is still sending; closing with unread data would reset the connection.
 const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -39,13 +41,13 @@ enum StopReason {
     Bye,
     /// This end has entered the error state.
     LocalFailure,
-    /// The peer rejected our operation.
+    /// The peer rejected one of this end's operations, or sent an invalid response.
     RejectedByPeer(OperationError),
-    /// We reject the peer's request with this sequence number.
+    /// This end rejects the peer's request with this sequence number.
     RejectRequest(u64, OperationError),
 }
 
-/// `opener` is set for an encrypted stream.
+/// Reads and handles frames until the connection ends. `opener` is set if the stream is encrypted.
 pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
     let mut reader = Reader::new(link, opener);
     let reason = loop {
@@ -86,10 +88,10 @@ struct Reader<'a> {
     read_buffer: Box<[u8]>,
     buffered_start: usize,
     buffered_end: usize,
-    /// Sequence number of the peer's last executed request; `last_acknowledged` is the last one
-    /// reported to the peer.
-    last_executed: u64,
-    last_acknowledged: u64,
+    /// Sequence number of the peer's last request that was executed. The next field holds that of
+    /// the last request that was acknowledged.
+    last_executed_sequence: u64,
+    last_acknowledged_sequence: u64,
     bytes_since_yield: usize,
 }
 
@@ -102,8 +104,8 @@ impl<'a> Reader<'a> {
             read_buffer,
             buffered_start: 0,
             buffered_end: 0,
-            last_executed: 0,
-            last_acknowledged: 0,
+            last_executed_sequence: 0,
+            last_acknowledged_sequence: 0,
             bytes_since_yield: 0,
         }
     }
@@ -112,8 +114,10 @@ impl<'a> Reader<'a> {
     async fn process_frame(&mut self) -> Result<(), StopReason> {
         let header = self.read_header().await?;
         self.maybe_yield(FRAME_COST_BYTES).await;
-        let protocol_violation =
-            StopReason::RejectRequest(self.last_executed + 1, OperationError::RemoteOperation);
+        let protocol_violation = StopReason::RejectRequest(
+            self.last_executed_sequence + 1,
+            OperationError::RemoteOperation,
+        );
         match Frame::decode(&header).ok_or(protocol_violation)? {
             Frame::Write {
                 sequence,
@@ -142,7 +146,8 @@ impl<'a> Reader<'a> {
                 let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
                 let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
                 // The response also acknowledges this request and all earlier ones.
-                (self.last_executed, self.last_acknowledged) = (sequence, sequence);
+                (self.last_executed_sequence, self.last_acknowledged_sequence) =
+                    (sequence, sequence);
                 self.link
                     .outbox
                     .push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
@@ -173,7 +178,7 @@ impl<'a> Reader<'a> {
         }
         if self.link.outbox.has_overflowed() {
             return Err(StopReason::RejectRequest(
-                self.last_executed + 1,
+                self.last_executed_sequence + 1,
                 OperationError::RemoteOperation,
             ));
         }
@@ -181,9 +186,9 @@ impl<'a> Reader<'a> {
     }
 
     fn check_sequence(&self, sequence: u64) -> Result<(), StopReason> {
-        if sequence != self.last_executed + 1 {
+        if sequence != self.last_executed_sequence + 1 {
             return Err(StopReason::RejectRequest(
-                self.last_executed + 1,
+                self.last_executed_sequence + 1,
                 OperationError::RemoteOperation,
             ));
         }
@@ -191,18 +196,18 @@ impl<'a> Reader<'a> {
     }
 
     fn mark_executed(&mut self, sequence: u64) {
-        self.last_executed = sequence;
-        if self.last_executed - self.last_acknowledged >= REQUESTS_PER_ACK_MAX {
+        self.last_executed_sequence = sequence;
+        if self.last_executed_sequence - self.last_acknowledged_sequence >= REQUESTS_PER_ACK_MAX {
             self.acknowledge();
         }
     }
 
     fn acknowledge(&mut self) {
-        if self.last_executed > self.last_acknowledged {
-            self.last_acknowledged = self.last_executed;
+        if self.last_executed_sequence > self.last_acknowledged_sequence {
+            self.last_acknowledged_sequence = self.last_executed_sequence;
             self.link.outbox.push(
                 Frame::Ack {
-                    sequence: self.last_executed,
+                    sequence: self.last_executed_sequence,
                 },
                 Payload::None,
             );
@@ -216,9 +221,11 @@ impl<'a> Reader<'a> {
         (key, address, bytes): (u64, u64, u32),
         immediate: Option<u32>,
     ) -> Result<(), StopReason> {
-        let reject = |error| StopReason::RejectRequest(sequence, error);
+        let to_rejection = |error| StopReason::RejectRequest(sequence, error);
         if immediate.is_some() {
-            self.wait_for_space().await.map_err(reject)?;
+            self.wait_for_receive_queue_space()
+                .await
+                .map_err(to_rejection)?;
         }
         if bytes > 0 {
             let mut incoming_write = self
@@ -226,7 +233,7 @@ impl<'a> Reader<'a> {
                 .queue_pair
                 .grants
                 .begin_write(key, address, bytes)
-                .map_err(reject)?;
+                .map_err(to_rejection)?;
             self.receive_into_grant(sequence, &mut incoming_write)
                 .await?;
         }
@@ -272,28 +279,32 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    async fn receive_message(&mut self, sequence: u64, bytes: usize) -> Result<(), StopReason> {
-        if bytes > MESSAGE_BYTES_MAX {
+    async fn receive_message(
+        &mut self,
+        sequence: u64,
+        message_len: usize,
+    ) -> Result<(), StopReason> {
+        if message_len > MESSAGE_BYTES_MAX {
             return Err(StopReason::RejectRequest(
                 sequence,
                 OperationError::MessageTooLong,
             ));
         }
-        self.wait_for_space()
+        self.wait_for_receive_queue_space()
             .await
             .map_err(|error| StopReason::RejectRequest(sequence, error))?;
         let message = match self
             .read_buffer
             .get(self.buffered_start..self.buffered_end)
-            .and_then(|buffered| buffered.get(..bytes))
+            .and_then(|buffered| buffered.get(..message_len))
         {
             Some(message_bytes) => {
                 let message = Bytes::copy_from_slice(message_bytes);
-                self.buffered_start += bytes;
+                self.buffered_start += message_len;
                 message
             }
             None => {
-                let mut message = vec![0; bytes];
+                let mut message = vec![0; message_len];
                 self.read_exact(&mut message).await?;
                 message.into()
             }
@@ -306,7 +317,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Waits for space in the receive queue, acknowledging executed requests before it blocks.
-    async fn wait_for_space(&mut self) -> Result<(), OperationError> {
+    async fn wait_for_receive_queue_space(&mut self) -> Result<(), OperationError> {
         if !self.link.queue_pair.receive_queue.has_space() {
             self.acknowledge();
         }
@@ -317,7 +328,8 @@ impl<'a> Reader<'a> {
             .await
     }
 
-    /// Receives the data for our oldest outstanding operation, which must be a READ of that length.
+    /// Receives the response to a READ. The oldest outstanding operation must be a READ of `bytes`
+    /// bytes.
     async fn receive_read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
         let protocol_violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
         let previous_sequence = sequence.checked_sub(1).ok_or_else(protocol_violation)?;
@@ -328,11 +340,11 @@ impl<'a> Reader<'a> {
             .map_err(StopReason::RejectedByPeer)?;
         let pending_read = {
             let mut state = send_queue.lock();
-            let matching_read = state.pending.pop_front_if(|front| {
-                let Operation::Read { source: from, .. } = &front.operation else {
+            let matching_read = state.pending.pop_front_if(|oldest_operation| {
+                let Operation::Read { source, .. } = &oldest_operation.operation else {
                     return false;
                 };
-                front.sequence == sequence && from.bytes == bytes
+                oldest_operation.sequence == sequence && source.bytes == bytes
             });
             if matching_read.is_none() && state.is_failed {
                 return Err(StopReason::LocalFailure);
@@ -340,8 +352,8 @@ impl<'a> Reader<'a> {
             matching_read
         };
         let mut pending_read = pending_read.ok_or_else(protocol_violation)?;
-        if let Operation::Read { buffer: into, .. } = &mut pending_read.operation {
-            let destination = into
+        if let Operation::Read { buffer, .. } = &mut pending_read.operation {
+            let destination = buffer
                 .get_mut(..bytes as usize)
                 .ok_or_else(protocol_violation)?;
             // If the stream ends here, the operation is dropped and completes as flushed.
@@ -354,11 +366,11 @@ impl<'a> Reader<'a> {
 
     async fn read_header(&mut self) -> Result<[u8; HEADER_BYTES], StopReason> {
         loop {
-            let buffered = self
+            let buffered_bytes = self
                 .read_buffer
                 .get(self.buffered_start..self.buffered_end)
                 .unwrap_or_default();
-            if let Some(header) = buffered.first_chunk::<HEADER_BYTES>() {
+            if let Some(header) = buffered_bytes.first_chunk::<HEADER_BYTES>() {
                 self.buffered_start += HEADER_BYTES;
                 return Ok(*header);
             }
@@ -371,9 +383,9 @@ impl<'a> Reader<'a> {
                 .unwrap_or_default();
             match try_read(self.link, &mut self.opener, free_space) {
                 Ok(0) => return Err(StopReason::Disconnected),
-                Ok(bytes) => {
-                    self.buffered_end += bytes;
-                    self.maybe_yield(bytes).await;
+                Ok(read_bytes) => {
+                    self.buffered_end += read_bytes;
+                    self.maybe_yield(read_bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.wait_readable(None).await?;
@@ -391,9 +403,9 @@ impl<'a> Reader<'a> {
         {
             match try_read(self.link, &mut self.opener, rest) {
                 Ok(0) => return Err(StopReason::Disconnected),
-                Ok(bytes) => {
-                    filled_bytes += bytes;
-                    self.maybe_yield(bytes).await;
+                Ok(read_bytes) => {
+                    filled_bytes += read_bytes;
+                    self.maybe_yield(read_bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.wait_readable(None).await?;
@@ -409,14 +421,14 @@ impl<'a> Reader<'a> {
             .read_buffer
             .get(self.buffered_start..self.buffered_end)
             .unwrap_or_default();
-        let bytes = buffered.len().min(buffer.len());
+        let copied_bytes = buffered.len().min(buffer.len());
         if let (Some(destination), Some(buffered)) =
-            (buffer.get_mut(..bytes), buffered.get(..bytes))
+            (buffer.get_mut(..copied_bytes), buffered.get(..copied_bytes))
         {
             destination.copy_from_slice(buffered);
         }
-        self.buffered_start += bytes;
-        bytes
+        self.buffered_start += copied_bytes;
+        copied_bytes
     }
 
     /// Waits until the stream is readable, this end fails, or the grant being written is revoked.
@@ -425,7 +437,7 @@ impl<'a> Reader<'a> {
         incoming_write: Option<(u64, &IncomingWrite)>,
     ) -> Result<(), StopReason> {
         self.acknowledge();
-        let revocation = self.link.queue_pair.grants.revoked_in_use.notified();
+        let revocation = self.link.queue_pair.grants.revoked_during_write.notified();
         tokio::pin!(revocation);
         revocation.as_mut().enable();
         if self.link.queue_pair.error().is_some() {
@@ -447,7 +459,7 @@ impl<'a> Reader<'a> {
 
     async fn maybe_yield(&mut self, bytes: usize) {
         self.bytes_since_yield += bytes;
-        if self.bytes_since_yield >= YIELD_BYTES {
+        if self.bytes_since_yield >= BYTES_PER_YIELD {
             self.bytes_since_yield = 0;
             tokio::task::yield_now().await;
         }
@@ -482,7 +494,7 @@ fn try_read(link: &TcpLink, opener: &mut Option<Opener>, buffer: &mut [u8]) -> i
         tracing::warn!(
             connection = link.queue_pair.id,
             %error,
-            "closing a fabric connection: a record failed authentication (modified in transit)"
+            "closing a fabric connection: an encrypted record failed authentication (modified in transit)"
         );
     }
     result

@@ -27,10 +27,10 @@ pub(crate) async fn connect(
         encryption: offer,
         ..local_end.setup_message(SetupKind::Request, Provider::Tcp, private_data)
     };
-    let request = request
+    let request_bytes = request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    stream.write_all(&request).await?;
+    stream.write_all(&request_bytes).await?;
     let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
     let is_encrypted = response.negotiate_encryption(offer)?;
     let channel = if is_encrypted {
@@ -47,7 +47,7 @@ pub(crate) async fn connect(
     ))
 }
 
-/// An authenticated peer that waits to be accepted or rejected.
+/// An authenticated peer that is waiting to be accepted or rejected.
 pub(crate) struct PendingConnection {
     stream: TcpStream,
     offer: EncryptionOffer,
@@ -128,10 +128,10 @@ fn start_link(
     offer: EncryptionOffer,
     channel: Option<Channel>,
 ) -> Arc<TcpLink> {
-    let binding = channel.as_ref().map(|channel| channel.binding);
+    let channel_binding = channel.as_ref().map(|channel| channel.channel_binding);
     let protection = Protection {
-        binding,
-        is_preferred: offer >= EncryptionOffer::Preferred,
+        channel_binding,
+        prefers_encryption: offer >= EncryptionOffer::Preferred,
         payload_cipher: None,
     };
     TcpLink::start(
@@ -156,9 +156,9 @@ async fn write_setup(
 async fn read_setup(
     stream: &mut TcpStream,
     key: &ClusterKey,
-    role: Role,
+    sender_role: Role,
 ) -> Result<Setup, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))
+    Setup::decode(&bytes, key, sender_role).ok_or(ConnectError::Setup("malformed setup message"))
 }

@@ -47,10 +47,10 @@ impl MaliciousPeer {
         }
     }
 
-    /// Grants the peer write access to a page filled with `byte`.
-    fn grant_page(&self, pool: &Pool, byte: u8, ttl: Duration) -> Grant<Open> {
+    /// Grants the peer write access to a page filled with `fill_byte`.
+    fn grant_page(&self, pool: &Pool, fill_byte: u8, ttl: Duration) -> Grant<Open> {
         let mut page = pool.try_lease(4096).unwrap();
-        page.fill(byte);
+        page.fill(fill_byte);
         let allocate_key = crate::engine::grants::random_key;
         grant_write(
             &self.link.queue_pair.grants,
@@ -147,7 +147,7 @@ proptest! {
 }
 
 #[tokio::test]
-async fn out_of_sequence_frame_is_rejected() {
+async fn out_of_sequence_or_oversized_frame_is_rejected() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let reject_frame = |sequence| Frame::Reject {
         sequence,
@@ -197,8 +197,8 @@ async fn out_of_sequence_frame_is_rejected() {
     );
 }
 
-/// A grant is sealed halfway through a WRITE: the rest is never written, and sealing does not wait
-/// for the peer.
+/// If a grant is sealed halfway through a WRITE, the rest of the data is never written, and sealing
+/// does not wait for the peer.
 #[tokio::test]
 async fn seal_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
@@ -273,8 +273,8 @@ async fn expiry_aborts_slow_write() {
     );
 }
 
-/// A peer that sends requests but never reads cannot grow our queue without bound, or block the
-/// close forever.
+/// A peer that sends requests but never reads the responses cannot grow this end's queue without
+/// bound, or block the close forever.
 #[tokio::test]
 async fn peer_that_never_reads_is_disconnected() {
     let pool = Pool::create("test", 1 << 20).unwrap();

@@ -1,5 +1,5 @@
-//! Outgoing frames. The task that queues a frame also writes it if the socket accepts it. Only the
-//! remainder is left to the writer task, so the common case needs no task switch.
+//! Sends outgoing frames. The task that queues a frame also writes as much of it as the socket
+//! accepts. Only the remainder is left to the writer task, so the common case needs no task switch.
 //!
 //! Invariant: frames are sent whole and in `push` order, or the stream ends.
 
@@ -17,12 +17,12 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// Maximum number of queued frames. The send queue bounds our own requests; this bounds our
-/// responses to the peer.
-const FRAMES_MAX: usize = 1024;
+/// Maximum number of queued frames. This end's requests are already limited by the send queue, so
+/// in practice this limits the responses to the peer's requests.
+const QUEUED_FRAMES_MAX: usize = 1024;
 /// Maximum number of slices per `writev(2)`.
 const SLICES_MAX: usize = 64;
-/// Bytes encrypted per write.
+/// Maximum number of bytes to encrypt for one socket write.
 const ENCRYPT_BYTES_PER_WRITE: usize = 128 << 10;
 /// Timeout for sending the last frame.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,8 +35,9 @@ pub(super) struct Outbox {
 #[derive(Default)]
 struct State {
     frames: VecDeque<OutgoingFrame>,
-    /// Bytes of the first frame that are sent, or encrypted and waiting to be sent.
-    written_bytes: usize,
+    /// Number of bytes of the first frame that have been sent, or have been encrypted and are
+    /// waiting to be sent.
+    first_frame_written_bytes: usize,
     /// Set for an encrypted stream.
     encrypted_output: Option<EncryptedOutput>,
     /// The socket is full; the writer task resumes when it is writable.
@@ -77,7 +78,7 @@ impl Payload {
 }
 
 impl Outbox {
-    /// `sealer` is set for an encrypted stream.
+    /// Creates an empty outbox. `sealer` is set if the stream is encrypted.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
         let encrypted_output = sealer.map(|sealer| EncryptedOutput {
             sealer,
@@ -98,18 +99,19 @@ impl Outbox {
         if state.is_finished {
             return;
         }
-        if state.frames.len() >= FRAMES_MAX {
+        if state.frames.len() >= QUEUED_FRAMES_MAX {
             state.has_overflowed = true;
             return;
         }
-        // Acknowledgements are cumulative, so replace an unsent one.
-        let is_unsent = state.frames.len() > 1 || state.written_bytes == 0;
+        // Acknowledgements are cumulative, so a new one replaces an unsent one at the end of the
+        // queue.
+        let is_last_frame_unsent = state.frames.len() > 1 || state.first_frame_written_bytes == 0;
         if let Frame::Ack { .. } = frame
-            && is_unsent
-            && let Some(last_queued) = state.frames.back_mut()
-            && let Frame::Ack { .. } = last_queued.frame
+            && is_last_frame_unsent
+            && let Some(last_frame) = state.frames.back_mut()
+            && let Frame::Ack { .. } = last_frame.frame
         {
-            (last_queued.header, last_queued.frame) = (frame.encode(), frame);
+            (last_frame.header, last_frame.frame) = (frame.encode(), frame);
             return;
         }
         state.frames.push_back(OutgoingFrame {
@@ -119,14 +121,14 @@ impl Outbox {
         });
     }
 
-    /// Drops all frames that have not started sending, and queues `final_frame`.
+    /// Drops all frames of which nothing has been sent yet, and queues `final_frame`.
     pub(super) fn finish(&self, final_frame: Frame) {
         let mut state = self.state.lock();
         if state.is_finished {
             return;
         }
-        let started_count = usize::from(state.written_bytes > 0);
-        state.frames.truncate(started_count);
+        let partly_sent_count = usize::from(state.first_frame_written_bytes > 0);
+        state.frames.truncate(partly_sent_count);
         state.frames.push_back(OutgoingFrame {
             header: final_frame.encode(),
             frame: final_frame,
@@ -135,14 +137,14 @@ impl Outbox {
         state.is_finished = true;
     }
 
-    /// Waits until a socket write on another thread has released the buffers that it sent. This is
-    /// needed because the peer's response can arrive before that thread's `writev(2)` returns.
+    /// Waits until any socket write on another thread has finished and released the buffers that it
+    /// sent. This is needed because the peer's response can arrive before that thread's `writev(2)`
+    /// returns.
     pub(super) fn wait_for_write(&self) {
         drop(self.state.lock());
     }
 
-    /// Returns whether our responses to the peer's requests have overflowed the queue
-    /// (`FRAMES_MAX`).
+    /// Whether this end's responses to the peer's requests have overflowed the frame queue.
     pub(super) fn has_overflowed(&self) -> bool {
         self.state.lock().has_overflowed
     }
@@ -167,8 +169,8 @@ impl Outbox {
 }
 
 impl Outbox {
-    /// Continues writing from the writer task. Returns true once the queue is empty and callers may
-    /// write directly again.
+    /// Continues writing after the socket was full. Called by the writer task. Returns true once
+    /// the queue is empty and other tasks may write directly again.
     fn resume(&self, stream: &TcpStream) -> bool {
         let mut state = self.state.lock();
         state.is_blocked = state.write(stream) == WriteProgress::Blocked;
@@ -193,7 +195,7 @@ impl State {
                 .frames
                 .iter()
                 .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
-            let mut bytes_to_skip = self.written_bytes;
+            let mut bytes_to_skip = self.first_frame_written_bytes;
             let mut slice_count = 0;
             for part in parts {
                 let Some(slot) = slices.get_mut(slice_count) else {
@@ -222,12 +224,12 @@ impl State {
         while let Some(EncryptedOutput {
             sealer,
             records,
-            sent_bytes: sent,
+            sent_bytes,
         }) = &mut self.encrypted_output
         {
-            if *sent < records.len() {
-                match stream.try_write(&records[*sent..]) {
-                    Ok(written_bytes) => *sent += written_bytes,
+            if *sent_bytes < records.len() {
+                match stream.try_write(&records[*sent_bytes..]) {
+                    Ok(written_bytes) => *sent_bytes += written_bytes,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                         return WriteProgress::Blocked;
                     }
@@ -239,17 +241,17 @@ impl State {
                 break;
             }
             records.clear();
-            *sent = 0;
+            *sent_bytes = 0;
             let parts = self
                 .frames
                 .iter()
                 .flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
-            let rest = parts.scan(self.written_bytes, |bytes_to_skip, part| {
+            let unsent_parts = parts.scan(self.first_frame_written_bytes, |bytes_to_skip, part| {
                 let skipped_bytes = part.len().min(*bytes_to_skip);
                 *bytes_to_skip -= skipped_bytes;
                 part.get(skipped_bytes..)
             });
-            let consumed_bytes = sealer.seal(rest, ENCRYPT_BYTES_PER_WRITE, records);
+            let consumed_bytes = sealer.seal(unsent_parts, ENCRYPT_BYTES_PER_WRITE, records);
             self.advance(consumed_bytes);
         }
         WriteProgress::Done
@@ -265,13 +267,13 @@ impl State {
     }
 
     fn advance(&mut self, written_bytes: usize) {
-        self.written_bytes += written_bytes;
-        while let Some(front) = self.frames.front() {
-            let frame_bytes = HEADER_BYTES + front.payload.as_slice().len();
-            if self.written_bytes < frame_bytes {
+        self.first_frame_written_bytes += written_bytes;
+        while let Some(first_frame) = self.frames.front() {
+            let frame_bytes = HEADER_BYTES + first_frame.payload.as_slice().len();
+            if self.first_frame_written_bytes < frame_bytes {
                 break;
             }
-            self.written_bytes -= frame_bytes;
+            self.first_frame_written_bytes -= frame_bytes;
             self.frames.pop_front();
         }
     }
@@ -281,8 +283,8 @@ impl State {
 /// last frame.
 pub(super) async fn run(link: &TcpLink) {
     let outbox = &link.outbox;
-    // Wait for the last frame to be queued, not for the error state, which is entered slightly
-    // earlier.
+    // Loop until the last frame is queued. A loop on the error state could exit too early and miss
+    // that frame, because the error state is set just before the frame is queued.
     while !outbox.is_finished() {
         outbox.writer_wakeup.notified().await;
         while !outbox.is_finished() && !outbox.resume(&link.stream) {

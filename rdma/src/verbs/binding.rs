@@ -1,5 +1,5 @@
-//! The work request that binds a memory window. The objects it refers to must live until the device
-//! has executed or flushed it.
+//! The state behind a work request that binds a memory window. The window and region must live
+//! until the device has executed or flushed the request.
 
 use super::ffi::{MemoryWindow, Region};
 use crate::engine::grants::AccessRight;
@@ -18,7 +18,7 @@ pub(super) struct WindowBinding {
     /// `None` once the window is deallocated or taken for reuse.
     window: Mutex<Option<MemoryWindow>>,
     region: RegionPointer,
-    /// Set once the bind was executed, or flushed with its queue pair.
+    /// Set once the device has executed the bind, or has flushed it after a queue pair error.
     is_completed: AtomicBool,
 }
 
@@ -47,7 +47,7 @@ impl WindowBinding {
         })
     }
 
-    /// Deallocates the window. The device waits for accesses in progress.
+    /// Deallocates the window. The device first waits for accesses in progress to finish.
     pub(super) fn deallocate(&self) {
         drop(self.window.lock().take());
     }
@@ -87,8 +87,8 @@ impl WindowBinding {
 }
 
 /// Increments the key's low eight bits, as `ibv_inc_rkey` does. The application, not the device,
-/// chooses those bits, and they must change with each bind. An old key becomes valid again after
-/// 255 other keys.
+/// chooses those bits, and must change them with each bind. The bits wrap around, so a key repeats
+/// every 256 binds.
 fn next_key(key: u32) -> u32 {
     (key & !0xff) | (key.wrapping_add(1) & 0xff)
 }
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_repeats_only_after_all_others() {
+    fn window_key_repeats_only_after_256_binds() {
         let keys: Vec<u32> = std::iter::successors(Some(0x1234_56fe), |key| Some(next_key(*key)))
             .take(257)
             .collect();

@@ -1,11 +1,11 @@
-//! RDMA connection management (CM). Each id has its own event channel, so that a connection waits
-//! for its own events without a dispatcher.
+//! RDMA connection management (CM). Each CM id has its own event channel, so that a connection
+//! waits for its own events without a dispatcher.
 //!
 //! Events are copied and acknowledged immediately. No library-owned data outlives a call, so no
 //! pointer is held across an `.await`.
 //!
-//! Invariant: an id is destroyed after its queue pair (`link` ensures this), and before its
-//! channel.
+//! Invariant: the queue pair is destroyed first (`link` ensures this), then its CM id, then the
+//! id's channel.
 
 use super::context::{Context, claim_for_process};
 use super::ffi::set_non_blocking;
@@ -33,17 +33,17 @@ use tokio::io::unix::AsyncFd;
 const ACK_TIMEOUT_EXPONENT: u8 = 16;
 /// Upper bound for the scaled timeout on slow machines: 4.096 µs × 2^20, or 4.3 s per attempt.
 const ACK_TIMEOUT_EXPONENT_MAX: u8 = 20;
-/// Transport retry count. Never 7, which Soft-RoCE treats as infinite.
+/// Transport retry count. It must not be 7, which Soft-RoCE treats as infinite.
 pub(super) const RETRIES: u8 = 6;
-/// Receiver-not-ready retry count. Credits keep the receiver ready; retries cover a receive that is
-/// posted slightly late.
+/// Receiver-not-ready retry count. Flow control credits normally keep the receiver ready; the
+/// retries only cover a receive that is posted slightly late.
 pub(super) const RNR_RETRIES: u8 = 6;
 /// The values of `RDMA_OPTION_ID`, `RDMA_OPTION_ID_TOS` and `RDMA_OPTION_ID_ACK_TIMEOUT` in
 /// librdmacm.
 const OPTION_LEVEL_ID: c_int = 0;
 const OPTION_TOS: c_int = 0;
 const OPTION_ACK_TIMEOUT: c_int = 3;
-/// Timeout for address resolution, and again for route resolution.
+/// Timeout for each of address resolution and route resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct EventChannel(NonNull<rdma_event_channel>);
@@ -59,7 +59,8 @@ impl EventChannel {
         let channel = unsafe { rdma_create_event_channel() };
         let channel = Self(NonNull::new(channel).ok_or_else(io::Error::last_os_error)?);
         set_non_blocking(channel.as_fd())?;
-        // SAFETY: the descriptor is open for as long as the channel, which the result owns.
+        // SAFETY: the descriptor stays open as long as the channel exists, and the returned
+        // `AsyncFd` owns the channel.
         Ok(unsafe { AsyncFd::register(channel)? })
     }
 }
@@ -91,7 +92,7 @@ pub(super) enum Event {
     RouteResolved,
     /// A connection request. Its id stays on the listener's channel until it is migrated.
     Request(CmId, Option<Greeting>),
-    /// The connection is established. The initiator receives the peer's greeting.
+    /// The connection is established. On the initiator, the event carries the peer's greeting.
     Established(Option<Greeting>),
     /// The peer rejected the connection, or was unreachable.
     Rejected(io::Error),
@@ -108,7 +109,8 @@ pub(super) struct CmId(NonNull<rdma_cm_id>);
 
 // SAFETY: librdmacm is thread-safe.
 unsafe impl Send for CmId {}
-// SAFETY: as above; the library writes mutable fields before the event that announces them.
+// SAFETY: as above. The library changes an id's fields only before it delivers the event that
+// reports the change.
 unsafe impl Sync for CmId {}
 
 impl CmId {
@@ -116,7 +118,7 @@ impl CmId {
         self.0.as_ptr()
     }
 
-    /// Returns the id's device, once its address is resolved.
+    /// Returns the context of the id's device, or `None` until the id's address is resolved.
     pub(super) fn context(&self) -> Option<Context> {
         // SAFETY: a live id.
         NonNull::new(unsafe { (*self.as_ptr()).verbs }).map(Context)
@@ -126,7 +128,7 @@ impl CmId {
     pub(super) fn reject(self) {
         // SAFETY: a live id with a pending request.
         if let Err(error) = check(unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) }) {
-            tracing::debug!(%error, "failed to reject a connection");
+            tracing::debug!(%error, "failed to reject an RDMA connection request");
         }
     }
 }
@@ -149,7 +151,7 @@ pub(super) struct CmEndpoint {
 }
 
 impl CmEndpoint {
-    /// Must be called within a tokio runtime.
+    /// Creates an id and its event channel. Must be called within a tokio runtime.
     pub(super) fn create() -> io::Result<Self> {
         claim_for_process()?;
         let channel = EventChannel::create()?;
@@ -167,21 +169,24 @@ impl CmEndpoint {
         Ok(Self { id, channel })
     }
 
-    /// Returns the channel's descriptor. The kernel disconnects once all copies of it are closed.
+    /// Returns the channel's file descriptor. The kernel disconnects the peer once all copies of
+    /// the descriptor are closed.
     pub(super) fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
 
-    /// Migrates the id of a connection request to its own channel.
+    /// Creates an endpoint for an incoming connection request, by migrating its id to a new event
+    /// channel.
     pub(super) fn from_request(id: CmId) -> io::Result<Self> {
         let channel = EventChannel::create()?;
-        // SAFETY: both are live. The request's event was acknowledged, so this does not block.
+        // SAFETY: the id and the channel are live. The request's event was acknowledged, so this
+        // call does not block.
         check(unsafe { rdma_migrate_id(id.as_ptr(), channel.get_ref().0.as_ptr()) })?;
         Ok(Self { id, channel })
     }
 
     pub(super) fn bind(&self, local_address: SocketAddr) -> io::Result<()> {
-        let mut address = socket_address(local_address);
+        let mut address = to_sockaddr_storage(local_address);
         // SAFETY: a live id; the address is copied.
         check(unsafe { rdma_bind_addr(self.id.as_ptr(), (&raw mut address).cast()) })
     }
@@ -197,8 +202,8 @@ impl CmEndpoint {
     }
 
     /// Resolves the device and route to a peer, for the given traffic class. The peer uses the same
-    /// class, since it takes its route from the request (see `cma_resolve_iboe_route` and
-    /// `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a
+    /// class, since it takes its route from the connection request (see `cma_resolve_iboe_route`
+    /// and `cma_ib_new_conn_id` in Linux). On InfiniBand, the subnet manager maps the class to a
     /// service level.
     pub(super) async fn resolve(
         &self,
@@ -207,7 +212,7 @@ impl CmEndpoint {
     ) -> io::Result<()> {
         self.set_option(OPTION_TOS, traffic_class, "traffic class");
         {
-            let mut address = socket_address(peer_address);
+            let mut address = to_sockaddr_storage(peer_address);
             // SAFETY: a live id; the address is copied.
             check(unsafe {
                 rdma_resolve_addr(
@@ -232,12 +237,13 @@ impl CmEndpoint {
             .await
     }
 
-    /// Best effort: an old kernel keeps its own, longer, default.
+    /// Sets the local ACK timeout. Failure is ignored: an old kernel without this option keeps its
+    /// own, longer default.
     pub(super) fn set_ack_timeout(&self) {
         self.set_option(OPTION_ACK_TIMEOUT, ack_timeout(), "ACK timeout");
     }
 
-    fn set_option(&self, option: c_int, mut value: u8, name: &str) {
+    fn set_option(&self, option: c_int, mut value: u8, option_name: &str) {
         let pointer = (&raw mut value).cast();
         // SAFETY: a live id and one byte that is copied.
         let result = unsafe {
@@ -250,7 +256,7 @@ impl CmEndpoint {
             )
         };
         if let Err(error) = check(result) {
-            tracing::debug!(%error, "failed to set the {name} of a connection");
+            tracing::debug!(%error, "failed to set the {option_name} of an RDMA connection");
         }
     }
 
@@ -264,8 +270,8 @@ impl CmEndpoint {
         }
     }
 
-    /// Connects the id's queue pair, allowing `max_reads` outstanding READs in each direction. The
-    /// result is an `Established` or `Rejected` event.
+    /// Starts connecting the id's queue pair, allowing `max_reads` outstanding READs in each
+    /// direction. An `Established` or `Rejected` event follows.
     pub(super) fn connect(&self, greeting: Greeting, max_reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
         let mut parameters = connection_parameters(&greeting, max_reads);
@@ -285,7 +291,7 @@ impl CmEndpoint {
     pub(super) fn disconnect(&self) {
         // SAFETY: a live id with a queue pair.
         if let Err(error) = check(unsafe { rdma_disconnect(self.id.as_ptr()) }) {
-            tracing::debug!(%error, "failed to disconnect cleanly");
+            tracing::debug!(%error, "failed to close an RDMA connection cleanly");
         }
     }
 
@@ -300,8 +306,9 @@ impl CmEndpoint {
     }
 }
 
-/// Returns the device and port of a local address. On InfiniBand, IP addresses are not among the
-/// port's GIDs, so CM finds the port through its IPoIB interface (see `rdma_bind_addr(3)`).
+/// Returns the RDMA device and port that own a local IP address. On InfiniBand, IP addresses are
+/// not among the port's GIDs, so CM finds the port through its IPoIB interface (see
+/// `rdma_bind_addr(3)`).
 pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     claim_for_process()?;
     let mut id = null_mut();
@@ -316,7 +323,7 @@ pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
         )
     })?;
     let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
-    let mut sockaddr = socket_address(SocketAddr::new(address, 0));
+    let mut sockaddr = to_sockaddr_storage(SocketAddr::new(address, 0));
     // SAFETY: a live id; the address is copied.
     check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut sockaddr).cast()) })?;
     let context = id.context().ok_or(io::ErrorKind::AddrNotAvailable)?;
@@ -324,7 +331,7 @@ pub(super) fn device_port_for(address: IpAddr) -> io::Result<(Context, u8)> {
     Ok((context, unsafe { (*id.as_ptr()).port_num }))
 }
 
-/// Returns the local ACK timeout exponent, scaled for this machine's speed.
+/// Returns the local ACK timeout exponent, adjusted for the process's timeout scale.
 pub(super) fn ack_timeout() -> u8 {
     let scale_exponent = Duration::from_secs(1).scaled().as_secs().max(1).ilog2() as u8;
     ACK_TIMEOUT_EXPONENT
@@ -334,8 +341,8 @@ pub(super) fn ack_timeout() -> u8 {
 
 fn take_event(channel: &EventChannel) -> io::Result<Event> {
     let mut event: *mut rdma_cm_event = null_mut();
-    // SAFETY: a live channel; the event is valid until it is acknowledged, which happens once,
-    // after it was copied.
+    // SAFETY: the channel is live. The event is valid until it is acknowledged, and it is
+    // acknowledged exactly once, after it has been copied.
     unsafe {
         check(rdma_get_cm_event(channel.0.as_ptr(), &raw mut event))?;
         let event_copy = copy_event(&*event);
@@ -345,11 +352,11 @@ fn take_event(channel: &EventChannel) -> io::Result<Event> {
 }
 
 /// # Safety
-/// The event must have come from the library, and not be acknowledged yet.
+/// The event must come from the library, and must not have been acknowledged yet.
 unsafe fn copy_event(event: &rdma_cm_event) -> Event {
     // SAFETY: in this port space, `conn` is the active union member, and its private data has the
     // stated length.
-    let greeting = || unsafe {
+    let decode_greeting = || unsafe {
         let conn = &event.param.conn;
         let length = usize::from(conn.private_data_len).min(GREETING_BYTES);
         let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
@@ -363,10 +370,10 @@ unsafe fn copy_event(event: &rdma_cm_event) -> Event {
         event_type::RDMA_CM_EVENT_ADDR_RESOLVED => Event::AddressResolved,
         event_type::RDMA_CM_EVENT_ROUTE_RESOLVED => Event::RouteResolved,
         event_type::RDMA_CM_EVENT_CONNECT_REQUEST => match NonNull::new(event.id) {
-            Some(id) => Event::Request(CmId(id), greeting()),
+            Some(id) => Event::Request(CmId(id), decode_greeting()),
             None => Event::Other,
         },
-        event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(greeting()),
+        event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(decode_greeting()),
         event_type::RDMA_CM_EVENT_REJECTED => rejected_event(io::ErrorKind::ConnectionRefused),
         event_type::RDMA_CM_EVENT_ADDR_ERROR
         | event_type::RDMA_CM_EVENT_ROUTE_ERROR
@@ -390,7 +397,7 @@ fn connection_parameters(greeting: &[u8; GREETING_BYTES], max_reads: u8) -> rdma
     parameters
 }
 
-fn socket_address(address: SocketAddr) -> libc::sockaddr_storage {
+fn to_sockaddr_storage(address: SocketAddr) -> libc::sockaddr_storage {
     // SAFETY: plain bytes; zero is a valid value of each field.
     let mut storage = unsafe { zeroed::<libc::sockaddr_storage>() };
     match address {

@@ -1,8 +1,8 @@
-//! Completion queues, with one channel per core. A task near the device ([`super::threads`]) waits
-//! on each channel, and dispatches completions to their connections.
+//! Completion queues, with one completion channel per core. A task on the device's NUMA node
+//! ([`super::threads`]) waits on each channel, and dispatches completions to their connections.
 //!
-//! A caller that waits for a completion may also poll directly (`poll_all`); a lock preserves the
-//! order. If `busy_poll` is set, the task keeps polling for that long after the last completion
+//! A caller that waits for a completion may also poll the queue directly (`poll_all`); a lock keeps
+//! completions in order. After the last completion, the task keeps polling for `busy_poll_duration`
 //! before it sleeps.
 //!
 //! Invariant: each queue's completions are handled sequentially, in queue order.
@@ -22,12 +22,13 @@ use std::time::{Duration, Instant};
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 
-/// Entries per completion queue. Another queue is created once connections have reserved them all.
+/// Entries per completion queue. Another queue is created once connections have reserved all
+/// entries.
 const CQ_ENTRIES: u32 = 8192;
-/// Completions per poll.
+/// Maximum number of completions fetched per poll.
 const POLL_BATCH_SIZE: usize = 32;
 
-/// The receiver of a connection's completions.
+/// Handles the completions of one connection.
 pub(super) trait CompletionHandler: Send + Sync {
     /// Handles a completed work request of this connection.
     fn complete(&self, completion: &ibv_wc);
@@ -37,7 +38,7 @@ pub(super) trait CompletionHandler: Send + Sync {
 /// request ids.
 #[derive(Default)]
 pub(super) struct LinkTable {
-    by_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
+    links_by_number: RwLock<HashMap<u32, Weak<dyn CompletionHandler>>>,
     next_number: AtomicU32,
 }
 
@@ -47,16 +48,19 @@ impl LinkTable {
         self.next_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) fn insert(&self, number: u32, link: Weak<dyn CompletionHandler>) {
-        self.by_number.write().insert(number, link);
+    pub(super) fn insert(&self, connection_number: u32, link: Weak<dyn CompletionHandler>) {
+        self.links_by_number.write().insert(connection_number, link);
     }
 
-    pub(super) fn remove(&self, number: u32) {
-        self.by_number.write().remove(&number);
+    pub(super) fn remove(&self, connection_number: u32) {
+        self.links_by_number.write().remove(&connection_number);
     }
 
-    fn get(&self, number: u32) -> Option<Arc<dyn CompletionHandler>> {
-        self.by_number.read().get(&number).and_then(Weak::upgrade)
+    fn get(&self, connection_number: u32) -> Option<Arc<dyn CompletionHandler>> {
+        self.links_by_number
+            .read()
+            .get(&connection_number)
+            .and_then(Weak::upgrade)
     }
 }
 
@@ -84,7 +88,8 @@ pub(super) struct SharedQueue {
     links: Arc<LinkTable>,
 }
 
-/// Queue entries reserved for all of one connection's outstanding work requests.
+/// Completion queue entries that one connection has reserved, enough for all its outstanding work
+/// requests.
 pub(super) struct CqReservation {
     pub(super) queue: Arc<SharedQueue>,
     entries: u32,
@@ -101,21 +106,21 @@ impl Poller {
         device: &OpenDevice,
         numa_node: Option<usize>,
         completion_vector: u32,
-        entries_max: u32,
+        max_cq_entries: u32,
         links: Arc<LinkTable>,
-        busy_poll: Duration,
+        busy_poll_duration: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
-        let entries = CQ_ENTRIES.min(entries_max);
+        let entries_per_queue = CQ_ENTRIES.min(max_cq_entries);
         let (queues, task) = (Mutex::default(), Mutex::default());
         let context = **device;
         Ok(Arc::new(Self {
             context,
             numa_node,
             completion_vector,
-            entries_per_queue: entries,
+            entries_per_queue,
             links,
-            busy_poll,
+            busy_poll: busy_poll_duration,
             queues,
             task,
             channel,
@@ -132,16 +137,16 @@ impl Poller {
     }
 
     /// Reserves entries in an existing queue, or in a new one.
-    pub(super) fn reserve(self: &Arc<Self>, entries: u32) -> io::Result<CqReservation> {
-        self.ensure_task()?;
+    pub(super) fn reserve(self: &Arc<Self>, entry_count: u32) -> io::Result<CqReservation> {
+        self.ensure_polling_task()?;
         let mut queues = self.queues.lock();
         for queue in queues.iter() {
             let mut reserved_entries = queue.reserved_entries.lock();
-            if *reserved_entries + entries <= queue.capacity {
-                *reserved_entries += entries;
+            if *reserved_entries + entry_count <= queue.capacity {
+                *reserved_entries += entry_count;
                 return Ok(CqReservation {
                     queue: queue.clone(),
-                    entries,
+                    entries: entry_count,
                 });
             }
         }
@@ -155,7 +160,7 @@ impl Poller {
         )?;
         queue.arm()?;
         let (poll_lock, reserved_entries, links) =
-            (Mutex::new(()), Mutex::new(entries), self.links.clone());
+            (Mutex::new(()), Mutex::new(entry_count), self.links.clone());
         let queue = Arc::new(SharedQueue {
             queue,
             poll_lock,
@@ -164,16 +169,20 @@ impl Poller {
             links,
         });
         queues.push(queue.clone());
-        Ok(CqReservation { queue, entries })
+        Ok(CqReservation {
+            queue,
+            entries: entry_count,
+        })
     }
 
     /// Starts the polling task, or restarts it if its runtime has shut down.
-    fn ensure_task(self: &Arc<Self>) -> io::Result<()> {
+    fn ensure_polling_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
             let runtime = runtime_for_numa_node(self.numa_node)?;
             let _runtime_guard = runtime.enter();
-            // SAFETY: the descriptor is open as long as the channel, which the result keeps alive.
+            // SAFETY: the descriptor stays open as long as the channel exists, and the `AsyncFd`
+            // keeps the channel alive.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
             *task = Some(runtime.spawn(run_poller(Arc::downgrade(self), channel)));
         }
@@ -185,15 +194,15 @@ impl Poller {
             return;
         };
         if let Err(error) = queue.queue.arm() {
-            tracing::error!(%error, "failed to arm a completion queue");
+            tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
-        // Drain after arming, since earlier completions raise no event.
-        let mut last_completion = Instant::now();
+        // Drain the queue after arming it, since completions that arrived earlier raise no event.
+        let mut last_completion_at = Instant::now();
         loop {
             match queue.poll_once() {
-                0 if last_completion.elapsed() >= self.busy_poll => return,
+                0 if last_completion_at.elapsed() >= self.busy_poll => return,
                 0 => {}
-                _ => last_completion = Instant::now(),
+                _ => last_completion_at = Instant::now(),
             }
             tokio::task::yield_now().await;
         }

@@ -1,5 +1,5 @@
-//! Open RDMA devices. librdmacm opens each once per process, and closes a removed device when it is
-//! no longer used.
+//! Handles to open RDMA devices. librdmacm opens each device once per process, and closes a removed
+//! device when it is no longer used.
 //!
 //! Invariant: a device stays open as long as any object created from it exists.
 
@@ -16,29 +16,29 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The process that uses connection management. A fork copies the list of open devices, so a
-/// child's calls would affect its parent's devices.
+/// Id of the process that first used RDMA connection management, or 0. A forked child inherits the
+/// open devices. Its RDMA calls must be rejected, because they would affect the parent.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
-const FORKED_MESSAGE: &str =
-    "the RDMA devices were opened before a fork: start processes with spawn or forkserver";
+const FORKED_MESSAGE: &str = "the RDMA devices were opened before a fork, so this child process cannot use them: start processes with spawn or forkserver";
 
-/// Claims connection management for this process. Fails in a forked child of the owner.
+/// Claims connection management for this process. Fails if a parent process claimed it before
+/// forking.
 pub(super) fn claim_for_process() -> io::Result<()> {
     let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
     check_not_forked().map_err(io::Error::other)
 }
 
-/// Fails with a one-line reason if another process owns connection management.
+/// Fails if the RDMA devices were opened by a parent process before it forked.
 pub(super) fn check_not_forked() -> Result<(), &'static str> {
-    let owner = OWNER_PID.load(Ordering::Relaxed);
-    if owner == 0 || owner == std::process::id() {
+    let owner_pid = OWNER_PID.load(Ordering::Relaxed);
+    if owner_pid == 0 || owner_pid == std::process::id() {
         Ok(())
     } else {
         Err(FORKED_MESSAGE)
     }
 }
 
-/// An open device. The holder must ensure that it stays open.
+/// The context of an open device. It does not keep the device open; the holder must ensure that.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Context(pub(super) NonNull<ibv_context>);
 
@@ -74,7 +74,7 @@ impl Context {
 #[derive(Clone)]
 pub(super) struct OpenDevice {
     context: Context,
-    _list: Arc<DeviceList>,
+    _device_list: Arc<DeviceList>,
 }
 
 impl OpenDevice {
@@ -93,7 +93,7 @@ impl OpenDevice {
             .filter_map(NonNull::new)
             .map(|context| Self {
                 context: Context(context),
-                _list: list.clone(),
+                _device_list: list.clone(),
             })
             .collect())
     }

@@ -1,8 +1,9 @@
-//! The RDMA devices that a domain uses. On each device, the domain has its own protection domain,
-//! one registration of its pool, and memory for messages.
+//! The RDMA devices that a fabric `Domain` uses. On each device, the `Domain` has its own
+//! protection domain, one registration of its buffer pool, and memory for messages.
 //!
-//! Devices are found by listen or connect address. With a single device, the pool is registered
-//! when the domain is opened; otherwise on each device's first use. Keys are specific to a device.
+//! The listen or connect address selects the device. If the host has a single device, the pool is
+//! registered when the `Domain` is opened; otherwise on each device's first use. Memory keys are
+//! specific to a device.
 //!
 //! Invariant: the pool's registration alone gives peers no access; only grants do (`link::window`).
 
@@ -20,19 +21,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Message slots per connection: first the receives, then the staged sends.
+/// Number of message slots for receives on each connection. The slots for sends follow them in
+/// memory.
 pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
-const CONNECTION_BYTES: usize =
+const MESSAGE_BYTES_PER_CONNECTION: usize =
     ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
 /// Number of connections per registration of message memory.
 const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Maximum number of outstanding READs per connection and direction.
-const READS_MAX: i32 = 16;
+const OUTSTANDING_READS_MAX: i32 = 16;
 pub(super) const SYSFS: &str = "/sys/class/infiniband";
 
-/// Checks that this machine has an RDMA device that this process may use. The error has a one-line
-/// reason.
+/// Checks that this machine has an RDMA device that this process may use.
 pub(crate) fn available() -> Result<(), Unavailable> {
     check_not_forked().map_err(Unavailable::new)?;
     match device_names() {
@@ -44,13 +45,14 @@ pub(crate) fn available() -> Result<(), Unavailable> {
     }
 }
 
-/// How a grant restricts a peer to exactly its range, on one connection.
+/// The mechanism that limits a peer's access to the granted range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum GrantMethod {
     /// A window on the pool's registration. The device enforces the window's bounds.
     Window,
-    /// A window on a registration of exactly the range. Soft-RoCE checks a window's key, rights and
-    /// queue pair, but only the bounds of the underlying registration.
+    /// A window on a registration of exactly the granted range. Needed for Soft-RoCE, which checks
+    /// a window's key, rights and queue pair, but checks bounds only against the underlying
+    /// registration.
     WindowOnRegion,
     /// A registration of exactly the range, accessible to all the domain's queue pairs. For devices
     /// without windows.
@@ -60,26 +62,27 @@ pub(super) enum GrantMethod {
 /// The devices that a domain has opened.
 pub(crate) struct Devices {
     pool: Pool,
-    spin_time: Duration,
+    busy_poll: Duration,
     open_devices: Mutex<Vec<Arc<Device>>>,
 }
 
 impl Devices {
-    /// Registers the pool immediately if there is exactly one device.
-    pub(crate) fn open(pool: &Pool, spin_time: Duration) -> io::Result<Arc<Self>> {
-        let this = Arc::new(Self {
+    /// Creates a domain's device set. If the host has exactly one device, registers the pool with
+    /// it immediately.
+    pub(crate) fn open(pool: &Pool, busy_poll_duration: Duration) -> io::Result<Arc<Self>> {
+        let devices = Arc::new(Self {
             pool: pool.clone(),
-            spin_time,
+            busy_poll: busy_poll_duration,
             open_devices: Mutex::default(),
         });
         if let [device] = &OpenDevice::open_all()?[..] {
-            this.device(**device)?;
+            devices.get_or_open(**device)?;
         }
-        Ok(this)
+        Ok(devices)
     }
 
     /// Returns the device for a connection's context, opening it on first use.
-    pub(super) fn device(&self, context: Context) -> io::Result<Arc<Device>> {
+    pub(super) fn get_or_open(&self, context: Context) -> io::Result<Arc<Device>> {
         let mut open_devices = self.open_devices.lock();
         if let Some(device) = open_devices
             .iter()
@@ -87,16 +90,17 @@ impl Devices {
         {
             return Ok(device.clone());
         }
-        let context = OpenDevice::open_all()?
+        let matching_device = OpenDevice::open_all()?
             .into_iter()
             .find(|candidate| **candidate == context);
-        let context = context.ok_or(io::ErrorKind::NotConnected)?;
-        let device = Device::open(context, self.pool.clone(), self.spin_time)?;
+        let context = matching_device.ok_or(io::ErrorKind::NotConnected)?;
+        let device = Device::open(context, self.pool.clone(), self.busy_poll)?;
         open_devices.push(device.clone());
         Ok(device)
     }
 
-    /// Forgets a removed device. It is closed with its last connection.
+    /// Forgets a device that was removed from the host. The device is closed when its last
+    /// connection closes.
     pub(super) fn remove(&self, context: Context) {
         self.open_devices
             .lock()
@@ -104,17 +108,20 @@ impl Devices {
     }
 }
 
-/// Returns a device's NUMA node, on hosts with several.
-pub(super) fn numa_node(device: &str) -> Option<usize> {
-    let node =
-        std::fs::read_to_string(Path::new(SYSFS).join(device).join("device/numa_node")).ok()?;
+/// Returns a device's NUMA node, or `None` if the host has only one.
+pub(super) fn numa_node(device_name: &str) -> Option<usize> {
+    let node = std::fs::read_to_string(Path::new(SYSFS).join(device_name).join("device/numa_node"))
+        .ok()?;
     // The file has -1 on hosts with a single node.
     node.trim().parse().ok()
 }
 
-/// Returns the pool's registration if windows can be bound to it. This is probed because the
-/// capability flag is unreliable: Broadcom's kernel driver reports it (`bnxt_re_query_device`), but
-/// its library does not implement it (rdma-core, `providers/bnxt_re/main.c`).
+/// Registers the pool for use with memory windows, or returns `None` if the device does not support
+/// windows.
+///
+/// Support is tested by allocating a window, because the capability flag is unreliable. Broadcom's
+/// kernel driver sets the flag (`bnxt_re_query_device`), but its library does not implement windows
+/// (rdma-core, `providers/bnxt_re/main.c`).
 fn probe_memory_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
@@ -134,22 +141,24 @@ fn probe_memory_windows(
 pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool =
     std::sync::atomic::AtomicBool::new(false);
 
-/// One domain's resources on one device. Dependent fields are declared first, so that they are
-/// dropped first.
+/// One domain's resources on one device. Each field is declared before the fields that it depends
+/// on, so that it is dropped first.
 pub(super) struct Device {
     context: OpenDevice,
-    /// A poller is added only when all existing ones have connections.
+    /// Completion pollers, up to `pollers_max`. One is added only when all existing pollers serve
+    /// connections.
     pollers: Mutex<Vec<Arc<Poller>>>,
     pollers_max: usize,
-    completions_max: u32,
-    spin_time: Duration,
-    /// Set on hosts with several NUMA nodes.
+    cq_entries_max: u32,
+    busy_poll: Duration,
+    /// The device's NUMA node, or `None` if the host has only one.
     numa_node: Option<usize>,
     pub(super) region: Region,
     message_pool: Mutex<MessagePool>,
     pub(super) domain: Arc<ProtectionDomain>,
     pub(super) grant_method: GrantMethod,
-    /// On a software device, sends execute on the posting thread.
+    /// Whether the device is emulated, such as Soft-RoCE. On such a device, sends execute on the
+    /// posting thread.
     pub(super) is_software: bool,
     /// Maximum number of outstanding READs per connection and direction.
     pub(super) max_outstanding_reads: u8,
@@ -158,7 +167,11 @@ pub(super) struct Device {
 }
 
 impl Device {
-    fn open(context: OpenDevice, pool: Pool, spin_time: Duration) -> io::Result<Arc<Self>> {
+    fn open(
+        context: OpenDevice,
+        pool: Pool,
+        busy_poll_duration: Duration,
+    ) -> io::Result<Arc<Self>> {
         let attributes = context.attributes()?;
         let is_software = !Path::new(SYSFS)
             .join(context.name())
@@ -170,7 +183,8 @@ impl Device {
         let domain = Arc::new(ProtectionDomain::allocate(&context)?);
         let register = |access| {
             let (memory, bytes) = (pool.mapping().base().as_ptr(), pool.capacity_bytes());
-            // SAFETY: the pool's mapping outlives the region: `pool` is dropped after `region`.
+            // SAFETY: the pool's mapping outlives the region: `pool` is dropped after
+            // `region`.
             unsafe { Region::register_pool(&domain, memory, bytes, ADDRESS_BASE, access) }
         };
         let is_hardware = !is_software;
@@ -187,8 +201,8 @@ impl Device {
             Some(region) if is_hardware => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let pollers_max = cores.min(context.vector_count().max(2) as usize);
+        let core_count = std::thread::available_parallelism().map_or(1, usize::from);
+        let pollers_max = core_count.min(context.vector_count().max(2) as usize);
         tracing::info!(
             device = context.name(),
             narrowing = ?grant_method,
@@ -200,8 +214,8 @@ impl Device {
             context,
             pollers: Mutex::default(),
             pollers_max,
-            completions_max: attributes.max_cqe.max(1) as u32,
-            spin_time,
+            cq_entries_max: attributes.max_cqe.max(1) as u32,
+            busy_poll: busy_poll_duration,
             region,
             message_pool: Mutex::default(),
             domain,
@@ -210,44 +224,46 @@ impl Device {
             max_outstanding_reads: attributes
                 .max_qp_rd_atom
                 .min(attributes.max_qp_init_rd_atom)
-                .clamp(1, READS_MAX) as u8,
+                .clamp(1, OUTSTANDING_READS_MAX) as u8,
             links: Arc::default(),
             pool,
         }))
     }
 
     /// Reserves completion queue entries for a new connection, on the least loaded poller.
-    pub(super) fn reserve(&self, completions: u32) -> io::Result<CqReservation> {
+    pub(super) fn reserve(&self, entry_count: u32) -> io::Result<CqReservation> {
         let mut pollers = self.pollers.lock();
-        let least_loaded = pollers
+        let least_loaded_poller = pollers
             .iter()
             .map(|poller| (poller.reserved_entries(), poller))
-            .min_by_key(|(reserved, _)| *reserved);
-        let poller = match least_loaded {
-            Some((reserved, poller)) if reserved == 0 || pollers.len() >= self.pollers_max => {
+            .min_by_key(|(reserved_entries, _)| *reserved_entries);
+        let poller = match least_loaded_poller {
+            Some((reserved_entries, poller))
+                if reserved_entries == 0 || pollers.len() >= self.pollers_max =>
+            {
                 poller.clone()
             }
             _ => {
-                let vector = pollers.len() as u32 % self.context.vector_count();
+                let completion_vector = pollers.len() as u32 % self.context.vector_count();
                 let (links, numa_node) = (self.links.clone(), self.numa_node);
                 let poller = Poller::create(
                     &self.context,
                     numa_node,
-                    vector,
-                    self.completions_max,
+                    completion_vector,
+                    self.cq_entries_max,
                     links,
-                    self.spin_time,
+                    self.busy_poll,
                 )?;
                 pollers.push(poller.clone());
                 poller
             }
         };
-        poller.reserve(completions)
+        poller.reserve(entry_count)
     }
 
     /// Returns a pool handle that prefers this device's NUMA node.
-    pub(super) fn local_pool(&self) -> Pool {
-        self.pool.preferring_node(self.numa_node)
+    pub(super) fn numa_local_pool(&self) -> Pool {
+        self.pool.with_preferred_node(self.numa_node)
     }
 
     /// Allocates message memory for one connection.
@@ -285,9 +301,12 @@ struct MessageChunk {
 
 impl MessageChunk {
     fn register(domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
-        let memory = Mapping::create("tenfour-messages", CONNECTIONS_PER_CHUNK * CONNECTION_BYTES)?;
+        let memory = Mapping::create(
+            "tenfour-messages",
+            CONNECTIONS_PER_CHUNK * MESSAGE_BYTES_PER_CONNECTION,
+        )?;
         let base = memory.base().as_ptr();
-        // SAFETY: the mapping outlives the region by the order of the fields.
+        // SAFETY: the mapping outlives the region, because `region` is declared before `memory`.
         let region =
             unsafe { Region::register(domain, base, memory.bytes(), base as u64, Access::Local)? };
         Ok(Self { region, memory })
@@ -306,18 +325,18 @@ impl MessageSlots {
         self.chunk.region.local_key()
     }
 
-    /// Returns a slot's address. Receive slots come first, then staged sends.
+    /// Returns a slot's address. The receive slots come first, then the send slots.
     pub(super) fn address(&self, slot: usize) -> u64 {
         debug_assert!(slot < RECEIVE_SLOTS + SEND_SLOTS);
         self.chunk.memory.base().as_ptr() as u64
-            + (self.index_in_chunk * CONNECTION_BYTES + slot * SLOT_BYTES) as u64
+            + (self.index_in_chunk * MESSAGE_BYTES_PER_CONNECTION + slot * SLOT_BYTES) as u64
     }
 
     /// Returns the bytes received in a slot.
     ///
     /// # Safety
-    /// The device must not access the slot while the slice is in use: its receive has completed,
-    /// and was not posted again.
+    /// The device must not access the slot while the slice is in use: the slot's receive must have
+    /// completed, and must not have been posted again.
     pub(super) unsafe fn received(&self, slot: usize, bytes: usize) -> &[u8] {
         // SAFETY: the range is inside the chunk's mapping and initialised (a new memfd is zeroed);
         // the caller guarantees the rest.
@@ -334,14 +353,14 @@ impl MessageSlots {
         let mut cursor = self.address(slot) as *mut u8;
         let mut filled_bytes = 0;
         for part in parts {
-            let bytes = part.len().min(SLOT_BYTES - filled_bytes);
-            // SAFETY: inside the slot, which is the caller's; the source is ordinary memory
-            // elsewhere.
+            let copy_len = part.len().min(SLOT_BYTES - filled_bytes);
+            // SAFETY: the destination is inside the slot, which the caller owns, and the source
+            // does not overlap it.
             unsafe {
-                std::ptr::copy_nonoverlapping(part.as_ptr(), cursor, bytes);
-                cursor = cursor.add(bytes);
+                std::ptr::copy_nonoverlapping(part.as_ptr(), cursor, copy_len);
+                cursor = cursor.add(copy_len);
             }
-            filled_bytes += bytes;
+            filled_bytes += copy_len;
         }
         filled_bytes
     }

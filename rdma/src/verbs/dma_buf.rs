@@ -1,5 +1,5 @@
-//! Registration of device memory through DMA-BUF. The library function is resolved at run time,
-//! since rdma-core has it only from version 34.
+//! Registration of device memory through DMA-BUF. `ibv_reg_dmabuf_mr` is resolved at run time,
+//! since it exists only in rdma-core 34 and later.
 
 use super::ffi::{Access, ProtectionDomain, Region};
 use crate::memory::DmaBuf;
@@ -9,7 +9,8 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, OnceLock};
 
-/// `ibv_reg_dmabuf_mr`: domain, offset, length, remote address, descriptor, access.
+/// The signature of `ibv_reg_dmabuf_mr`. Its parameters are the protection domain, offset, length,
+/// remote address, file descriptor and access flags.
 type RegisterFn = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
 
 fn resolve_register_fn() -> Option<RegisterFn> {
@@ -23,22 +24,33 @@ fn resolve_register_fn() -> Option<RegisterFn> {
     })
 }
 
-/// Registers `bytes` bytes of `memory`, starting at offset `start`. Peers see them at `address`.
+/// Registers `length` bytes of `memory`, starting at `start_offset`. Peers see them at
+/// `remote_address`.
 pub(super) fn register(
     domain: &Arc<ProtectionDomain>,
     memory: &DmaBuf,
-    start: usize,
-    bytes: usize,
-    address: u64,
+    start_offset: usize,
+    length: usize,
+    remote_address: u64,
     access: Access,
 ) -> io::Result<Region> {
-    let register_fn = resolve_register_fn()
-        .ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
-    let (offset, fd) = (memory.offset + start as u64, memory.file.as_raw_fd());
-    // SAFETY: a live domain and descriptor. The kernel checks the range, and keeps the memory as
-    // long as the region.
+    let register_fn = resolve_register_fn().ok_or_else(|| {
+        io::Error::other(
+            "DMA-BUF registration needs rdma-core 34 or later; the installed libibverbs is older",
+        )
+    })?;
+    let (offset, fd) = (memory.offset + start_offset as u64, memory.file.as_raw_fd());
+    // SAFETY: the domain and descriptor are live. The kernel checks the range, and keeps the memory
+    // alive for as long as the region exists.
     unsafe {
-        let region = register_fn(domain.as_ptr(), offset, bytes, address, fd, access.flags());
+        let region = register_fn(
+            domain.as_ptr(),
+            offset,
+            length,
+            remote_address,
+            fd,
+            access.flags(),
+        );
         Region::from_raw(region, domain)
     }
 }

@@ -4,8 +4,9 @@
 //! The module has no policy: it only turns return codes into `io::Error`, and pointers into `Send`
 //! types.
 //!
-//! Invariant: an object outlives everything created from it (a CQ its queue pairs, a domain its
-//! regions and windows), through `Arc` or field order.
+//! Invariant: an object outlives everything that was created from it, through `Arc` or field order.
+//! For example, a completion queue outlives its queue pairs, and a protection domain outlives its
+//! regions and windows.
 
 use super::context::{Context, OpenDevice};
 use super::return_code::check;
@@ -23,7 +24,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
-fn not_null<T>(pointer: *mut T) -> io::Result<NonNull<T>> {
+fn non_null_or_last_os_error<T>(pointer: *mut T) -> io::Result<NonNull<T>> {
     NonNull::new(pointer).ok_or_else(io::Error::last_os_error)
 }
 
@@ -40,7 +41,7 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
     let mut count = 0;
     // SAFETY: the list is read only up to its count, and freed once, after the names are copied.
     unsafe {
-        let list = not_null(ibv_get_device_list(&raw mut count))?;
+        let list = non_null_or_last_os_error(ibv_get_device_list(&raw mut count))?;
         let names = (0..count as usize)
             .map(|i| {
                 CStr::from_ptr(ibv_get_device_name(*list.as_ptr().add(i)))
@@ -53,7 +54,8 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
     }
 }
 
-/// A protection domain, which queue pairs must share with the memory that they use.
+/// A protection domain. A queue pair can use only memory that is registered in its own protection
+/// domain.
 pub(super) struct ProtectionDomain {
     domain: NonNull<ibv_pd>,
     _device: OpenDevice,
@@ -67,7 +69,7 @@ unsafe impl Sync for ProtectionDomain {}
 impl ProtectionDomain {
     pub(super) fn allocate(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
-        let domain = not_null(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
+        let domain = non_null_or_last_os_error(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
         Ok(Self {
             domain,
             _device: device.clone(),
@@ -81,7 +83,8 @@ impl ProtectionDomain {
 
 impl Drop for ProtectionDomain {
     fn drop(&mut self) {
-        // SAFETY: we allocated it, and all objects created from it hold it by `Arc`.
+        // SAFETY: we allocated the protection domain. No object created from it remains, because
+        // each holds it by `Arc`.
         log_failure(
             "deallocate a protection domain",
             check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }),
@@ -89,14 +92,15 @@ impl Drop for ProtectionDomain {
     }
 }
 
-/// Counts this process's calls that need a firmware command. Tests check that requests cause none.
+/// Counts this process's calls that need a (slow) firmware command on the NIC. Tests check that the
+/// data path makes no such calls.
 #[cfg(test)]
-pub(super) static FIRMWARE_COMMANDS: std::sync::atomic::AtomicU64 =
+pub(super) static FIRMWARE_COMMAND_COUNT: std::sync::atomic::AtomicU64 =
     std::sync::atomic::AtomicU64::new(0);
 
 fn count_firmware_command() {
     #[cfg(test)]
-    FIRMWARE_COMMANDS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    FIRMWARE_COMMAND_COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
 }
 
 fn log_failure(action: &str, result: io::Result<()>) {
@@ -119,7 +123,7 @@ pub(super) enum Access {
     /// Like `LocalAndWindows`, for read-only memory.
     LocalReadAndWindows,
     /// Like `RemoteRead`, for read-only memory.
-    RemoteReadOnly,
+    RemoteReadOfReadOnlyMemory,
     /// Like `Local`, for read-only memory.
     LocalRead,
 }
@@ -136,7 +140,7 @@ impl Access {
             Self::RemoteWrite => local | ibv_access_flags::IBV_ACCESS_REMOTE_WRITE,
             Self::RemoteRead => local | ibv_access_flags::IBV_ACCESS_REMOTE_READ,
             Self::LocalReadAndWindows => ibv_access_flags::IBV_ACCESS_MW_BIND,
-            Self::RemoteReadOnly => ibv_access_flags::IBV_ACCESS_REMOTE_READ,
+            Self::RemoteReadOfReadOnlyMemory => ibv_access_flags::IBV_ACCESS_REMOTE_READ,
             Self::LocalRead => ibv_access_flags(0),
         };
         flags.0 as i32
@@ -155,7 +159,7 @@ unsafe impl Send for Region {}
 unsafe impl Sync for Region {}
 
 impl Region {
-    /// Registers `bytes` at `memory`, which the device and peers then see at `address`.
+    /// Registers `bytes` bytes at `memory`. The device and peers then see them at `address`.
     ///
     /// # Safety
     /// The memory must stay mapped until the region is dropped, and its owners must expect the
@@ -171,10 +175,12 @@ impl Region {
         unsafe { Self::register_with_flags(domain, memory, bytes, address, access.flags()) }
     }
 
-    /// Like `register`, with relaxed ordering, which lets the device write bytes in any order. That
-    /// is safe because pool memory is read only after a completion, which cannot overtake the data:
-    /// in PCI Express the attribute applies per write, and the completion's write does not have it.
-    /// Falls back to strict ordering on older kernels.
+    /// Like `register`, but with PCIe relaxed ordering, which lets the device write bytes in any
+    /// order. Falls back to strict ordering on older kernels.
+    ///
+    /// Relaxed ordering is safe because pool memory is read only after a completion. The completion
+    /// cannot overtake the data: the attribute applies to each PCIe write separately, and the
+    /// completion is written without it.
     ///
     /// # Safety
     /// As for [`Region::register`].
@@ -226,7 +232,7 @@ impl Region {
         domain: &Arc<ProtectionDomain>,
     ) -> io::Result<Self> {
         Ok(Self {
-            region: not_null(region)?,
+            region: non_null_or_last_os_error(region)?,
             domain: domain.clone(),
         })
     }
@@ -249,11 +255,12 @@ impl Region {
         Arc::ptr_eq(&self.domain, domain)
     }
 
-    /// On success, no access to the memory is in progress, and later ones fail.
+    /// Deregisters the memory. On success, no access to the memory is in progress, and later
+    /// accesses fail. On failure, returns the region with the error.
     pub(super) fn deregister(self) -> Result<(), (Self, io::Error)> {
         let this = ManuallyDrop::new(self);
-        // SAFETY: registered by us, and deregistered once: this value is not dropped if that
-        // succeeds.
+        // SAFETY: we registered the region, and it is deregistered only once: `ManuallyDrop`
+        // prevents `drop` from running if this call succeeds.
         match check(unsafe { ibv_dereg_mr(this.region.as_ptr()) }) {
             Ok(()) => {
                 // SAFETY: the field is read once, and the value it came from is never used again.
@@ -268,8 +275,8 @@ impl Region {
 impl Drop for Region {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: we registered it. Windows bound to it are dropped first, by the field order of
-        // the types that hold both.
+        // SAFETY: we registered the region. Its windows are already dropped, because types that
+        // hold both declare the window first.
         log_failure(
             "deregister memory",
             check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }),
@@ -295,7 +302,7 @@ impl MemoryWindow {
         let window = unsafe { ibv_alloc_mw(domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
         let window = window.ok_or(io::ErrorKind::Unsupported)?;
         Ok(Self {
-            window: not_null(window)?,
+            window: non_null_or_last_os_error(window)?,
             _domain: domain.clone(),
         })
     }
@@ -310,8 +317,8 @@ impl MemoryWindow {
         unsafe { (*self.window.as_ptr()).rkey }
     }
 
-    /// Records the key of the last bind. The library leaves this to its user, and identifies the
-    /// window by that key in the next bind.
+    /// Records the key of the last bind. libibverbs leaves this to the application, and identifies
+    /// the window by that key in the next bind.
     pub(super) fn set_key(&self, key: u32) {
         // SAFETY: a live window with a single owner; no outstanding work request refers to it.
         unsafe { (*self.window.as_ptr()).rkey = key }
@@ -321,8 +328,8 @@ impl MemoryWindow {
 impl Drop for MemoryWindow {
     fn drop(&mut self) {
         count_firmware_command();
-        // SAFETY: we allocated it. Once this returns, no access through it is in progress or can
-        // succeed.
+        // SAFETY: we allocated the window. Once this call returns, no access through the window is
+        // in progress or can succeed.
         log_failure(
             "deallocate a memory window",
             check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }),
@@ -344,7 +351,8 @@ unsafe impl Sync for CompletionChannel {}
 impl CompletionChannel {
     pub(super) fn create(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
-        let channel = not_null(unsafe { ibv_create_comp_channel(device.0.as_ptr()) })?;
+        let channel =
+            non_null_or_last_os_error(unsafe { ibv_create_comp_channel(device.0.as_ptr()) })?;
         let channel = Self {
             channel,
             _device: device.clone(),
@@ -357,8 +365,8 @@ impl CompletionChannel {
     /// event.
     pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut queue_number) = (null_mut(), null_mut());
-        // SAFETY: a live channel; the queue of an event lives until its events are acknowledged,
-        // which is done at once.
+        // SAFETY: the channel is live. An event's queue cannot be destroyed until the event is
+        // acknowledged, which happens immediately.
         unsafe {
             if ibv_get_cq_event(self.channel.as_ptr(), &raw mut queue, &raw mut queue_number) != 0 {
                 return None;
@@ -378,7 +386,8 @@ impl AsFd for CompletionChannel {
 
 impl Drop for CompletionChannel {
     fn drop(&mut self) {
-        // SAFETY: created by us; its queues hold it by `Arc`.
+        // SAFETY: we created the channel. None of its queues remains, because each holds it by
+        // `Arc`.
         log_failure(
             "destroy a completion channel",
             check(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
@@ -397,26 +406,26 @@ unsafe impl Send for CompletionQueue {}
 unsafe impl Sync for CompletionQueue {}
 
 impl CompletionQueue {
-    /// `number` identifies the queue in the channel's events.
+    /// Creates a completion queue. `queue_number` identifies the queue in the channel's events.
     pub(super) fn create(
         context: Context,
-        entries: u32,
+        entry_count: u32,
         channel: &Arc<CompletionChannel>,
-        number: usize,
-        vector: u32,
+        queue_number: usize,
+        completion_vector: u32,
     ) -> io::Result<Self> {
         // SAFETY: an open context and a live channel; the number is never used as a pointer.
         let queue = unsafe {
             ibv_create_cq(
                 context.0.as_ptr(),
-                entries as c_int,
-                number as *mut c_void,
+                entry_count as c_int,
+                queue_number as *mut c_void,
                 channel.channel.as_ptr(),
-                vector as c_int,
+                completion_vector as c_int,
             )
         };
         Ok(Self {
-            queue: not_null(queue)?,
+            queue: non_null_or_last_os_error(queue)?,
             _channel: channel.clone(),
         })
     }
@@ -447,8 +456,8 @@ impl CompletionQueue {
 
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
-        // SAFETY: created by us; its queue pairs hold it by `Arc`, and every event was acknowledged
-        // when it was taken.
+        // SAFETY: we created the queue. None of its queue pairs remains, because each holds it by
+        // `Arc`. Every event was acknowledged when it was taken.
         log_failure(
             "destroy a completion queue",
             check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }),

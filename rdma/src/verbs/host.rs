@@ -1,13 +1,13 @@
 //! Registration of caller-owned memory with a device.
 //!
-//! The memory is registered in full on its first use on a device, in the pool's protection domain,
-//! for local access and window binding only: this gives peers no access. If a window needs a
-//! registration of exactly its range ([`super::link::window`]), only that one is made. A failed
-//! registration is not retried immediately, since a transfer would otherwise retry it for every
-//! chunk.
+//! On its first use on a device, the whole memory is registered in the pool's protection domain.
+//! The registration allows only local access and window binding, so it gives peers no access. If a
+//! window needs a registration of exactly its own range ([`super::link::window`]), only that range
+//! is registered. A failed registration is retried only after a delay, since a transfer would
+//! otherwise retry it for every chunk.
 //!
-//! Invariant: a registration never outlives its memory: [`AdoptedMemory`] drops it first, and all
-//! its users hold the `AdoptedMemory`.
+//! Invariant: a registration never outlives its memory. [`AdoptedMemory`] drops its registrations
+//! first, and every user of a registration holds the `AdoptedMemory`.
 
 use super::device::{Device, GrantMethod};
 use super::ffi::{Access, Region};
@@ -31,11 +31,11 @@ impl HostRegistration {
 
 impl Device {
     /// Returns the memory's registration with this device, creating it on first use.
-    pub(super) fn host_registration(
+    pub(super) fn get_or_register_host_memory(
         &self,
-        host: &AdoptedMemory,
+        host_memory: &AdoptedMemory,
     ) -> io::Result<Arc<HostRegistration>> {
-        let mut registration_state = host.registrations.lock();
+        let mut registration_state = host_memory.registrations.lock();
         let mut registrations = registration_state
             .entries
             .iter()
@@ -44,27 +44,27 @@ impl Device {
             return Ok(existing);
         }
         if registration_state
-            .last_failure
+            .last_failure_at
             .is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY)
         {
             return Err(io::Error::other(
-                "the device recently failed to register this memory",
+                "the RDMA device recently failed to register this memory; not retrying yet",
             ));
         }
-        let access = match (self.grant_method, host.is_writable()) {
+        let access = match (self.grant_method, host_memory.is_writable()) {
             (GrantMethod::Region, true) => Access::Local,
             (GrantMethod::Region, false) => Access::LocalRead,
             (_, true) => Access::LocalAndWindows,
             (_, false) => Access::LocalReadAndWindows,
         };
-        let address = ADDRESS_BASE + host.offset() as u64;
-        // SAFETY: the owner keeps the memory alive until `host` is dropped, and `host` drops its
-        // registrations first.
+        let address = ADDRESS_BASE + host_memory.offset() as u64;
+        // SAFETY: the owner keeps the memory alive until `host_memory` is dropped, and
+        // `host_memory` drops its registrations first.
         let region = unsafe {
             Region::register(
                 &self.domain,
-                host.start().as_ptr(),
-                host.bytes(),
+                host_memory.start().as_ptr(),
+                host_memory.bytes(),
                 address,
                 access,
             )
@@ -72,20 +72,20 @@ impl Device {
         let region = region.inspect_err(|error| {
             tracing::warn!(
                 %error,
-                bytes = host.bytes(),
+                bytes = host_memory.bytes(),
                 "failed to register caller-owned memory with the RDMA device"
             );
-            registration_state.last_failure = Some(Instant::now());
+            registration_state.last_failure_at = Some(Instant::now());
         })?;
         let registration = Arc::new(HostRegistration(region));
-        host.counters().record_registration();
+        host_memory.counters().record_registration();
         registration_state.entries.push(registration.clone());
         Ok(registration)
     }
 
     /// Returns the memory's local key, if it has been registered with this device.
-    pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
-        let registration_state = host.registrations.lock();
+    pub(super) fn host_local_key(&self, host_memory: &AdoptedMemory) -> Option<u32> {
+        let registration_state = host_memory.registrations.lock();
         let mut registrations = registration_state
             .entries
             .iter()

@@ -1,13 +1,14 @@
 //! One end of a verbs connection: queued operations, posted work requests and their completions.
 //!
-//! Operations wait in `outbox` for space in the device's send queue and, if they consume one of the
-//! peer's receives, for a credit. Any thread that finds these available posts them (`posting.rs`).
-//! See `inbound.rs` for receives and `lifecycle.rs` for teardown.
+//! Operations wait in `outbox` until the device's send queue has space. An operation that
+//! consumes one of the peer's receives also waits for a flow-control credit. Whichever thread finds
+//! that an operation can proceed posts it (`posting.rs`). See `inbound.rs` for receives and
+//! `lifecycle.rs` for teardown.
 //!
 //! Only the last work request of a chain is signalled. Its completion covers the earlier ones,
-//! since a queue pair completes in order.
+//! since a queue pair completes requests in order.
 //!
-//! Invariant: a work request leaves `posted` only on completion or when the queue pair is
+//! Invariant: a work request leaves `posted_requests` only on completion or when the queue pair is
 //! destroyed, never because a caller stopped waiting.
 
 mod closing;
@@ -41,8 +42,8 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// Marks a receive in the low half of a work request id. The other bits of that half hold a
-/// receive's slot, or the low bits of a send's number.
+/// Set in the low 32 bits of a receive's work request id. The other 31 bits hold the slot index for
+/// a receive, or the low bits of the request number for a send.
 const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over a device.
@@ -61,7 +62,7 @@ pub(crate) struct VerbsLink {
     pub(super) cq_reservation: CqReservation,
     /// Free memory windows for future grants, least recently closed first.
     free_windows: Mutex<VecDeque<MemoryWindow>>,
-    /// Dropped after the queue pair, which needs its connection manager id.
+    /// Must be dropped after the queue pair, which depends on this connection manager id.
     pub(super) cm: CmEndpoint,
     pub(super) device: Arc<Device>,
 }
@@ -71,29 +72,29 @@ impl VerbsLink {
     pub(super) fn new(
         pair: QueuePair,
         device: &Arc<Device>,
-        cm: CmEndpoint,
+        cm_endpoint: CmEndpoint,
         cq_reservation: CqReservation,
-        queue_pair: DeviceQueuePair,
-        slots: MessageSlots,
-        credits: u32,
+        device_queue_pair: DeviceQueuePair,
+        message_slots: MessageSlots,
+        initial_credits: u32,
     ) -> Arc<Self> {
-        let number = device.links.allocate_number();
-        let link = Arc::new_cyclic(|this| Self {
+        let connection_number = device.links.allocate_number();
+        let link = Arc::new_cyclic(|weak_self| Self {
             pair,
             shutdown: ShutdownSignal::default(),
-            number,
-            state: Mutex::new(State::new(credits)),
+            number: connection_number,
+            state: Mutex::new(State::new(initial_credits)),
             task_notify: Notify::new(),
             next_wakeup: Mutex::new(Instant::now()),
-            weak_self: this.clone(),
-            queue_pair,
-            message_slots: slots,
+            weak_self: weak_self.clone(),
+            queue_pair: device_queue_pair,
+            message_slots,
             cq_reservation,
             free_windows: Mutex::default(),
-            cm,
+            cm: cm_endpoint,
             device: device.clone(),
         });
-        device.links.insert(number, link.weak());
+        device.links.insert(connection_number, link.downgrade());
         link
     }
 
@@ -101,12 +102,12 @@ impl VerbsLink {
         self.cm.liveness_fd()
     }
 
-    /// Records that the peer has posted `receives` more receives.
-    pub(super) fn add_credits(&self, receives: u16) {
-        self.state.lock().credits += u32::from(receives);
+    /// Records that the peer has posted `receive_count` more receives.
+    pub(super) fn add_credits(&self, receive_count: u16) {
+        self.state.lock().credits += u32::from(receive_count);
     }
 
-    pub(super) fn weak(&self) -> Weak<Self> {
+    pub(super) fn downgrade(&self) -> Weak<Self> {
         self.weak_self.clone()
     }
 
@@ -118,22 +119,22 @@ impl VerbsLink {
         let mut last_sequence = 0;
         {
             let mut state = self.state.lock();
-            let mut sends = self.pair.send_queue.lock();
+            let mut send_queue = self.pair.send_queue.lock();
             for (operation, completer) in chain {
                 let signalled = !matches!(completer, Completer::Unsignaled);
                 let work_requests = self.build_work_requests(&operation);
-                last_sequence = sends.push(operation, completer)?;
-                let count = work_requests.len();
-                let outgoing =
+                last_sequence = send_queue.push(operation, completer)?;
+                let request_count = work_requests.len();
+                let queued_requests =
                     work_requests
                         .into_iter()
                         .enumerate()
                         .map(|(i, data)| QueuedRequest {
                             sequence: last_sequence,
-                            signalled: signalled && i + 1 == count,
+                            signalled: signalled && i + 1 == request_count,
                             data,
                         });
-                state.outbox.extend(outgoing);
+                state.outbox.extend(queued_requests);
             }
         }
         self.post_queued();
@@ -143,45 +144,42 @@ impl VerbsLink {
     /// Builds the work requests of an operation. They refer to memory that the operation owns.
     fn build_work_requests(&self, operation: &Operation) -> Vec<DataRequest> {
         let local_buffer =
-            |offset: usize, bytes: usize, host: Option<&Arc<AdoptedMemory>>| LocalBuffer {
+            |offset: usize, bytes: usize, host_memory: Option<&Arc<AdoptedMemory>>| LocalBuffer {
                 address: ADDRESS_BASE + offset as u64,
                 bytes: bytes as u32,
-                key: match host {
+                key: match host_memory {
                     None => self.device.region.local_key(),
-                    // `register_host_memory` registers the memory before posting; otherwise the device
-                    // rejects the request.
-                    Some(host) => self.device.host_key(host).unwrap_or(0),
+                    // `register_host_memory` must have been called before posting. If it was not,
+                    // the key is 0 and the device rejects the request.
+                    Some(host_memory) => self.device.host_local_key(host_memory).unwrap_or(0),
                 },
             };
         match operation {
             Operation::Write {
                 source,
-                destination: to,
+                destination,
                 immediate,
             } => {
                 let source_buffer =
                     local_buffer(source.pool_offset(), source.len(), source.adopted_memory());
-                if let Some(host) = source.adopted_memory() {
-                    host.counters().record_transfer(source.len());
+                if let Some(host_memory) = source.adopted_memory() {
+                    host_memory.counters().record_transfer(source.len());
                 }
                 vec![DataRequest::Write {
                     local: source_buffer,
-                    remote: *to,
+                    remote: *destination,
                     immediate: *immediate,
                 }]
             }
-            Operation::Read {
-                buffer: into,
-                source: from,
-            } => {
+            Operation::Read { buffer, source } => {
                 let destination_buffer = local_buffer(
-                    into.pool_offset(),
-                    from.bytes as usize,
-                    into.adopted_memory(),
+                    buffer.pool_offset(),
+                    source.bytes as usize,
+                    buffer.adopted_memory(),
                 );
                 vec![DataRequest::Read {
                     local: destination_buffer,
-                    remote: *from,
+                    remote: *source,
                 }]
             }
             Operation::Send { message } if message.is_empty() => {
@@ -206,10 +204,10 @@ impl VerbsLink {
     /// Registers caller-owned memory with the device, for an operation that is about to be posted.
     pub(crate) fn register_host_memory(
         &self,
-        host: &Arc<AdoptedMemory>,
+        host_memory: &Arc<AdoptedMemory>,
     ) -> Result<(), OperationError> {
         self.device
-            .host_registration(host)
+            .get_or_register_host_memory(host_memory)
             .map(drop)
             .map_err(|_| OperationError::LocalProtection)
     }
@@ -225,28 +223,28 @@ impl VerbsLink {
     /// Cancels a binding that has not been posted yet. Returns whether it was still queued.
     pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
-        let is_match = |control: &ControlRequest| matches!(control, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
+        let is_match = |request: &ControlRequest| matches!(request, ControlRequest::Bind(other) if Arc::ptr_eq(other, binding));
         let position = state.control_queue.iter().position(is_match);
         position.is_some_and(|index| state.control_queue.remove(index).is_some())
     }
 
-    pub(super) fn queue_credits(&self) {
+    pub(super) fn queue_credit_return(&self) {
         {
             let mut state = self.state.lock();
-            if std::mem::replace(&mut state.credits_queued, true) {
+            if std::mem::replace(&mut state.is_credit_return_queued, true) {
                 return;
             }
-            state.control_queue.push_back(ControlRequest::Credits);
+            state.control_queue.push_back(ControlRequest::ReturnCredits);
         }
         self.post_queued();
     }
 
-    /// Checks that the peer's device still responds, with a zero-length WRITE. Skipped while work
-    /// requests are outstanding, as those would reveal a failure too.
+    /// Posts a zero-length WRITE to check that the peer's device still responds. Does nothing while
+    /// work requests are outstanding, since those would also reveal a failure.
     pub(super) fn probe(&self) {
         {
             let mut state = self.state.lock();
-            if !state.posted.is_empty() {
+            if !state.posted_requests.is_empty() {
                 return;
             }
             state.control_queue.push_back(ControlRequest::Probe);
@@ -254,21 +252,21 @@ impl VerbsLink {
         self.post_queued();
     }
 
-    /// Drops the queued work requests, and queues `bye` as the final message after those already
-    /// posted.
+    /// Discards the work requests that have not been posted yet, and queues `bye` as the
+    /// connection's final message.
     pub(super) fn start_closing(&self, failed_operations: Vec<Operation>, bye: Option<Bye>) {
         let mut state = self.state.lock();
         state.outbox.clear();
         let State {
-            control_queue: control,
-            unclosed_windows: closing,
+            control_queue,
+            unclosed_windows,
             ..
         } = &mut *state;
-        for control in control.drain(..) {
-            match control {
+        for request in control_queue.drain(..) {
+            match request {
                 ControlRequest::Bind(binding) => binding.mark_completed(),
-                ControlRequest::Unbind(window) => closing.push(window),
-                ControlRequest::Credits | ControlRequest::Probe | ControlRequest::Bye(_) => {}
+                ControlRequest::Unbind(window) => unclosed_windows.push(window),
+                ControlRequest::ReturnCredits | ControlRequest::Probe | ControlRequest::Bye(_) => {}
             }
         }
         state.failed_operations = failed_operations;
@@ -279,28 +277,29 @@ impl VerbsLink {
         }
     }
 
-    fn on_send_completion(&self, number: u32, completion_status: status::Type) {
+    fn on_send_completion(&self, request_number: u32, completion_status: status::Type) {
         let is_error = completion_status != status::IBV_WC_SUCCESS;
-        let (mut completed_through, mut operation_failed, mut closed_windows) =
+        let (mut last_completed_sequence, mut operation_failed, mut closed_windows) =
             (0, false, Vec::new());
         {
             let mut state = self.state.lock();
-            let index = (number.wrapping_sub(state.oldest_number as u32) & !RECEIVE_FLAG) as usize;
-            if index >= state.posted.len() {
+            let index = (request_number.wrapping_sub(state.oldest_posted_number as u32)
+                & !RECEIVE_FLAG) as usize;
+            if index >= state.posted_requests.len() {
                 return;
             }
             for i in 0..=index {
-                let Some(entry) = state.posted.pop_front() else {
+                let Some(entry) = state.posted_requests.pop_front() else {
                     break;
                 };
-                state.oldest_number += 1;
+                state.oldest_posted_number += 1;
                 let has_failed = is_error && i == index;
                 let is_failed_operation = has_failed && matches!(entry.kind, PostedKind::Data);
                 operation_failed |= is_failed_operation;
-                completed_through = completed_through.max(if is_failed_operation {
+                last_completed_sequence = last_completed_sequence.max(if is_failed_operation {
                     entry.sequence - 1
                 } else {
-                    entry.completes_through
+                    entry.last_completed_sequence
                 });
                 closed_windows.extend(state.retire(entry, !has_failed));
             }
@@ -311,7 +310,7 @@ impl VerbsLink {
         // A fragmented operation is complete only when its last fragment is.
         self.pair
             .send_queue
-            .complete_placed_through(completed_through);
+            .complete_through_including_reads(last_completed_sequence);
         if is_error {
             self.on_send_failed(completion_status, operation_failed);
         } else {

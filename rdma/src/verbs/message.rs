@@ -15,13 +15,14 @@ use crate::OperationError;
 pub(super) const HEADER_BYTES: usize = 8;
 /// Maximum payload of one fragment.
 pub(super) const FRAGMENT_BYTES: usize = 4096;
-/// Buffer size of one receive or staged send.
+/// Size of one message slot, which holds a receive or a SEND that is too long to go inline.
 pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES;
 pub(super) const GREETING_BYTES: usize = 12;
 
 const MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-/// Set in an error code if it concerns the receiver's operation rather than the sender's.
+/// Set in a `Bye`'s error code if the failed operation was posted by the end that receives the
+/// `Bye`.
 const RECEIVER_ERROR_FLAG: u32 = 0x100;
 
 /// The header of a SEND.
@@ -47,9 +48,9 @@ pub(super) enum Kind {
 pub(super) enum Bye {
     /// Orderly shutdown.
     Closed,
-    /// The sender's own operation failed in a way that the device did not detect.
+    /// An operation of the end that sends the `Bye` failed in a way that the device did not detect.
     SenderError(OperationError),
-    /// The sender rejected an operation of the receiver.
+    /// The end that sends the `Bye` rejected an operation of the other end.
     ReceiverError(OperationError),
 }
 
@@ -98,7 +99,7 @@ impl Header {
 /// The private data of a connection request and of its reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Greeting {
-    /// Initial credits: the number of receives that the peer may consume.
+    /// The number of receives that the peer may consume before it gets any credits back.
     pub(super) receives: u16,
 }
 
@@ -111,8 +112,8 @@ impl Greeting {
         bytes
     }
 
-    /// Ignores the connection manager's zero padding; a greeting carries its own length. Returns
-    /// `None` for other versions.
+    /// Decodes a greeting, ignoring the zero padding that the connection manager appends. Returns
+    /// `None` if the greeting is malformed or has another version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let greeting = bytes.first_chunk::<GREETING_BYTES>()?;
         let receives = u16::from_le_bytes(*greeting.get(6..)?.first_chunk()?);

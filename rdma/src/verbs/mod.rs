@@ -2,15 +2,16 @@
 //! librdmacm.
 //!
 //! Each connection is an RC queue pair set up by the connection manager. The device executes
-//! one-sided operations, and checks every access by a peer ([`link::window`]). This module adds
-//! what the device lacks: credits, so that every SEND finds a posted receive ([`link::inbound`]);
-//! authentication with the cluster key before a new connection is handed out ([`stream`]), since
-//! RoCE has none; and grant expiry, deadlines and orderly teardown ([`link::lifecycle`]).
-//! [`message`] documents the wire format.
+//! one-sided operations, and checks every access by a peer ([`link::window`]). [`message`]
+//! documents the wire format. This module adds what the device lacks:
 //!
-//! Limitations: one-sided operations cannot detect a paused peer, since its device executes them
-//! whether or not its process runs. Traffic is not encrypted. A connection cannot migrate to
-//! another port; its user must reconnect there.
+//! - Credits, so that every SEND finds a posted receive ([`link::inbound`]).
+//! - Authentication of each new connection with the cluster key ([`stream`]), since RoCE has none.
+//! - Grant expiry, timeouts and orderly teardown ([`link::lifecycle`]).
+//!
+//! Limitations: one-sided operations cannot detect a paused peer, since the peer's device executes
+//! them whether or not its process runs. Traffic is not encrypted. A connection cannot migrate to
+//! another port; the caller must reconnect on that port.
 //!
 //! Invariant: a device object is destroyed after all objects created from it, and memory is
 //! released only when the device can no longer access it.

@@ -1,8 +1,8 @@
-//! A device queue pair, and work requests as plain values that are converted to libibverbs structs
-//! when posted.
+//! A device queue pair and its work requests. Work requests are plain Rust values, which are
+//! converted to libibverbs structs when posted.
 //!
-//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and
-//! before its connection manager id and completion queues.
+//! Invariant: the queue pair is destroyed exactly once, before its connection manager id and
+//! completion queues. An `RwLock` ensures that no thread is posting to it at that time.
 
 use super::binding::WindowBinding;
 use super::cm::CmId;
@@ -20,7 +20,7 @@ use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
 use std::sync::Arc;
 
-/// Maximum number of outstanding work requests for operations.
+/// Maximum number of outstanding data work requests (READs, WRITEs and message fragments).
 pub(super) const DATA_REQUESTS_MAX: usize = 160;
 /// Maximum number of outstanding control requests: window binds and invalidations, credits, probes
 /// and the `Bye`.
@@ -97,10 +97,10 @@ unsafe impl Sync for Handle {}
 pub(super) struct DeviceQueuePair(RwLock<Option<Handle>>);
 
 impl DeviceQueuePair {
-    /// Creates the queue pair for `id`, which must outlive it.
+    /// Creates the queue pair for `cm_id`, which must outlive it.
     pub(super) fn create(
         device: &Device,
-        id: &CmId,
+        cm_id: &CmId,
         reservation: &CqReservation,
     ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
@@ -114,11 +114,14 @@ impl DeviceQueuePair {
         attributes.cap.max_inline_data = INLINE_BYTES as u32;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
         // SAFETY: the id is live, and the domain and completion queues belong to its device.
-        check(unsafe { rdma_create_qp(id.as_ptr(), device.domain.as_ptr(), &raw mut attributes) })?;
+        check(unsafe {
+            rdma_create_qp(cm_id.as_ptr(), device.domain.as_ptr(), &raw mut attributes)
+        })?;
         // SAFETY: the call has set the id's queue pair.
-        let pair = NonNull::new(unsafe { (*id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
-        let id = NonNull::new(id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
-        Ok(Self(RwLock::new(Some(Handle { id, pair }))))
+        let pair =
+            NonNull::new(unsafe { (*cm_id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
+        let cm_id = NonNull::new(cm_id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(Self(RwLock::new(Some(Handle { id: cm_id, pair }))))
     }
 
     /// Posts requests in order. On failure, returns the number that were posted.
@@ -127,8 +130,8 @@ impl DeviceQueuePair {
         let Some(handle) = handle.as_ref() else {
             return Err(0);
         };
-        // SAFETY: a live queue pair; the memory is owned by the pending operations and the
-        // connection's slots until their completions.
+        // SAFETY: the queue pair is live. The pending operations and the connection's message slots
+        // own the memory until the requests complete.
         unsafe { post(handle.pair, requests) }
     }
 
@@ -191,7 +194,7 @@ impl DeviceQueuePair {
     #[cfg(test)]
     pub(super) fn traffic_class(&self) -> u8 {
         let handle = self.0.read();
-        let pair = handle.as_ref().unwrap().pair;
+        let qp = handle.as_ref().unwrap().pair;
         // SAFETY: plain structs, for which all zeros is valid; the library fills them in.
         let (mut attributes, mut init_attributes) =
             unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
@@ -199,7 +202,7 @@ impl DeviceQueuePair {
         // SAFETY: a live queue pair and structures of the right types.
         check(unsafe {
             ibv_query_qp(
-                pair.as_ptr(),
+                qp.as_ptr(),
                 &raw mut attributes,
                 mask,
                 &raw mut init_attributes,
@@ -224,13 +227,13 @@ impl DeviceQueuePair {
 /// # Safety
 /// The queue pair must be live. The memory that the requests refer to must stay valid until they
 /// complete or the queue pair is destroyed.
-pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
+pub(super) unsafe fn post(qp: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
     let mut sges: Vec<ibv_sge> = requests.iter().map(to_sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
-    for (request, entry) in requests.iter().zip(&mut sges) {
+    for (request, sge) in requests.iter().zip(&mut sges) {
         // SAFETY: a binding's window and region stay alive until the request is executed, flushed
         // or cancelled (see `window`).
-        chain.push(unsafe { encode(request, entry) });
+        chain.push(unsafe { encode(request, sge) });
     }
     let chain_head = chain.as_mut_ptr();
     for i in 1..chain.len() {
@@ -240,7 +243,7 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
     let mut bad_request = null_mut();
     // SAFETY: a live queue pair and a well-formed chain; the caller guarantees that the memory is
     // valid.
-    let code = unsafe { ibv_post_send(pair.as_ptr(), chain_head, &raw mut bad_request) };
+    let code = unsafe { ibv_post_send(qp.as_ptr(), chain_head, &raw mut bad_request) };
     if code == 0 {
         return Ok(());
     }
@@ -251,7 +254,7 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
     Err(if bad_request.is_null() {
         0
     } else {
-        // SAFETY: `bad` points into the chain when a post has failed.
+        // SAFETY: `bad_request` points into the chain when a post has failed.
         unsafe { bad_request.offset_from(chain_head) }.max(0) as usize
     })
 }
@@ -261,13 +264,13 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
 ///
 /// # Safety
 /// The queue pair must be live.
-pub(super) unsafe fn enter_error_state(pair: NonNull<ibv_qp>) {
+pub(super) unsafe fn enter_error_state(qp: NonNull<ibv_qp>) {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
     attributes.qp_state = ibv_qp_state::IBV_QPS_ERR;
     let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
     // SAFETY: a live queue pair and a structure of the right type.
-    if let Err(error) = check(unsafe { ibv_modify_qp(pair.as_ptr(), &raw mut attributes, mask) }) {
+    if let Err(error) = check(unsafe { ibv_modify_qp(qp.as_ptr(), &raw mut attributes, mask) }) {
         tracing::debug!(%error, "failed to move a queue pair to the error state");
     }
 }

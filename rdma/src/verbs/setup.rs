@@ -47,7 +47,7 @@ impl PendingConnection {
         protection: Protection,
     ) -> Result<Arc<VerbsLink>, ConnectError> {
         let link = self.link.take().ok_or(ConnectError::Timeout)?;
-        // These cannot fail: the cells are set only here.
+        // The cells are set only here, so `set` cannot fail.
         let _ = (
             link.pair.peer_private_data.set(peer_private_data),
             link.pair.protection.set(protection),
@@ -66,29 +66,29 @@ impl Drop for PendingConnection {
 
 /// Creates the queue pair for a connection manager id, and posts its receives.
 fn create_link(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     devices: &Devices,
-    cm: CmEndpoint,
-    credits: u16,
+    cm_endpoint: CmEndpoint,
+    initial_credits: u16,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let context = cm
+    let context = cm_endpoint
         .id
         .context()
         .ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
-    let device = devices.device(context)?;
+    let device = devices.get_or_open(context)?;
     let reservation = device.reserve(COMPLETIONS_MAX)?;
     let slots = device.allocate_message_slots()?;
-    let queue_pair = DeviceQueuePair::create(&device, &cm.id, &reservation)?;
-    let mut pair = local.unconnected_queue_pair();
-    pair.pool = device.local_pool();
+    let device_queue_pair = DeviceQueuePair::create(&device, &cm_endpoint.id, &reservation)?;
+    let mut pair = local_end.unconnected_queue_pair();
+    pair.pool = device.numa_local_pool();
     let link = VerbsLink::new(
         pair,
         &device,
-        cm,
+        cm_endpoint,
         reservation,
-        queue_pair,
+        device_queue_pair,
         slots,
-        u32::from(credits),
+        u32::from(initial_credits),
     );
     link.post_receives()?;
     link.preallocate_windows();
@@ -96,74 +96,83 @@ fn create_link(
 }
 
 pub(crate) async fn connect(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     devices: &Devices,
     address: SocketAddr,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let cm = CmEndpoint::create()?;
-    cm.resolve(address, local.config.tunables.traffic_class)
+    let cm_endpoint = CmEndpoint::create()?;
+    cm_endpoint
+        .resolve(address, local_end.config.tunables.traffic_class)
         .await?;
-    let link = create_link(local, devices, cm, 0)?;
+    let link = create_link(local_end, devices, cm_endpoint, 0)?;
     link.cm
         .connect(GREETING, link.device.max_outstanding_reads)?;
     let greeting = match link.cm.next_event().await? {
-        Event::Established(greeting) => greeting.ok_or(ConnectError::Setup("missing greeting"))?,
+        Event::Established(greeting) => greeting.ok_or(ConnectError::Setup(
+            "the peer accepted the RDMA connection without a valid greeting",
+        ))?,
         Event::Rejected(error) => return Err(error.into()),
-        _ => return Err(ConnectError::Setup("unexpected RDMA CM event")),
+        _ => {
+            return Err(ConnectError::Setup(
+                "unexpected RDMA connection manager event while connecting",
+            ));
+        }
     };
     link.add_credits(greeting.receives);
     link.start();
-    let mut pending = PendingConnection::new(link);
-    let session = local.authenticate(&mut pending.stream).await?;
-    let offer = local.encryption_offer();
+    let mut pending_connection = PendingConnection::new(link);
+    let session = local_end
+        .authenticate(&mut pending_connection.stream)
+        .await?;
+    let encryption_offer = local_end.encryption_offer();
     let request = Setup {
-        encryption: offer,
-        ..local.setup_message(SetupKind::Request, Provider::Verbs, private_data)
+        encryption: encryption_offer,
+        ..local_end.setup_message(SetupKind::Request, Provider::Verbs, private_data)
     };
     let request = request
         .encode(&session.key, Role::Initiator)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    pending.stream.write_all(&request).await?;
-    let response = read_setup(&mut pending, &session.key, Role::Acceptor).await?;
+    pending_connection.stream.write_all(&request).await?;
+    let response = read_setup(&mut pending_connection, &session.key, Role::Acceptor).await?;
     let protection = session
         .into_protection(
-            &mut pending.stream,
-            offer,
-            response.negotiate_encryption(offer)?,
+            &mut pending_connection.stream,
+            encryption_offer,
+            response.negotiate_encryption(encryption_offer)?,
         )
         .await?;
-    pending.finish(response.private_data, protection)
+    pending_connection.finish(response.private_data, protection)
 }
 
 /// Listens for RDMA connections until dropped.
 pub(crate) struct VerbsListener {
     devices: Arc<Devices>,
     /// `None` while the device is missing.
-    cm: Option<CmEndpoint>,
+    cm_endpoint: Option<CmEndpoint>,
     address: SocketAddr,
     backlog: usize,
 }
 
 impl VerbsListener {
-    /// Registers the pool with the address's device before listening, so that no peer has to wait
-    /// for the registration.
+    /// Starts listening. The pool is registered with the address's device first, so that no peer
+    /// has to wait for the registration.
     pub(crate) fn bind(
         devices: Arc<Devices>,
         bind_address: SocketAddr,
         backlog: usize,
     ) -> io::Result<Self> {
-        let cm = CmEndpoint::create()?;
-        cm.bind(bind_address)?;
-        if let Some(context) = cm.id.context() {
-            devices.device(context)?;
+        let cm_endpoint = CmEndpoint::create()?;
+        cm_endpoint.bind(bind_address)?;
+        if let Some(context) = cm_endpoint.id.context() {
+            devices.get_or_open(context)?;
         }
-        cm.set_ack_timeout();
-        cm.listen(backlog)?;
-        let address = SocketAddr::new(bind_address.ip(), cm.local_port());
+        cm_endpoint.set_ack_timeout();
+        cm_endpoint.listen(backlog)?;
+        let address = SocketAddr::new(bind_address.ip(), cm_endpoint.local_port());
         Ok(Self {
             devices,
-            cm: Some(cm),
+            cm_endpoint: Some(cm_endpoint),
             address,
             backlog,
         })
@@ -176,26 +185,31 @@ impl VerbsListener {
     /// Waits for the next connection request.
     pub(crate) async fn accept(&mut self) -> io::Result<ConnectRequest> {
         loop {
-            let Some(cm) = &self.cm else {
+            let Some(cm_endpoint) = &self.cm_endpoint else {
                 self.relisten().await;
                 continue;
             };
-            match cm.next_event().await? {
+            match cm_endpoint.next_event().await? {
                 // Migrate the id to its own event channel now, while the listener's channel still
                 // exists.
                 Event::Request(id, Some(greeting)) => match CmEndpoint::from_request(id) {
-                    Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
+                    Ok(cm_endpoint) => {
+                        return Ok(ConnectRequest {
+                            cm_endpoint,
+                            greeting,
+                        });
+                    }
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept an RDMA connection request");
                     }
                 },
                 Event::Request(id, None) => id.reject(),
                 Event::DeviceRemoved => {
-                    tracing::warn!(address = %self.address, "the RDMA device was removed");
-                    if let Some(context) = cm.id.context() {
+                    tracing::warn!(address = %self.address, "the listener's RDMA device was removed; will listen again when the device returns");
+                    if let Some(context) = cm_endpoint.id.context() {
                         self.devices.remove(context);
                     }
-                    self.cm = None;
+                    self.cm_endpoint = None;
                 }
                 _ => {}
             }
@@ -206,8 +220,8 @@ impl VerbsListener {
     /// and adds a new one.
     async fn relisten(&mut self) {
         sleep(RELISTEN_INTERVAL).await;
-        // Make the library rescan devices and close the removed ones. Until then, Soft-RoCE cannot
-        // add a new device.
+        // Make the library rescan devices and close the removed ones. Soft-RoCE cannot add a new
+        // device until the removed one is closed.
         drop(OpenDevice::open_all());
         match Self::bind(self.devices.clone(), self.address, self.backlog) {
             Ok(listener) => {
@@ -218,7 +232,7 @@ impl VerbsListener {
                 tracing::debug!(
                     %error,
                     address = %self.address,
-                    "waiting for the RDMA device to return"
+                    "failed to listen again after the RDMA device was removed; will retry"
                 );
             }
         }
@@ -227,80 +241,93 @@ impl VerbsListener {
 
 /// An incoming connection request. Dropping it rejects the request.
 pub(crate) struct ConnectRequest {
-    cm: CmEndpoint,
+    cm_endpoint: CmEndpoint,
     greeting: Greeting,
 }
 
 /// Accepts the connection, authenticates the peer with the cluster key, and reads its `Setup`.
 pub(crate) async fn handshake(
-    local: &LocalEnd,
+    local_end: &LocalEnd,
     devices: &Devices,
     request: ConnectRequest,
-    key: &ClusterKey,
+    cluster_key: &ClusterKey,
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
-    let ConnectRequest { cm, greeting } = request;
-    cm.set_ack_timeout();
-    let link = create_link(local, devices, cm, greeting.receives)?;
+    let ConnectRequest {
+        cm_endpoint,
+        greeting,
+    } = request;
+    cm_endpoint.set_ack_timeout();
+    let link = create_link(local_end, devices, cm_endpoint, greeting.receives)?;
     link.cm
         .accept(GREETING, link.device.max_outstanding_reads)?;
     match link.cm.next_event().await? {
         Event::Established(_) => {}
         Event::Rejected(error) => return Err(error.into()),
-        _ => return Err(ConnectError::Setup("unexpected RDMA CM event")),
+        _ => {
+            return Err(ConnectError::Setup(
+                "unexpected RDMA connection manager event while accepting a connection",
+            ));
+        }
     }
     link.start();
-    let mut pending = PendingConnection::new(link);
-    let session = accept_session(&mut pending.stream, key, b"fabric").await?;
-    let request = read_setup(&mut pending, &session.key, Role::Initiator).await?;
-    Ok((session, request, pending))
+    let mut pending_connection = PendingConnection::new(link);
+    let session = accept_session(&mut pending_connection.stream, cluster_key, b"fabric").await?;
+    let request = read_setup(&mut pending_connection, &session.key, Role::Initiator).await?;
+    Ok((session, request, pending_connection))
 }
 
 pub(crate) async fn accept(
-    local: &LocalEnd,
-    mut pending: PendingConnection,
+    local_end: &LocalEnd,
+    mut pending_connection: PendingConnection,
     session: Session,
     request: Setup,
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
-    let offer = local.encryption_offer();
-    let encrypts = match offer.negotiate(request.encryption) {
-        Ok(encrypts) => encrypts,
+    let encryption_offer = local_end.encryption_offer();
+    let is_encrypted = match encryption_offer.negotiate(request.encryption) {
+        Ok(is_encrypted) => is_encrypted,
         Err(error) => {
             write_setup(
-                &mut pending,
-                &local.plain_text_rejection(Provider::Verbs),
+                &mut pending_connection,
+                &local_end.plain_text_rejection(Provider::Verbs),
                 &session.key,
             )
             .await?;
             return Err(error.into());
         }
     };
-    let response = local.accept_message(Provider::Verbs, encrypts, private_data);
-    write_setup(&mut pending, &response, &session.key).await?;
+    let response = local_end.accept_message(Provider::Verbs, is_encrypted, private_data);
+    write_setup(&mut pending_connection, &response, &session.key).await?;
     let protection = session
-        .into_protection(&mut pending.stream, offer, encrypts)
+        .into_protection(
+            &mut pending_connection.stream,
+            encryption_offer,
+            is_encrypted,
+        )
         .await?;
-    pending.finish(request.private_data, protection)
+    pending_connection.finish(request.private_data, protection)
 }
 
 /// Sends the acceptor's `Setup` response.
 pub(crate) async fn write_setup(
-    pending: &mut PendingConnection,
+    pending_connection: &mut PendingConnection,
     setup: &Setup,
-    key: &ClusterKey,
+    session_key: &ClusterKey,
 ) -> Result<(), ConnectError> {
     let bytes = setup
-        .encode(key, Role::Acceptor)
+        .encode(session_key, Role::Acceptor)
         .ok_or(ConnectError::PrivateDataTooLong)?;
-    Ok(pending.stream.write_all(&bytes).await?)
+    Ok(pending_connection.stream.write_all(&bytes).await?)
 }
 
 async fn read_setup(
-    pending: &mut PendingConnection,
-    key: &ClusterKey,
-    role: Role,
+    pending_connection: &mut PendingConnection,
+    session_key: &ClusterKey,
+    peer_role: Role,
 ) -> Result<Setup, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
-    pending.stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))
+    pending_connection.stream.read_exact(&mut bytes).await?;
+    Setup::decode(&bytes, session_key, peer_role).ok_or(ConnectError::Setup(
+        "the peer sent a malformed RDMA setup message",
+    ))
 }

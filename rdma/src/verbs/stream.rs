@@ -19,7 +19,7 @@ type ReceiveFuture = Pin<Box<dyn Future<Output = Result<Received, ConnectionErro
 pub(super) struct MessageStream {
     link: Arc<VerbsLink>,
     /// The unread part of the last message.
-    unread: Bytes,
+    unread_bytes: Bytes,
     pending_receive: Option<ReceiveFuture>,
 }
 
@@ -27,7 +27,7 @@ impl MessageStream {
     pub(super) fn new(link: Arc<VerbsLink>) -> Self {
         Self {
             link,
-            unread: Bytes::new(),
+            unread_bytes: Bytes::new(),
             pending_receive: None,
         }
     }
@@ -39,7 +39,7 @@ impl AsyncRead for MessageStream {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.unread.is_empty() {
+        while self.unread_bytes.is_empty() {
             let link = self.link.clone();
             let pending_receive = self.pending_receive.get_or_insert_with(|| {
                 Box::pin(async move { link.pair.receive_queue.receive().await })
@@ -47,7 +47,7 @@ impl AsyncRead for MessageStream {
             let received = ready!(pending_receive.as_mut().poll(context));
             self.pending_receive = None;
             match received {
-                Ok(Received::Message(message)) => self.unread = message,
+                Ok(Received::Message(message)) => self.unread_bytes = message,
                 Ok(Received::Immediate { .. }) => {
                     return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
                 }
@@ -55,9 +55,9 @@ impl AsyncRead for MessageStream {
                 Err(_) => return Poll::Ready(Ok(())),
             }
         }
-        let bytes = self.unread.len().min(buf.remaining());
-        buf.put_slice(self.unread.get(..bytes).unwrap_or_default());
-        self.unread.advance(bytes);
+        let len = self.unread_bytes.len().min(buf.remaining());
+        buf.put_slice(self.unread_bytes.get(..len).unwrap_or_default());
+        self.unread_bytes.advance(len);
         Poll::Ready(Ok(()))
     }
 }

@@ -1,8 +1,8 @@
-//! Threads that poll a NIC's completions on its own NUMA node, whose caches hold the data that the
-//! NIC has just written.
+//! Threads that poll a NIC's completions. They run on the NIC's NUMA node, because that node's
+//! caches hold the data that the NIC has just written.
 //!
-//! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. None is created
-//! if the process may run on only one node.
+//! Each NUMA node with a NIC in use gets a runtime for the lifetime of the process. No runtime is
+//! created if the process is restricted to one NUMA node.
 
 use crate::numa::NumaTopology;
 use parking_lot::Mutex;
@@ -15,43 +15,42 @@ const THREADS_MAX: usize = 8;
 
 static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
-/// Returns the runtime for tasks that serve a NIC on this NUMA node, or the caller's runtime if the
-/// node is unknown or the only one.
+/// Returns the runtime for tasks that serve a NIC on this NUMA node. Returns the caller's runtime
+/// if the NUMA node is unknown, or is the only one.
 pub(super) fn runtime_for_numa_node(node: Option<usize>) -> io::Result<Handle> {
     let current_runtime = || Handle::try_current().map_err(io::Error::other);
-    let processors =
-        node.and_then(|node| Some((node, NumaTopology::for_process().processors_of(node)?)));
-    let Some((node, processors)) = processors else {
+    let node_and_cpus =
+        node.and_then(|node| Some((node, NumaTopology::for_process().cpus_of_node(node)?)));
+    let Some((node, cpus)) = node_and_cpus else {
         return current_runtime();
     };
     let mut runtimes = RUNTIMES.lock();
     if let Some(runtime) = runtimes.get(&node) {
         return Ok(runtime.handle().clone());
     }
-    let runtime = pinned_runtime(node, processors)?;
+    let runtime = pinned_runtime(node, cpus)?;
     let handle = runtime.handle().clone();
     runtimes.insert(node, runtime);
     tracing::info!(
         node,
-        threads = processors.len().min(THREADS_MAX),
-        "polling completions on the RDMA device's NUMA node"
+        threads = cpus.len().min(THREADS_MAX),
+        "started completion polling threads on the RDMA device's NUMA node"
     );
     Ok(handle)
 }
 
-fn pinned_runtime(node: usize, processors: &[usize]) -> io::Result<Runtime> {
+fn pinned_runtime(node: usize, cpus: &[usize]) -> io::Result<Runtime> {
     let mut cpu_set = CpuSet::new();
-    processors
-        .iter()
-        .filter(|processor| **processor < CpuSet::MAX_CPU)
-        .for_each(|processor| cpu_set.set(*processor));
+    cpus.iter()
+        .filter(|cpu| **cpu < CpuSet::MAX_CPU)
+        .for_each(|cpu| cpu_set.set(*cpu));
     let pin_thread = move || {
         if let Err(error) = sched_setaffinity(None, &cpu_set) {
-            tracing::warn!(node, %error, "failed to pin a thread to its NUMA node");
+            tracing::warn!(node, %error, "failed to pin an RDMA polling thread to its NUMA node");
         }
     };
     Builder::new_multi_thread()
-        .worker_threads(processors.len().clamp(1, THREADS_MAX))
+        .worker_threads(cpus.len().clamp(1, THREADS_MAX))
         .thread_name(format!("rdma-numa-{node}"))
         .on_thread_start(pin_thread)
         .enable_all()
@@ -67,7 +66,7 @@ mod tests {
     fn threads_are_pinned_to_their_node() {
         let allowed_cpus = sched_getaffinity(None).unwrap();
         let last_cpu = (0..CpuSet::MAX_CPU)
-            .rfind(|processor| allowed_cpus.is_set(*processor))
+            .rfind(|cpu| allowed_cpus.is_set(*cpu))
             .unwrap();
         let runtime = pinned_runtime(1, &[last_cpu]).unwrap();
         let affinity = runtime

@@ -1,4 +1,5 @@
-//! Keys derived from the secret of a connection: for one-sided writes, and for the legacy records.
+//! Keys derived from a connection's shared secret. They encrypt the payloads of one-sided writes,
+//! and the legacy record format.
 
 use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::error::Unspecified;
@@ -17,15 +18,15 @@ impl SharedSecret {
     pub(crate) fn derive_bytes(&self, label: &str) -> Result<[u8; 32], Unspecified> {
         let mut bytes = [0; 32];
         self.0
-            .expand(&[label.as_bytes()], Bytes32)?
+            .expand(&[label.as_bytes()], OutputLength32)?
             .fill(&mut bytes)?;
         Ok(bytes)
     }
 }
 
-struct Bytes32;
+struct OutputLength32;
 
-impl KeyType for Bytes32 {
+impl KeyType for OutputLength32 {
     fn len(&self) -> usize {
         32
     }
@@ -34,7 +35,7 @@ impl KeyType for Bytes32 {
 /// Number of records after which the key is rotated.
 pub(super) const RECORDS_PER_KEY: u64 = 1 << 20;
 
-/// The current key and next record number of one direction.
+/// The current key and the next record number for one direction of a connection.
 pub(crate) struct RecordKeys {
     secret: Prk,
     key: Arc<LessSafeKey>,
@@ -58,8 +59,8 @@ impl RecordKeys {
         Arc::new(LessSafeKey::new(UnboundKey::from(key)))
     }
 
-    /// Returns the key and nonce for the next record. Each number is used once; the 64-bit counter
-    /// cannot wrap in practice.
+    /// Returns the key and nonce for the next record. The nonce is the record number, which is
+    /// never reused: the 64-bit counter cannot wrap in practice.
     pub(crate) fn next_key_and_nonce(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.next_record_number > 0 && self.next_record_number.is_multiple_of(RECORDS_PER_KEY) {
             let next_secret = self.secret.expand(&[b"next"], HKDF_SHA256);

@@ -1,10 +1,11 @@
 //! Encryption in transit, and its negotiation.
 //!
-//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key, and both reach the
-//! same decision. Without the cluster key, a man in the middle can neither downgrade two ends that
-//! want encryption nor read their traffic. The keys then come from [`tls`], or from [`legacy`] if
-//! the peer does not speak TLS. They encrypt a TCP [`stream`], or the [`payload`] of one-sided
-//! writes.
+//! Each end sends an [`EncryptionOffer`], authenticated with the cluster key, and both ends reach
+//! the same decision from the two offers. Without the cluster key, a man in the middle can neither
+//! downgrade the connection to plain text nor read its traffic.
+//!
+//! The encryption keys come from [`tls`], or from [`legacy`] if the peer does not speak TLS. The
+//! keys encrypt either a TCP [`stream`] or the [`payload`] of one-sided writes.
 
 pub(crate) mod keys;
 pub(crate) mod legacy;
@@ -22,12 +23,13 @@ use tokio::net::TcpStream;
 /// The encryption state of a connection.
 #[derive(Default)]
 pub(crate) struct Protection {
-    /// The channel binding, if the connection is encrypted.
-    pub(crate) binding: Option<[u8; 32]>,
-    /// Whether this end wanted encryption.
-    pub(crate) is_preferred: bool,
-    /// Set for encrypted connections with direct memory access, which encrypt payloads rather than
-    /// a stream.
+    /// A value unique to this connection's keys, to which logins are bound. `None` if the
+    /// connection is not encrypted.
+    pub(crate) channel_binding: Option<[u8; 32]>,
+    /// Whether this end's offer asked for encryption, rather than only supporting it.
+    pub(crate) prefers_encryption: bool,
+    /// Set for encrypted `shm` and `verbs` connections, which encrypt each payload rather than a
+    /// stream.
     pub(crate) payload_cipher: Option<PayloadCipher>,
 }
 
@@ -71,8 +73,9 @@ impl EncryptionOffer {
         })
     }
 
-    /// Returns the local offer for a connection with direct memory access. `Auto` does not prefer
-    /// encryption, which would cost such connections their speed advantage.
+    /// Returns the local offer for a connection with direct memory access (`shm` or `verbs`).
+    /// `Auto` supports encryption but does not prefer it, because encrypting would cancel these
+    /// connections' speed advantage.
     pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
@@ -81,7 +84,8 @@ impl EncryptionOffer {
         }
     }
 
-    /// Returns whether the connection is encrypted. Symmetric, so both ends get the same result.
+    /// Returns whether the connection must be encrypted. The function is symmetric in the two
+    /// offers, so both ends get the same result.
     pub fn negotiate(self, peer_offer: Self) -> Result<bool, PlainTextRejected> {
         match (self.min(peer_offer), self.max(peer_offer)) {
             (Self::PlainText, Self::Required) => Err(PlainTextRejected),
@@ -89,7 +93,8 @@ impl EncryptionOffer {
         }
     }
 
-    /// Returns the wire encoding. Older versions send zero and ignore the field.
+    /// Returns the wire encoding. Releases without encryption send zero (`PlainText`) and ignore
+    /// the field.
     pub fn code(self) -> u8 {
         self as u8
     }
@@ -135,7 +140,7 @@ mod tests {
         );
         let (plain, supported, preferred, required) =
             (offers[0], offers[1], EncryptionOffer::Preferred, offers[2]);
-        for (left, right, encrypts) in [
+        for (left, right, expected) in [
             (plain, plain, Ok(false)),
             (plain, supported, Ok(false)),
             (plain, preferred, Ok(false)),
@@ -146,16 +151,16 @@ mod tests {
             (preferred, preferred, Ok(true)),
             (required, required, Ok(true)),
         ] {
-            assert_eq!(left.negotiate(right), encrypts, "{left:?}, {right:?}");
-            assert_eq!(right.negotiate(left), encrypts, "{right:?}, {left:?}");
+            assert_eq!(left.negotiate(right), expected, "{left:?}, {right:?}");
+            assert_eq!(right.negotiate(left), expected, "{right:?}, {left:?}");
         }
         for offer in [plain, supported, preferred, required] {
             assert_eq!(EncryptionOffer::from_code(offer.code()), offer);
         }
     }
 
-    /// Tests the address comparison directly, since a stream from another host would need network
-    /// namespaces.
+    /// Tests the address comparison directly, because simulating a connection from another host
+    /// would need network namespaces.
     #[test]
     fn same_host_is_detected_by_address() {
         let same_host =

@@ -1,9 +1,9 @@
-//! Payload encryption for connections with direct memory access (`shm` and `verbs`) whose users
-//! support it.
+//! Payload encryption for connections with direct memory access (`shm` and `verbs`). It is used
+//! only if the connection's users support it.
 //!
 //! Data is encrypted in the sender's memory before a WRITE, and decrypted when the receiver seals
-//! (revokes) the grant. The granted memory has no space for the tag, so the tag follows the WRITE
-//! in a message:
+//! (revokes) the grant. The granted memory has no space for the authentication tag, so a message
+//! after the WRITE carries the tag:
 //!
 //! ```text
 //! 0 kind: 0 a message   1 a WRITE, and a message   2 a WRITE with immediate data   3 a WRITE
@@ -11,8 +11,10 @@
 //! ```
 //!
 //! The whole message is encrypted and followed by its own tag (16 bytes). Messages and WRITEs are
-//! numbered separately, each with its own [`RecordKeys`]. As a consequence, the source of a WRITE
-//! must be exclusively owned, no byte may be written twice, and read grants are not supported.
+//! numbered separately, each with its own [`RecordKeys`].
+//!
+//! Because data is encrypted and decrypted in place, the source of a WRITE must be exclusively
+//! owned, no byte may be written twice, and read grants are not supported.
 
 use super::keys::{RecordKeys, SharedSecret};
 use aws_lc_rs::aead::{Aad, LessSafeKey, Nonce};
@@ -45,11 +47,11 @@ impl WriteNotice {
     }
 
     fn decode(bytes: &[u8; WRITE_NOTICE_BYTES]) -> Option<Self> {
-        let key = u64::from_le_bytes(*bytes.first_chunk()?);
+        let remote_key = u64::from_le_bytes(*bytes.first_chunk()?);
         let address = u64::from_le_bytes(*bytes.get(8..)?.first_chunk()?);
         let length = u32::from_le_bytes(*bytes.get(16..)?.first_chunk()?);
         Some(Self {
-            key,
+            key: remote_key,
             address,
             bytes: length,
             tag: *bytes.last_chunk()?,
@@ -79,7 +81,7 @@ impl EncryptedWrite {
         self.bytes
     }
 
-    /// Decrypts the data in place. If authentication fails, zeroes it and returns false.
+    /// Decrypts the data in place. If authentication fails, zeroes the data and returns false.
     pub(crate) fn open(self, grant_memory: &mut [u8]) -> bool {
         let Some(data) = grant_memory
             .get_mut(self.offset..)
@@ -113,7 +115,7 @@ pub(crate) struct PayloadCipher {
 
 /// Encrypts one chain of operations. Holds the lock on the outgoing keys, so that nonces are
 /// assigned in posting order.
-pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
+pub(crate) struct EncryptGuard<'a>(parking_lot::MutexGuard<'a, DirectionKeys>);
 
 impl PayloadCipher {
     /// Derives the cipher for a connection with direct memory access (`shm` or `verbs`).
@@ -134,30 +136,30 @@ impl PayloadCipher {
         Ok(Self::new(outgoing_keys, incoming_keys))
     }
 
-    /// Takes the (message, WRITE) keys for the outgoing and for the incoming direction.
+    /// Each argument is a pair of (message keys, WRITE keys) for one direction.
     pub(crate) fn new(
         outgoing_keys: (RecordKeys, RecordKeys),
         incoming_keys: (RecordKeys, RecordKeys),
     ) -> Self {
-        let direction = |(messages, write_keys)| {
+        let new_direction_keys = |(message_keys, write_keys)| {
             Mutex::new(DirectionKeys {
-                messages,
+                messages: message_keys,
                 writes: write_keys,
                 is_broken: false,
             })
         };
         Self {
-            outgoing: direction(outgoing_keys),
-            incoming: direction(incoming_keys),
+            outgoing: new_direction_keys(outgoing_keys),
+            incoming: new_direction_keys(incoming_keys),
         }
     }
 
-    pub(crate) fn lock_for_sealing(&self) -> SealGuard<'_> {
-        SealGuard(self.outgoing.lock())
+    pub(crate) fn lock_for_encryption(&self) -> EncryptGuard<'_> {
+        EncryptGuard(self.outgoing.lock())
     }
 
-    /// Decrypts the peer's next message, and returns its body with the WRITE that it announces, if
-    /// any. Returns `None` if the message is invalid or out of sequence.
+    /// Decrypts the peer's next message. Returns the WRITE that the message announces, if any, and
+    /// the message's body. Returns `None` if the message is invalid or out of sequence.
     pub(crate) fn open(
         &self,
         message: &[u8],
@@ -201,7 +203,7 @@ impl DirectionKeys {
         let (key, nonce) = self.messages.next_key_and_nonce();
         let plaintext = key.open_in_place(nonce, Aad::empty(), &mut message).ok()?;
         let (kind, rest) = plaintext.split_first()?;
-        let (write, rest) = match kind {
+        let (announced_write, rest) = match kind {
             0 => (None, rest),
             _ => {
                 let (notice_bytes, rest) = rest.split_first_chunk()?;
@@ -225,17 +227,18 @@ impl DirectionKeys {
             3 if rest.is_empty() => MessageBody::Empty,
             _ => return None,
         };
-        Some((write, body))
+        Some((announced_write, body))
     }
 }
 
 #[allow(clippy::expect_used)] // AES-GCM's length limit exceeds the size of any grant.
-impl SealGuard<'_> {
-    /// Encrypts in place the data of a WRITE to `key` and `address`.
-    pub(crate) fn seal_write(
+impl EncryptGuard<'_> {
+    /// Encrypts the data of a WRITE in place. `remote_key` and `address` identify the WRITE's
+    /// destination.
+    pub(crate) fn encrypt_write(
         &mut self,
         plaintext: &mut [u8],
-        key: u64,
+        remote_key: u64,
         address: u64,
     ) -> WriteNotice {
         let (cipher, nonce) = self.0.writes.next_key_and_nonce();
@@ -245,7 +248,7 @@ impl SealGuard<'_> {
         let mut tag = [0; TAG_BYTES];
         tag.copy_from_slice(computed_tag.as_ref());
         WriteNotice {
-            key,
+            key: remote_key,
             address,
             bytes: plaintext.len() as u32,
             tag,
@@ -253,23 +256,23 @@ impl SealGuard<'_> {
     }
 
     /// Builds an encrypted message that carries a WRITE notice, a body, or both.
-    pub(crate) fn seal_message(
+    pub(crate) fn encrypt_message(
         &mut self,
         notice: Option<&WriteNotice>,
         body: &MessageBody,
     ) -> Vec<u8> {
-        let (kind, rest) = match (notice, body) {
+        let (kind, body_bytes) = match (notice, body) {
             (None, MessageBody::Message(message)) => (0, &message[..]),
             (_, MessageBody::Message(message)) => (1, &message[..]),
             (_, MessageBody::Immediate(value)) => (2, &value.to_le_bytes()[..]),
             (_, MessageBody::Empty) => (3, &[][..]),
         };
-        let mut bytes = Vec::with_capacity(rest.len() + OVERHEAD_BYTES);
+        let mut bytes = Vec::with_capacity(body_bytes.len() + OVERHEAD_BYTES);
         bytes.push(kind);
         notice
             .iter()
             .for_each(|notice| bytes.extend_from_slice(&notice.encode()));
-        bytes.extend_from_slice(rest);
+        bytes.extend_from_slice(body_bytes);
         let (cipher, nonce) = self.0.messages.next_key_and_nonce();
         cipher
             .seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)
@@ -285,11 +288,11 @@ mod tests {
     use proptest::prelude::*;
 
     fn cipher_pair() -> (PayloadCipher, PayloadCipher) {
-        let keys = |seed: u8| RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[seed; 32]));
-        let key_pair = |seed| (keys(seed), keys(seed + 1));
+        let make_keys = |seed: u8| RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[seed; 32]));
+        let make_key_pair = |seed| (make_keys(seed), make_keys(seed + 1));
         (
-            PayloadCipher::new(key_pair(1), key_pair(3)),
-            PayloadCipher::new(key_pair(3), key_pair(1)),
+            PayloadCipher::new(make_key_pair(1), make_key_pair(3)),
+            PayloadCipher::new(make_key_pair(3), make_key_pair(1)),
         )
     }
 
@@ -297,14 +300,15 @@ mod tests {
     fn write_is_decrypted_after_its_tag_arrives() {
         let (sender, receiver) = cipher_pair();
         let mut memory = *b"....a secret....";
-        let mut seal_guard = sender.lock_for_sealing();
-        let sent_notice = seal_guard.seal_write(&mut memory[4..12], 7, 1004);
+        let mut encrypt_guard = sender.lock_for_encryption();
+        let sent_notice = encrypt_guard.encrypt_write(&mut memory[4..12], 7, 1004);
         let messages = [
-            seal_guard.seal_message(Some(&sent_notice), &MessageBody::Message(b"and".to_vec())),
-            seal_guard.seal_message(None, &MessageBody::Message(Vec::new())),
-            seal_guard.seal_message(Some(&sent_notice), &MessageBody::Immediate(9)),
+            encrypt_guard
+                .encrypt_message(Some(&sent_notice), &MessageBody::Message(b"and".to_vec())),
+            encrypt_guard.encrypt_message(None, &MessageBody::Message(Vec::new())),
+            encrypt_guard.encrypt_message(Some(&sent_notice), &MessageBody::Immediate(9)),
         ];
-        drop(seal_guard);
+        drop(encrypt_guard);
         assert!(
             !memory
                 .windows(3)
@@ -328,10 +332,13 @@ mod tests {
         let (notice, write_key) = write.unwrap();
         assert!(!write_key.into_encrypted_write(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....\0\0\0\0\0\0\0\0....");
-        assert!(receiver.open(&messages[1]).is_none(), "a replay");
+        assert!(
+            receiver.open(&messages[1]).is_none(),
+            "a replayed message should be rejected"
+        );
         let next_message = sender
-            .lock_for_sealing()
-            .seal_message(None, &MessageBody::Message(Vec::new()));
+            .lock_for_encryption()
+            .encrypt_message(None, &MessageBody::Message(Vec::new()));
         assert!(
             receiver.open(&next_message).is_none(),
             "all messages after a replay should be rejected"
@@ -339,7 +346,8 @@ mod tests {
     }
 
     proptest! {
-        /// A peer with the keys can send arbitrary plain text without causing harm.
+        /// Arbitrary plain text from a peer that has the keys is either rejected or parsed
+        /// consistently with its kind byte.
         #[test]
         fn arbitrary_authenticated_message_is_rejected_or_harmless(mut payload in prop::collection::vec(any::<u8>(), 0..80), kind in 0u8..6) {
             payload.iter_mut().take(1).for_each(|first| *first = kind);
@@ -359,8 +367,8 @@ mod tests {
     #[test]
     fn message_overhead_is_bounded() {
         let sender = cipher_pair().0;
-        let mut seal_guard = sender.lock_for_sealing();
-        let notice = seal_guard.seal_write(&mut [1; 10], 1, 1);
+        let mut encrypt_guard = sender.lock_for_encryption();
+        let notice = encrypt_guard.encrypt_write(&mut [1; 10], 1, 1);
         for body in [
             MessageBody::Message(vec![7; 100]),
             MessageBody::Immediate(1),
@@ -372,7 +380,8 @@ mod tests {
                 0
             };
             assert!(
-                seal_guard.seal_message(Some(&notice), &body).len() <= body_bytes + OVERHEAD_BYTES
+                encrypt_guard.encrypt_message(Some(&notice), &body).len()
+                    <= body_bytes + OVERHEAD_BYTES
             );
         }
     }

@@ -1,5 +1,5 @@
-//! The two directions of an encrypted stream. They do no I/O of their own, so that callers can
-//! batch records into large writes.
+//! Encryption and decryption for the two directions of a stream. The types here do no I/O of their
+//! own, so that callers can batch records into large writes.
 
 use super::keys::SharedSecret;
 use super::legacy::{self, record};
@@ -7,11 +7,11 @@ use super::tls::{self, Tls};
 use aws_lc_rs::error::Unspecified;
 use std::io;
 
-/// An encrypted stream, and its channel binding for logins.
+/// Both directions of an encrypted stream, and the channel binding that ties logins to it.
 pub(crate) struct Channel {
     pub(crate) sealer: Sealer,
     pub(crate) opener: Opener,
-    pub(crate) binding: [u8; 32],
+    pub(crate) channel_binding: [u8; 32],
 }
 
 /// The result of a key exchange.
@@ -29,7 +29,7 @@ impl KeyExchange {
     }
 
     pub(crate) fn into_channel(self, is_initiator: bool) -> Result<Channel, Unspecified> {
-        let binding = self.secret().derive_bytes("binding")?;
+        let channel_binding = self.secret().derive_bytes("binding")?;
         let (sealer, opener) = match self {
             Self::Tls(tls) => {
                 let (sealer, opener) = tls.split();
@@ -43,7 +43,7 @@ impl KeyExchange {
         Ok(Channel {
             sealer: Sealer(sealer),
             opener: Opener(opener),
-            binding,
+            channel_binding,
         })
     }
 }
@@ -57,8 +57,8 @@ enum Protocol<T, L> {
 pub struct Sealer(Protocol<tls::Sealer, record::Sealer>);
 
 impl Sealer {
-    /// Appends records to `out` until they hold at least `limit` bytes of `parts`, or all of them.
-    /// Returns the number of plaintext bytes consumed.
+    /// Encrypts `parts` and appends the records to `out`, until at least `limit` bytes are consumed
+    /// or the input ends. Returns the number of plaintext bytes consumed.
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
@@ -76,11 +76,11 @@ impl Sealer {
 pub struct Opener(Protocol<tls::Opener, record::Opener>);
 
 impl Opener {
-    /// Passes the next authenticated plaintext to `consume`, and returns the number of bytes that
-    /// it consumed, or 0 at the end of the stream.
+    /// Passes the next authenticated plaintext to `consume`. Returns the number of bytes consumed,
+    /// or 0 at the end of the stream.
     ///
-    /// `receive` reads ciphertext from the stream, and its errors are returned. After `WouldBlock`
-    /// the call can be repeated. A modified record fails with `InvalidData`.
+    /// `receive` reads ciphertext from the stream; any error from it is propagated. After
+    /// `WouldBlock` the call can be repeated. A modified record fails with `InvalidData`.
     pub fn read_with(
         &mut self,
         receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
@@ -89,9 +89,9 @@ impl Opener {
         match &mut self.0 {
             Protocol::Tls(opener) => opener.read_with(receive, consume),
             Protocol::Legacy(opener) => {
-                let bytes = consume(opener.fill(receive)?);
-                opener.consume(bytes);
-                Ok(bytes)
+                let consumed_len = consume(opener.fill(receive)?);
+                opener.consume(consumed_len);
+                Ok(consumed_len)
             }
         }
     }
@@ -103,9 +103,9 @@ impl Opener {
         receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<usize> {
         self.read_with(receive, |plaintext| {
-            let bytes = plaintext.len().min(buf.len());
-            buf[..bytes].copy_from_slice(&plaintext[..bytes]);
-            bytes
+            let copy_len = plaintext.len().min(buf.len());
+            buf[..copy_len].copy_from_slice(&plaintext[..copy_len]);
+            copy_len
         })
     }
 }

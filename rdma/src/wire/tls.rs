@@ -1,9 +1,10 @@
 //! TLS 1.3 between two ends that have completed the cluster-key handshake.
 //!
 //! The initiator is the TLS client. The acceptor presents an ephemeral raw public key (RFC 7250),
-//! which does not authenticate it. Instead, each end's first application data is a MAC of an
-//! exported value under the session key of the handshake. A man in the middle has a different TLS
-//! session with each end, and so can neither forward these confirmations nor compute them.
+//! which does not prove its identity. Instead, each end authenticates itself with a *confirmation*,
+//! sent as its first application data. The confirmation is a MAC of TLS-exported keying material,
+//! keyed with the session key of the cluster-key handshake. A man in the middle has a different TLS
+//! session with each end, so it can neither forward the confirmations nor compute them.
 
 use super::keys::SharedSecret;
 use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
@@ -34,13 +35,13 @@ const HEADER_BYTES: usize = 5;
 /// Maximum plain-text length of a record.
 const PLAINTEXT_BYTES: usize = 16 << 10;
 /// Size of one read from the stream. rustls itself would read 4 KiB per system call.
-const RECEIVE_BYTES: usize = 8 * (PLAINTEXT_BYTES + 22);
+const RECEIVE_BUFFER_BYTES: usize = 8 * (PLAINTEXT_BYTES + 22);
 
-/// An established and confirmed session.
+/// A TLS session whose peer has been authenticated by its confirmation.
 pub(crate) struct Tls {
     connection: Connection,
-    /// The exported secret, from which the channel binding and the keys for one-sided writes
-    /// derive.
+    /// The secret exported from the TLS session. The channel binding and the keys for one-sided
+    /// writes are derived from it.
     pub(crate) secret: SharedSecret,
 }
 
@@ -66,7 +67,7 @@ impl Tls {
         .map_err(io::Error::other)?;
         connection.set_buffer_limit(None);
         while connection.is_handshaking() {
-            send_pending(&mut connection, stream).await?;
+            send_pending_records(&mut connection, stream).await?;
             receive_record(&mut connection, stream).await?;
         }
         let keying_material = connection.export_keying_material(
@@ -78,7 +79,7 @@ impl Tls {
             HKDF_SHA256,
             &*keying_material.map_err(io::Error::other)?,
         ));
-        let confirmation = |for_initiator| {
+        let compute_confirmation = |for_initiator| {
             let label = if for_initiator {
                 "initiator confirms"
             } else {
@@ -91,8 +92,8 @@ impl Tls {
         };
         connection
             .writer()
-            .write_all(confirmation(is_initiator)?.as_bytes())?;
-        send_pending(&mut connection, stream).await?;
+            .write_all(compute_confirmation(is_initiator)?.as_bytes())?;
+        send_pending_records(&mut connection, stream).await?;
         receive_record(&mut connection, stream).await?;
         let mut peer_confirmation = [0; 32];
         let is_complete = connection
@@ -101,14 +102,15 @@ impl Tls {
             .is_ok();
         // `Hash` compares in constant time.
         let is_confirmed = is_complete
-            && confirmation(!is_initiator)? == blake3::Hash::from_bytes(peer_confirmation);
+            && compute_confirmation(!is_initiator)? == blake3::Hash::from_bytes(peer_confirmation);
         Ok(is_confirmed.then_some(Self { connection, secret }))
     }
 
-    /// The two directions share the connection, and lock it for one record at a time.
+    /// Splits the session into its two directions. They share the TLS connection, and lock it for
+    /// one record at a time.
     pub(crate) fn split(self) -> (Sealer, Opener) {
         let connection = Arc::new(Mutex::new(self.connection));
-        let buffer = vec![0; RECEIVE_BYTES].into_boxed_slice();
+        let buffer = vec![0; RECEIVE_BUFFER_BYTES].into_boxed_slice();
         (
             Sealer(connection.clone()),
             Opener {
@@ -120,16 +122,16 @@ impl Tls {
     }
 }
 
-async fn send_pending(
+async fn send_pending_records(
     connection: &mut Connection,
     stream: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let mut records = Vec::new();
-    take_pending(connection, &mut records);
+    take_pending_records(connection, &mut records);
     stream.write_all(&records).await
 }
 
-fn take_pending(connection: &mut Connection, out: &mut Vec<u8>) {
+fn take_pending_records(connection: &mut Connection, out: &mut Vec<u8>) {
     // Writing to a vector cannot fail.
     while connection.wants_write() && connection.write_tls(out).is_ok() {}
 }
@@ -147,60 +149,60 @@ async fn receive_record(
     stream.read_exact(&mut record[HEADER_BYTES..]).await?;
     let mut rest = &record[..];
     while !rest.is_empty() {
-        rest = &rest[feed(connection, rest)?..];
+        rest = &rest[feed_records(connection, rest)?..];
     }
     Ok(())
 }
 
-/// Passes a prefix of `records` to rustls, and returns its length.
-fn feed(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
-    let bytes = connection.read_tls(&mut records)?;
+/// Passes as much of `records` to rustls as it accepts, and returns the number of bytes accepted.
+fn feed_records(connection: &mut Connection, mut records: &[u8]) -> io::Result<usize> {
+    let accepted_len = connection.read_tls(&mut records)?;
     connection
         .process_new_packets()
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     // rustls accepts nothing after a close_notify alert.
-    if bytes == 0 {
+    if accepted_len == 0 {
         Err(io::ErrorKind::UnexpectedEof.into())
     } else {
-        Ok(bytes)
+        Ok(accepted_len)
     }
 }
 
 pub(crate) struct Sealer(Arc<Mutex<Connection>>);
 
 impl Sealer {
-    /// See [`super::stream::Sealer::seal`]. Key updates that rustls has queued go out here too.
+    /// See [`super::stream::Sealer::seal`]. Also appends any key updates that rustls has queued.
     pub(crate) fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
         limit: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        let (mut parts, mut part, mut consumed) = (parts.into_iter(), &[][..], 0);
+        let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
         let mut slices = Vec::new();
-        while consumed < limit {
+        while consumed_bytes < limit {
             slices.clear();
-            let mut space = PLAINTEXT_BYTES;
-            while space > 0 {
+            let mut remaining_capacity = PLAINTEXT_BYTES;
+            while remaining_capacity > 0 {
                 if part.is_empty() {
-                    let Some(next) = parts.next() else { break };
-                    part = next;
+                    let Some(next_part) = parts.next() else { break };
+                    part = next_part;
                 }
-                let (head, tail) = part.split_at(part.len().min(space));
+                let (head, tail) = part.split_at(part.len().min(remaining_capacity));
                 slices.push(IoSlice::new(head));
-                (part, space) = (tail, space - head.len());
+                (part, remaining_capacity) = (tail, remaining_capacity - head.len());
             }
-            if space == PLAINTEXT_BYTES {
+            if remaining_capacity == PLAINTEXT_BYTES {
                 break;
             }
             let mut connection = self.0.lock();
-            // Fails only after a fatal error, which the opener has reported. The data is then
-            // discarded, as on a broken socket, and the alert goes out instead.
+            // This write fails only after a fatal TLS error, which `Opener` has already reported.
+            // The data is then discarded, as on a broken socket, and the TLS alert is sent instead.
             let _ = connection.writer().write_vectored(&slices);
-            take_pending(&mut connection, out);
-            consumed += PLAINTEXT_BYTES - space;
+            take_pending_records(&mut connection, out);
+            consumed_bytes += PLAINTEXT_BYTES - remaining_capacity;
         }
-        consumed
+        consumed_bytes
     }
 }
 
@@ -224,22 +226,22 @@ impl Opener {
                 let mut reader = connection.reader();
                 match reader.fill_buf() {
                     Ok(plaintext) => {
-                        let bytes = consume(plaintext);
-                        reader.consume(bytes);
-                        return Ok(bytes);
+                        let consumed_len = consume(plaintext);
+                        reader.consume(consumed_len);
+                        return Ok(consumed_len);
                     }
                     Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                     Err(_) if self.received.is_empty() => break,
                     Err(_) => {
                         self.received.start +=
-                            feed(&mut connection, &self.buffer[self.received.clone()])?;
+                            feed_records(&mut connection, &self.buffer[self.received.clone()])?;
                     }
                 }
             }
             drop(connection);
             self.received = 0..receive(&mut self.buffer)?;
-            // No close_notify is required: the protocols above frame their messages, and detect
-            // truncation.
+            // Accept end of stream without a close_notify alert. The higher-level protocols frame
+            // their messages, so they detect truncation themselves.
             if self.received.is_empty() {
                 return Ok(0);
             }
@@ -258,7 +260,9 @@ fn provider() -> Arc<CryptoProvider> {
 
 fn client_connection() -> Result<Connection, rustls::Error> {
     let provider = provider();
-    let verifier = Arc::new(AnyRawKey(provider.signature_verification_algorithms));
+    let verifier = Arc::new(AnyRawKeyVerifier(
+        provider.signature_verification_algorithms,
+    ));
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
@@ -270,8 +274,8 @@ fn client_connection() -> Result<Connection, rustls::Error> {
 }
 
 fn server_connection() -> Result<Connection, rustls::Error> {
-    let key =
-        ephemeral_key().ok_or_else(|| rustls::Error::General("failed to generate a key".into()))?;
+    let key = generate_ephemeral_key()
+        .ok_or_else(|| rustls::Error::General("failed to generate an ephemeral TLS key".into()))?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
@@ -283,8 +287,9 @@ fn server_connection() -> Result<Connection, rustls::Error> {
     Ok(ServerConnection::new(Arc::new(config))?.into())
 }
 
-/// Ed25519 signatures have a fixed length, which keeps simulated runs reproducible.
-fn ephemeral_key() -> Option<CertifiedKey> {
+/// Generates an Ed25519 key. Ed25519 signatures have a fixed length, which keeps simulated runs
+/// reproducible.
+fn generate_ephemeral_key() -> Option<CertifiedKey> {
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).ok()?;
     let pkcs8 = Ed25519KeyPair::from_seed_unchecked(&*seed)
@@ -296,8 +301,8 @@ fn ephemeral_key() -> Option<CertifiedKey> {
     Some(CertifiedKey::new(vec![public_key], key))
 }
 
-/// Uses `getrandom(2)`, which the simulation controls. rustls shuffles its extensions with these
-/// random numbers.
+/// A random number source that uses `getrandom(2)`, so that simulated runs can control it. rustls
+/// uses these numbers to shuffle its extensions.
 #[derive(Debug)]
 struct KernelRandom;
 
@@ -307,11 +312,11 @@ impl SecureRandom for KernelRandom {
     }
 }
 
-/// Accepts any key that signed the handshake. The confirmations authenticate the peer.
+/// Accepts any key that signed the handshake. The peer is authenticated later, by its confirmation.
 #[derive(Debug)]
-struct AnyRawKey(WebPkiSupportedAlgorithms);
+struct AnyRawKeyVerifier(WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for AnyRawKey {
+impl ServerCertVerifier for AnyRawKeyVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -383,16 +388,17 @@ mod tests {
         [sender, receiver].map(|end| end.unwrap().split())
     }
 
-    /// Decrypts `records`, which arrive in reads of at most `chunk` bytes.
-    fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
-        let mut decrypted = Vec::new();
+    /// Decrypts `records`, which arrive in reads of at most `max_read_bytes` bytes.
+    fn open(opener: &mut Opener, mut records: &[u8], max_read_bytes: usize) -> io::Result<Vec<u8>> {
+        let mut all_plaintext = Vec::new();
         loop {
-            let receive = |buf: &mut [u8]| Read::take(&mut records, chunk as u64).read(buf);
+            let receive =
+                |buf: &mut [u8]| Read::take(&mut records, max_read_bytes as u64).read(buf);
             if opener.read_with(receive, |plaintext| {
-                Write::write(&mut decrypted, plaintext).unwrap()
+                Write::write(&mut all_plaintext, plaintext).unwrap()
             })? == 0
             {
-                return Ok(decrypted);
+                return Ok(all_plaintext);
             }
         }
     }
@@ -400,7 +406,7 @@ mod tests {
     #[test]
     fn negotiates_tls_1_3_with_post_quantum_key_exchange() {
         let (Some(initiator), Some(acceptor)) = establish(1, 1) else {
-            panic!("not confirmed")
+            panic!("both ends should accept the peer's confirmation")
         };
         assert_eq!(
             initiator.connection.protocol_version(),
@@ -422,7 +428,8 @@ mod tests {
         assert!(matches!(establish(1, 2), (None, None)));
     }
 
-    /// The relay completes a TLS handshake with each end, and forwards the plaintext.
+    /// A man in the middle completes a TLS handshake with each end, and forwards each end's
+    /// confirmation to the other.
     #[tokio::test]
     async fn confirmations_cannot_be_relayed_between_two_sessions() {
         let ((mut initiator, relay_to_initiator), (relay_to_acceptor, mut acceptor)) =
@@ -434,14 +441,16 @@ mod tests {
             ];
             for (connection, stream, confirmation) in &mut sides {
                 while connection.reader().read_exact(confirmation).is_err() {
-                    send_pending(connection, stream).await.unwrap();
+                    send_pending_records(connection, stream).await.unwrap();
                     receive_record(connection, stream).await.unwrap();
                 }
             }
-            let forwarded = [sides[1].2, sides[0].2];
-            for ((connection, stream, _), confirmation) in sides.iter_mut().zip(forwarded) {
+            let swapped_confirmations = [sides[1].2, sides[0].2];
+            for ((connection, stream, _), confirmation) in
+                sides.iter_mut().zip(swapped_confirmations)
+            {
                 connection.writer().write_all(&confirmation).unwrap();
-                send_pending(connection, stream).await.unwrap();
+                send_pending_records(connection, stream).await.unwrap();
             }
         };
         let ends = tokio::join!(

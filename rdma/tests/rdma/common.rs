@@ -44,8 +44,8 @@ pub const LONG_TTL: Duration = Duration::from_secs(600);
 /// Timeout for any test step, before scaling by `slowness`.
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, or 8 under emulation.
-/// Also scales the fabric's timeouts by it.
+/// Returns the machine's slowdown factor: `TENFOUR_TEST_SLOWNESS` if set, 8 under emulation, or
+/// else 1. The first call also scales the fabric's timeouts by this factor.
 pub fn slowness() -> u32 {
     static SLOWNESS: OnceLock<u32> = OnceLock::new();
     *SLOWNESS.get_or_init(|| {
@@ -63,7 +63,7 @@ pub fn slowness() -> u32 {
     })
 }
 
-/// Scales a duration by `slowness`.
+/// Multiplies a duration by `slowness`.
 pub fn scaled(duration: Duration) -> Duration {
     duration * slowness()
 }
@@ -93,7 +93,7 @@ pub struct Fabric {
 
 pub fn tunables() -> Tunables {
     Tunables {
-        receiver_not_ready_timer: Duration::from_millis(10),
+        receiver_not_ready_delay: Duration::from_millis(10),
         receiver_not_ready_retries: 5,
         ..Tunables::default()
     }
@@ -139,7 +139,7 @@ impl Fabric {
     /// Returns the client's end and the server's end of a new connection.
     pub async fn connect(&mut self) -> (Connection, Connection) {
         let server_endpoint = self.listener.local_endpoint();
-        let accept_task = async {
+        let accept_future = async {
             let incoming = self.listener.accept().await.unwrap();
             incoming.accept(b"from the server".to_vec()).await.unwrap()
         };
@@ -147,8 +147,10 @@ impl Fabric {
             private_data: b"from the client".to_vec(),
             ..Default::default()
         };
-        let (client, server) =
-            tokio::join!(self.client.connect(&server_endpoint, options), accept_task);
+        let (client, server) = tokio::join!(
+            self.client.connect(&server_endpoint, options),
+            accept_future
+        );
         (client.unwrap(), server)
     }
 }
@@ -161,9 +163,9 @@ pub fn frozen_buffer(domain: &Domain, bytes: &[u8]) -> Frozen {
 }
 
 /// Returns pseudorandom bytes determined by `seed`.
-pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
+pub fn pattern(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut output = vec![0; bytes];
+    let mut output = vec![0; length];
     for word in output.chunks_mut(8) {
         state ^= state << 13;
         state ^= state >> 7;

@@ -33,7 +33,7 @@ on_every_provider!(
     caller_memory_is_held_until_grants_end,
 );
 
-async fn new_grant(
+async fn new_write_grant(
     connection: &Connection,
     domain: &tenfour_rdma::Domain,
     bytes: usize,
@@ -65,9 +65,9 @@ async fn write_lands_exactly_in_granted_range(provider: Provider) {
         .write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
         .await
         .unwrap();
-    let part = grant.remote().subrange(500, 10).unwrap();
+    let subrange = grant.remote().subrange(500, 10).unwrap();
     client
-        .write(frozen_buffer(&fabric.client, &[5; 10]), part, None)
+        .write(frozen_buffer(&fabric.client, &[5; 10]), subrange, None)
         .await
         .unwrap();
     let sealed_grant = grant.seal().await;
@@ -92,16 +92,16 @@ async fn a_read_fetches_exactly_what_was_granted(provider: Provider) {
         .unwrap();
     let mut read_buffer = fabric.client.pool().lease(9000).await.unwrap();
     read_buffer.fill(0xee);
-    let received = client.read(read_buffer, grant.remote()).await.unwrap();
-    assert_eq!(&received[..8900], &data[100..9000]);
-    assert_eq!(&received[8900..], &[0xee; 100]);
-    let part = grant.remote().subrange(17, 3).unwrap();
-    let received = client.read(received, part).await.unwrap();
-    assert_eq!(&received[..3], &data[117..120]);
+    let read_data = client.read(read_buffer, grant.remote()).await.unwrap();
+    assert_eq!(&read_data[..8900], &data[100..9000]);
+    assert_eq!(&read_data[8900..], &[0xee; 100]);
+    let subrange = grant.remote().subrange(17, 3).unwrap();
+    let read_data = client.read(read_data, subrange).await.unwrap();
+    assert_eq!(&read_data[..3], &data[117..120]);
     // The memory returns to the pool once the grant is revoked and no READ can access it.
     grant.revoke();
     let pool = fabric.server.pool().clone();
-    common::eventually("the granted memory returns", || {
+    common::eventually("the granted memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
@@ -111,7 +111,7 @@ async fn immediate_arrives_after_written_data(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..rounds(200) {
-        let grant = new_grant(&server, &fabric.server, 6000).await;
+        let grant = new_write_grant(&server, &fabric.server, 6000).await;
         let data = pattern(u64::from(round), 6000);
         let completion = client
             .post_write(
@@ -140,11 +140,11 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
         .map(|i| (i * 7919) % 16_385)
         .chain([16_384, 0, 1])
         .collect();
-    let send = async {
-        for (i, bytes) in lengths.iter().enumerate() {
+    let send_all = async {
+        for (i, length) in lengths.iter().enumerate() {
             // Await only occasionally, to keep many sends in flight.
             let completion = client
-                .post_send(pattern(i as u64, *bytes).into())
+                .post_send(pattern(i as u64, *length).into())
                 .await
                 .unwrap();
             if i % 50 == 0 {
@@ -152,22 +152,22 @@ async fn messages_arrive_whole_and_in_order(provider: Provider) {
             }
         }
     };
-    let receive = async {
-        for (i, bytes) in lengths.iter().enumerate() {
+    let receive_all = async {
+        for (i, length) in lengths.iter().enumerate() {
             let Ok(Received::Message(message)) = server.recv().await else {
-                panic!("message {i}")
+                panic!("failed to receive message {i}")
             };
-            assert_eq!(message, pattern(i as u64, *bytes), "message {i}");
+            assert_eq!(message, pattern(i as u64, *length), "message {i}");
         }
     };
-    tokio::join!(send, receive);
+    tokio::join!(send_all, receive_all);
 }
 
 async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..u64::from(rounds(100)) {
-        let grant = new_grant(&server, &fabric.server, 100_000).await;
+        let grant = new_write_grant(&server, &fabric.server, 100_000).await;
         let data = pattern(round, 100_000);
         let source = frozen_buffer(&fabric.client, &data);
         let completion = client
@@ -195,7 +195,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
         let mut reads = Vec::new();
         let mut grants = Vec::new();
         for i in 0..32u64 {
-            let grant = new_grant(&responder, &remote_domain, 5000).await;
+            let grant = new_write_grant(&responder, &remote_domain, 5000).await;
             let source = frozen_buffer(&local_domain, &pattern(i, 5000));
             writes.push(
                 initiator
@@ -250,9 +250,9 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
 async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_grant(&server, &fabric.server, 64).await;
+    let grant = new_write_grant(&server, &fabric.server, 64).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
-    let send = async {
+    let send_all = async {
         let mut last_completion = None;
         for value in 0..rounds(5000) {
             last_completion = Some(
@@ -264,7 +264,7 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
         }
         last_completion.unwrap().await.unwrap();
     };
-    let receive = async {
+    let receive_all = async {
         for value in 0..rounds(5000) {
             assert_eq!(
                 server.recv().await,
@@ -272,7 +272,7 @@ async fn posts_beyond_send_queue_depth_stay_in_order(provider: Provider) {
             );
         }
     };
-    tokio::join!(send, receive);
+    tokio::join!(send_all, receive_all);
 }
 
 async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
@@ -281,7 +281,7 @@ async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
     let data = pattern(9, 1 << 20);
     let source = frozen_buffer(&fabric.client, &data);
     for _ in 0..rounds(20) {
-        let grant = new_grant(&server, &fabric.server, 1 << 20).await;
+        let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
         client
             .write(source.clone(), grant.remote(), None)
             .await
@@ -292,8 +292,8 @@ async fn one_mebibyte_is_written_and_read_back(provider: Provider) {
             .grant_read(written_buffer, 0..1 << 20, LONG_TTL)
             .unwrap();
         let read_buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
-        let received = client.read(read_buffer, read_grant.remote()).await.unwrap();
-        assert!(received[..] == data[..]);
+        let read_data = client.read(read_buffer, read_grant.remote()).await.unwrap();
+        assert!(read_data[..] == data[..]);
     }
 }
 
@@ -305,8 +305,11 @@ async fn empty_operations_need_no_grant(provider: Provider) {
         bytes: 0,
         key: 0,
     };
-    let empty = frozen_buffer(&fabric.client, &[]);
-    client.write(empty, empty_remote, Some(77)).await.unwrap();
+    let empty_buffer = frozen_buffer(&fabric.client, &[]);
+    client
+        .write(empty_buffer, empty_remote, Some(77))
+        .await
+        .unwrap();
     assert_eq!(
         server.recv().await,
         Ok(Received::Immediate {
@@ -328,7 +331,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
         let fabric = &fabric;
         async move {
             for round in 0..u64::from(rounds(20)) {
-                let grant = new_grant(server, &fabric.server, 4096).await;
+                let grant = new_write_grant(server, &fabric.server, 4096).await;
                 let data = pattern(i as u64 * 1000 + round, 4096);
                 client
                     .write(
@@ -355,7 +358,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
     }
     drop(ends);
     let pool = fabric.server.pool().clone();
-    common::eventually("all memory returns", || {
+    common::eventually("all memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
@@ -371,7 +374,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen_connections(provider: Provider) 
     let stripe = frozen_buffer(&fabric.client, &data);
     let (mut grants, mut completions) = (Vec::new(), Vec::new());
     for (i, (client, server)) in ends.iter().enumerate() {
-        let grant = new_grant(server, &fabric.server, 4096).await;
+        let grant = new_write_grant(server, &fabric.server, 4096).await;
         let shard = stripe.slice(i * 4096..(i + 1) * 4096).unwrap();
         completions.push(
             client
@@ -396,7 +399,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
     let (client, server) = fabric.connect().await;
     let data = pattern(4, 1 << 20);
     for round in 0..rounds(20) {
-        let grant = new_grant(&server, &fabric.server, 1 << 20).await;
+        let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
         let completion = client
             .post_write(
                 frozen_buffer(&fabric.client, &data),
@@ -436,7 +439,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
         server.recv().await.unwrap();
     }
     let pool = fabric.client.pool().clone();
-    common::eventually("the memory returns", || {
+    common::eventually("the memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
@@ -446,7 +449,7 @@ async fn dropping_a_completion_does_not_cancel_the_operation(provider: Provider)
 async fn dropped_completion_returns_its_memory(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_grant(&server, &fabric.server, 4096).await;
+    let grant = new_write_grant(&server, &fabric.server, 4096).await;
     let retained_completion = client
         .post_write(
             frozen_buffer(&fabric.client, &[1; 4096]),
@@ -465,7 +468,7 @@ async fn dropped_completion_returns_its_memory(provider: Provider) {
         .unwrap();
     drop(dropped_completion);
     let pool = fabric.client.pool().clone();
-    common::eventually("the memory returns", || {
+    common::eventually("the memory returns to the pool", || {
         pool.free_bytes() == pool.capacity_bytes()
     })
     .await;
@@ -476,7 +479,7 @@ async fn dropped_completion_returns_its_memory(provider: Provider) {
 async fn sealed_grant_returns_its_buffer(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let mut grant = new_grant(&server, &fabric.server, 4096).await;
+    let mut grant = new_write_grant(&server, &fabric.server, 4096).await;
     for round in 0..rounds(50) as u8 {
         client
             .write(
@@ -510,8 +513,8 @@ async fn sealed_grant_returns_its_buffer(provider: Provider) {
 async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = new_grant(&server, &fabric.server, 1 << 20).await;
-    let started = std::time::Instant::now();
+    let grant = new_write_grant(&server, &fabric.server, 1 << 20).await;
+    let started_at = std::time::Instant::now();
     let round_count = rounds(320);
     for round in 1..=round_count {
         let mut buffer = fabric.client.pool().lease(1 << 20).await.unwrap();
@@ -523,8 +526,11 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
                 .unwrap(),
         );
     }
-    let seconds = started.elapsed().as_secs();
-    assert!(seconds < 5 * u64::from(slowness()), "took {seconds} s");
+    let elapsed_seconds = started_at.elapsed().as_secs();
+    assert!(
+        elapsed_seconds < 5 * u64::from(slowness()),
+        "the writes took too long: {elapsed_seconds} s"
+    );
     client.send(Bytes::from_static(b"done")).await.unwrap();
     assert!(
         grant
@@ -536,44 +542,44 @@ async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
 }
 
 /// Deliberately not a multiple of the page size.
-const ODD_BYTES: usize = 100_003;
+const UNALIGNED_BYTES: usize = 100_003;
 
 async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (pool, free_bytes_before) = (
+    let (pool, initial_free_bytes) = (
         fabric.server.pool().clone(),
         fabric.server.pool().free_bytes(),
     );
-    let mut buffer = pool.adopt_bytes(vec![0xee; ODD_BYTES].into_boxed_slice());
+    let mut buffer = pool.adopt_bytes(vec![0xee; UNALIGNED_BYTES].into_boxed_slice());
     let address = buffer.as_ptr();
     for round in 0..3 {
         let grant = server
-            .grant_write(buffer, 1000..ODD_BYTES - 1000, LONG_TTL)
+            .grant_write(buffer, 1000..UNALIGNED_BYTES - 1000, LONG_TTL)
             .unwrap();
-        let data = pattern(round, ODD_BYTES - 2000);
+        let data = pattern(round, UNALIGNED_BYTES - 2000);
         client
             .write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
             .await
             .unwrap();
         buffer = grant.seal().await.into_buffer();
-        assert!(buffer.as_ptr() == address && buffer[1000..ODD_BYTES - 1000] == data[..]);
+        assert!(buffer.as_ptr() == address && buffer[1000..UNALIGNED_BYTES - 1000] == data[..]);
         assert!(
             buffer[..1000]
                 .iter()
-                .chain(&buffer[ODD_BYTES - 1000..])
+                .chain(&buffer[UNALIGNED_BYTES - 1000..])
                 .all(|byte| *byte == 0xee)
         );
     }
     assert_eq!(
         pool.free_bytes(),
-        free_bytes_before,
+        initial_free_bytes,
         "no pool memory should be used"
     );
-    let data = pattern(2, ODD_BYTES - 2000);
+    let data = pattern(2, UNALIGNED_BYTES - 2000);
     let source = buffer.freeze();
-    assert_eq!(server.can_send(&source), provider != Provider::Shm);
-    match server.grant_read(source.clone(), 1000..ODD_BYTES - 1000, LONG_TTL) {
+    assert_eq!(server.can_send_in_place(&source), provider != Provider::Shm);
+    match server.grant_read(source.clone(), 1000..UNALIGNED_BYTES - 1000, LONG_TTL) {
         Ok(grant) => {
             let read_buffer = fabric.client.pool().lease(data.len()).await.unwrap();
             assert_eq!(
@@ -584,14 +590,14 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
         Err(error) => assert_eq!((error, provider), (GrantError::NotShared, Provider::Shm)),
     }
     let counters = pool.host_counters();
-    let transfers = if provider == Provider::Verbs { 4 } else { 0 };
+    let expected_transfers = if provider == Provider::Verbs { 4 } else { 0 };
     assert_eq!(
-        (counters.held_bytes, counters.device_transfers),
-        (ODD_BYTES as u64, transfers)
+        (counters.adopted_bytes, counters.device_transfers),
+        (UNALIGNED_BYTES as u64, expected_transfers)
     );
     drop(source);
     common::eventually("the memory is let go", || {
-        pool.host_counters().held_bytes == 0
+        pool.host_counters().adopted_bytes == 0
     })
     .await;
 }
@@ -599,11 +605,11 @@ async fn caller_memory_is_accessed_in_place(provider: Provider) {
 async fn caller_memory_works_as_source_and_target(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (data, pool) = (pattern(5, ODD_BYTES), fabric.client.pool().clone());
+    let (data, pool) = (pattern(5, UNALIGNED_BYTES), fabric.client.pool().clone());
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
-    let part = source.slice(1..ODD_BYTES - 1).unwrap();
-    let grant = new_grant(&server, &fabric.server, ODD_BYTES).await;
-    let write_result = client.write(part, grant.remote(), None).await;
+    let source_slice = source.slice(1..UNALIGNED_BYTES - 1).unwrap();
+    let grant = new_write_grant(&server, &fabric.server, UNALIGNED_BYTES).await;
+    let write_result = client.write(source_slice, grant.remote(), None).await;
     if provider == Provider::Shm {
         assert_eq!(
             write_result,
@@ -613,24 +619,28 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
     } else {
         write_result.unwrap();
         assert_eq!(
-            &grant.seal().await[..ODD_BYTES - 2],
-            &data[1..ODD_BYTES - 1]
+            &grant.seal().await[..UNALIGNED_BYTES - 2],
+            &data[1..UNALIGNED_BYTES - 1]
         );
     }
     let grant = server
-        .grant_read(frozen_buffer(&fabric.server, &data), 0..ODD_BYTES, LONG_TTL)
+        .grant_read(
+            frozen_buffer(&fabric.server, &data),
+            0..UNALIGNED_BYTES,
+            LONG_TTL,
+        )
         .unwrap();
-    let read_buffer = pool.adopt_bytes(vec![0; ODD_BYTES + 5].into_boxed_slice());
+    let read_buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES + 5].into_boxed_slice());
     let address = read_buffer.as_ptr();
     let read_buffer = client.read(read_buffer, grant.remote()).await.unwrap();
     assert!(
         read_buffer.as_ptr() == address
-            && read_buffer[..ODD_BYTES] == data[..]
-            && read_buffer[ODD_BYTES..] == [0; 5]
+            && read_buffer[..UNALIGNED_BYTES] == data[..]
+            && read_buffer[UNALIGNED_BYTES..] == [0; 5]
     );
     drop((source, read_buffer));
     common::eventually("the memory is let go", || {
-        pool.host_counters().held_bytes == 0
+        pool.host_counters().adopted_bytes == 0
     })
     .await;
 }
@@ -638,25 +648,27 @@ async fn caller_memory_works_as_source_and_target(provider: Provider) {
 async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pool = fabric.server.pool().clone();
-    let holds_exactly = |bytes: usize| pool.host_counters().held_bytes == bytes as u64;
+    let adopted_bytes_equal = |bytes: usize| pool.host_counters().adopted_bytes == bytes as u64;
     for round in 0..rounds(40) {
         let (client, server) = fabric.connect().await;
-        let buffer = pool.adopt_bytes(vec![0; ODD_BYTES].into_boxed_slice());
-        let grant = server.grant_write(buffer, 0..ODD_BYTES, LONG_TTL).unwrap();
-        assert!(holds_exactly(ODD_BYTES));
-        let source = frozen_buffer(&fabric.client, &pattern(7, ODD_BYTES));
+        let buffer = pool.adopt_bytes(vec![0; UNALIGNED_BYTES].into_boxed_slice());
+        let grant = server
+            .grant_write(buffer, 0..UNALIGNED_BYTES, LONG_TTL)
+            .unwrap();
+        assert!(adopted_bytes_equal(UNALIGNED_BYTES));
+        let source = frozen_buffer(&fabric.client, &pattern(7, UNALIGNED_BYTES));
         let completion = client
             .post_write(source, grant.remote(), None)
             .await
             .unwrap();
         if round % 2 == 0 {
             completion.await.unwrap();
-            assert!(holds_exactly(ODD_BYTES));
+            assert!(adopted_bytes_equal(UNALIGNED_BYTES));
         }
-        // Whether the WRITE completed or was cut off, the memory is released once nothing can
+        // Whether the WRITE completed or was interrupted, the memory is released once nothing can
         // access it.
         drop(grant);
-        common::eventually("the memory is let go", || holds_exactly(0)).await;
+        common::eventually("the memory is let go", || adopted_bytes_equal(0)).await;
     }
     // A rejected grant returns its buffer immediately.
     let (_client, server) = fabric.connect().await;

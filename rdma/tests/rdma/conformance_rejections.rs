@@ -81,13 +81,13 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             key: remote.key ^ 1,
             ..remote
         }),
-        ("no key", |remote| Remote { key: 0, ..remote }),
+        ("a zero key", |remote| Remote { key: 0, ..remote }),
         ("one byte before", |remote| Remote {
             address: remote.address - 1,
             bytes: 1,
             ..remote
         }),
-        ("across the beginning", |remote| Remote {
+        ("a range across the grant's start", |remote| Remote {
             address: remote.address - 1,
             ..remote
         }),
@@ -96,11 +96,11 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             bytes: 1,
             ..remote
         }),
-        ("across the end", |remote| Remote {
+        ("a range across the grant's end", |remote| Remote {
             address: remote.address + 1,
             ..remote
         }),
-        ("far away", |remote| Remote {
+        ("an address far outside the grant", |remote| Remote {
             address: u64::MAX,
             bytes: 2,
             ..remote
@@ -123,13 +123,13 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
             .server
             .grant_write(buffer, GRANTED_RANGE, LONG_TTL)
             .unwrap();
-        let to = if label == "the wrong right" {
+        let destination = if label == "the wrong right" {
             read_grant.remote()
         } else {
             mutate(write_grant.remote())
         };
-        let source = frozen_buffer(&fabric.client, &vec![1; to.bytes as usize]);
-        let result = pair.client.write(source, to, Some(1)).await;
+        let source = frozen_buffer(&fabric.client, &vec![1; destination.bytes as usize]);
+        let result = pair.client.write(source, destination, Some(1)).await;
         assert_eq!(
             result,
             Err(OperationError::RemoteAccess),
@@ -139,7 +139,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         assert_eq!(
             pair.server.recv().await.err(),
             pair.server.error(),
-            "a rejected WRITE should deliver no immediate"
+            "a rejected WRITE should deliver no immediate data"
         );
         let untouched_buffer = write_grant.seal().await.into_buffer();
         assert!(
@@ -175,7 +175,7 @@ async fn wrong_key_range_or_access_is_rejected(provider: Provider) {
         pair.assert_failed(&fabric).await;
     }
     for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
-        eventually("all memory returns", || {
+        eventually("all memory returns to the pool", || {
             pool.free_bytes() == pool.capacity_bytes()
         })
         .await;
@@ -233,7 +233,7 @@ async fn caller_memory_grants_are_equally_strict(provider: Provider) {
             "WRITE with {label}"
         );
     }
-    // A READ of a write grant, and a WRITE after the grant has ended.
+    // Both of these must fail too: a READ of a write grant, and a WRITE after the grant has ended.
     let pair = ConnectedPair::new(&mut fabric).await;
     let buffer = pool.adopt_bytes(vec![0xee; 4096].into_boxed_slice());
     let grant = pair.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
@@ -274,7 +274,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         };
         let buffer = fabric.server.pool().lease(3 * 4096).await.unwrap();
         let grant = pair.server.grant_write(buffer, GRANTED_RANGE, ttl).unwrap();
-        let to = grant.remote();
+        let destination = grant.remote();
         let mut expired_grant = None;
         match end_reason {
             "dropped" => drop(grant),
@@ -286,7 +286,7 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
         }
         let result = pair
             .client
-            .write(frozen_buffer(&fabric.client, &[1; 10]), to, None)
+            .write(frozen_buffer(&fabric.client, &[1; 10]), destination, None)
             .await;
         assert_eq!(
             result,
@@ -323,12 +323,15 @@ async fn revoked_sealed_and_expired_grants_are_rejected(provider: Provider) {
 
 async fn key_is_invalid_on_another_connection(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
-    let (owner, other_pair) = (
+    let (owner_pair, other_pair) = (
         ConnectedPair::new(&mut fabric).await,
         ConnectedPair::new(&mut fabric).await,
     );
     let buffer = fabric.server.pool().lease(4096).await.unwrap();
-    let grant = owner.server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
+    let grant = owner_pair
+        .server
+        .grant_write(buffer, 0..4096, LONG_TTL)
+        .unwrap();
     let result = other_pair
         .client
         .write(
@@ -340,7 +343,7 @@ async fn key_is_invalid_on_another_connection(provider: Provider) {
     assert_eq!(result, Err(OperationError::RemoteAccess));
     other_pair.assert_failed(&fabric).await;
     // The connection that owns the grant is unaffected.
-    owner
+    owner_pair
         .client
         .write(
             frozen_buffer(&fabric.client, &[7; 4096]),
@@ -356,20 +359,21 @@ async fn random_keys_are_rejected(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[1; 64]);
     let mut accepted_count = 0;
-    // A device checks only 32 bits of a key, and its connections take longer to set up.
-    let (tries, mask) = if provider == Provider::Verbs {
+    // On verbs, use 32-bit keys, since a device checks only 32 bits. Also make fewer attempts,
+    // since connections take longer to set up.
+    let (attempt_count, key_mask) = if provider == Provider::Verbs {
         (500, u64::from(u32::MAX))
     } else {
         (10_000, u64::MAX)
     };
-    for _ in 0..tries {
+    for _ in 0..attempt_count {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(4096).await.unwrap();
         let grant = server.grant_write(buffer, 0..4096, LONG_TTL).unwrap();
         let remote = Remote {
             address: grant.remote().address,
             bytes: 64,
-            key: rand::random::<u64>() & mask,
+            key: rand::random::<u64>() & key_mask,
         };
         accepted_count += u32::from(
             client.write(source.clone(), remote, None).await != Err(OperationError::RemoteAccess),
@@ -409,26 +413,26 @@ async fn outstanding_operations_are_flushed_in_order(provider: Provider) {
         ..grant.remote()
     };
     let message = Bytes::from_static(b"never");
-    let chain = pair
+    let chain_completion = pair
         .client
         .post_write_then_send(source.clone(), invalid_remote, message)
         .await
         .unwrap();
-    assert_eq!(chain.await, Err(OperationError::RemoteAccess));
+    assert_eq!(chain_completion.await, Err(OperationError::RemoteAccess));
     pair.assert_failed(&fabric).await;
     drop(pair);
     let mut source = source;
     for _ in 0..1000 {
         match source.try_unfreeze() {
             Ok(_) => return,
-            Err(still_shared) => source = still_shared,
+            Err(shared_buffer) => source = shared_buffer,
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("an operation still owns the source");
+    panic!("a failed operation never released its source buffer");
 }
 
-/// Grants are dropped at varying moments during a burst of writes. The next holder of their memory
+/// Drops grants at varying moments during a burst of writes. The next owner of a grant's memory
 /// must see only its own bytes.
 async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
@@ -461,16 +465,19 @@ async fn memory_of_a_dropped_grant_is_never_written_after_its_reuse(provider: Pr
         let mut reused_buffer = fabric.server.pool().lease(15 << 20).await.unwrap();
         reused_buffer.copy_from_slice(&expected);
         write_burst.await.unwrap();
-        assert!(reused_buffer[..] == expected[..], "round {round}");
+        assert!(
+            reused_buffer[..] == expected[..],
+            "a late WRITE changed reused memory in round {round}"
+        );
     }
 }
 
 async fn local_errors_post_nothing(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let too_long = Bytes::from(vec![0; tenfour_rdma::MESSAGE_BYTES_MAX + 1]);
+    let oversized_message = Bytes::from(vec![0; tenfour_rdma::MESSAGE_BYTES_MAX + 1]);
     assert_eq!(
-        client.send(too_long).await,
+        client.send(oversized_message).await,
         Err(OperationError::MessageTooLong)
     );
     let grant = server
@@ -521,7 +528,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let source = frozen_buffer(&fabric.client, &[5; 100]);
     let mut sent_count = 0u32;
-    for is_behind_write in [true, false] {
+    for sends_after_write in [true, false] {
         let (client, server) = fabric.connect().await;
         let grant = server
             .grant_write(
@@ -530,7 +537,7 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
                 LONG_TTL,
             )
             .unwrap();
-        let send = async |message: Bytes| match is_behind_write {
+        let send = async |message: Bytes| match sends_after_write {
             true => {
                 client
                     .post_write_then_send(source.clone(), grant.remote(), message)
@@ -575,12 +582,12 @@ async fn stalled_receiver_reports_not_ready(provider: Provider) {
             );
         }
     };
-    let send = async {
+    let send_all = async {
         for i in 0..sent_count + 50 {
             client.send(i.to_le_bytes().to_vec().into()).await.unwrap();
         }
     };
-    tokio::join!(slow_receive, send);
+    tokio::join!(slow_receive, send_all);
 }
 
 async fn close_flushes_and_notifies_peer(provider: Provider) {
@@ -614,10 +621,13 @@ async fn close_flushes_and_notifies_peer(provider: Provider) {
 async fn dropping_the_last_clone_closes(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let clone = client.clone();
+    let client_clone = client.clone();
     drop(client);
-    clone.send(Bytes::from_static(b"still here")).await.unwrap();
-    drop(clone);
+    client_clone
+        .send(Bytes::from_static(b"still here"))
+        .await
+        .unwrap();
+    drop(client_clone);
     server.closed().await;
     assert_eq!(server.error(), Some(ConnectionError::PeerClosed));
 }
@@ -637,7 +647,8 @@ async fn other_cluster_is_rejected(provider: Provider) {
         );
         assert!(!error.is_retryable());
     }
-    // The other cluster's attempts never reach `accept`, so the next connection is ours.
+    // The other cluster's attempts never reach `accept`, so the next accepted connection comes from
+    // this cluster's client.
     let (client, _server) = fabric.connect().await;
     client.send(Bytes::from_static(b"ours")).await.unwrap();
 }
@@ -649,14 +660,14 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         private_data: vec![1; 56],
         ..Default::default()
     };
-    let reject_task = async {
+    let reject_future = async {
         let incoming = fabric.listener.accept().await.unwrap();
         assert_eq!(incoming.private_data(), [1; 56]);
         incoming.reject().await;
     };
     let (result, ()) = tokio::join!(
         fabric.client.connect(&server_endpoint, options),
-        reject_task
+        reject_future
     );
     assert!(matches!(result, Err(ConnectError::Rejected)));
 
@@ -667,7 +678,7 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
     let result = fabric.client.connect(&server_endpoint, options).await;
     assert!(matches!(result, Err(ConnectError::PrivateDataTooLong)));
 
-    // The listener does not accept the connection.
+    // Nobody calls `accept`, so the connection attempt times out.
     let options = ConnectOptions {
         timeout: Duration::from_millis(50),
         ..Default::default()
@@ -696,11 +707,11 @@ async fn connections_can_be_rejected_or_time_out(provider: Provider) {
         Err(ListenError::WrongProvider { .. })
     ));
 
-    // An endpoint is in use while its listener exists, and free after it is dropped.
-    let second_listen = fabric.server.listen(&server_endpoint).await;
+    // An endpoint is in use while its listener exists, and free after the listener is dropped.
+    let second_listen_result = fabric.server.listen(&server_endpoint).await;
     assert!(
-        matches!(second_listen, Err(ListenError::InUse { .. })),
-        "{second_listen:?}"
+        matches!(second_listen_result, Err(ListenError::InUse { .. })),
+        "{second_listen_result:?}"
     );
     let Fabric {
         listener,
@@ -749,8 +760,8 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
             tenfour_rdma::Endpoint::Tcp(address) => {
                 idle_peers.push(Box::new(std::net::TcpStream::connect(address).unwrap()));
             }
-            // The connection manager allows no silent connection, so use peers with the wrong key
-            // instead.
+            // The RDMA connection manager offers no way to open a connection and send nothing, so
+            // use peers with the wrong key instead.
             _ => {
                 let other_cluster = open(provider, &ClusterKey::generate(), "stranger", tunables());
                 let server_endpoint = server_endpoint.clone();
@@ -773,7 +784,7 @@ async fn idle_unauthenticated_peers_block_nobody(provider: Provider) {
     drop(idle_peers);
 }
 
-/// Checks pool memory only. File descriptors and mappings are counted in `processes.rs`.
+/// Checks pool memory only. `processes.rs` checks for leaked file descriptors and mappings.
 async fn connections_leak_nothing(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let data = pattern(5, 10_000);
@@ -781,19 +792,19 @@ async fn connections_leak_nothing(provider: Provider) {
         let (client, server) = fabric.connect().await;
         let buffer = fabric.server.pool().lease(10_000).await.unwrap();
         let grant = server.grant_write(buffer, 0..10_000, LONG_TTL).unwrap();
-        let completions = client
+        let completion = client
             .post_write(frozen_buffer(&fabric.client, &data), grant.remote(), None)
             .await
             .unwrap();
         match i % 4 {
-            0 => completions.await.unwrap(),
+            0 => completion.await.unwrap(),
             1 => drop(client),
             2 => drop(server),
             _ => drop(grant),
         }
     }
     for pool in [fabric.server.pool().clone(), fabric.client.pool().clone()] {
-        eventually("all memory returns", || {
+        eventually("all memory returns to the pool", || {
             pool.free_bytes() == pool.capacity_bytes()
         })
         .await;

@@ -1,5 +1,5 @@
-//! Tests of the host resources that verbs connections use, of multiple devices, and of device
-//! removal under a listener.
+//! Tests of verbs connections: their use of host resources, multiple devices, and the removal of a
+//! device that has a listener.
 
 mod verbs {
     use crate::common::{
@@ -9,11 +9,12 @@ mod verbs {
     use std::time::Duration;
     use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
 
-    /// Counts the file descriptors of completion channels, plus that of the one open device.
+    /// Counts the process's RDMA event file descriptors: one per completion channel, plus one for
+    /// the open device.
     fn count_completion_channels() -> usize {
-        let files = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-        let links = files.filter_map(|file| std::fs::read_link(file.path()).ok());
-        links
+        let fd_entries = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let fd_targets = fd_entries.filter_map(|file| std::fs::read_link(file.path()).ok());
+        fd_targets
             .filter(|link| link.to_string_lossy().contains("infinibandevent"))
             .count()
     }
@@ -28,17 +29,17 @@ mod verbs {
                 "first",
                 tunables(),
             );
-            let channels_before = count_completion_channels();
+            let initial_channel_count = count_completion_channels();
             let mut fabric = Fabric::new(Provider::Verbs).await;
             assert_eq!(
                 count_completion_channels(),
-                channels_before,
+                initial_channel_count,
                 "no channel should exist without a connection"
             );
             let ends = fabric.connect().await;
             assert_eq!(
                 count_completion_channels(),
-                channels_before + 2,
+                initial_channel_count + 2,
                 "each end should have one channel"
             );
             drop((first_domain, ends));
@@ -53,12 +54,12 @@ mod verbs {
                 .status()
                 .unwrap()
                 .success(),
-            "{command}"
+            "the command failed: {command}"
         );
     }
 
-    /// One pool is registered with both devices. Peers are spread over them, and avoid one whose
-    /// port is down.
+    /// One pool is registered with both devices. Peers are spread over the devices, and avoid a
+    /// device whose port is down.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn two_devices_serve_one_domain() {
@@ -77,7 +78,7 @@ mod verbs {
         let source = frozen_buffer(&client, &pattern(1, 100_000));
         for listener in &mut listeners {
             let endpoint = listener.local_endpoint();
-            let accept_task = async {
+            let accept_future = async {
                 listener
                     .accept()
                     .await
@@ -86,20 +87,24 @@ mod verbs {
                     .await
                     .unwrap()
             };
-            let (local, remote) = with_step_timeout(async {
+            let (client_end, server_end) = with_step_timeout(async {
                 tokio::join!(
                     client.connect(&endpoint, ConnectOptions::default()),
-                    accept_task
+                    accept_future
                 )
             })
             .await;
-            let buffer = remote.pool().lease(source.len()).await.unwrap();
-            let grant = remote
+            let buffer = server_end.pool().lease(source.len()).await.unwrap();
+            let grant = server_end
                 .grant_write(buffer, 0..source.len(), LONG_TTL)
                 .unwrap();
-            with_step_timeout(local.unwrap().write(source.clone(), grant.remote(), None))
-                .await
-                .unwrap();
+            with_step_timeout(
+                client_end
+                    .unwrap()
+                    .write(source.clone(), grant.remote(), None),
+            )
+            .await
+            .unwrap();
             assert_eq!(&grant.seal().await[..], &source[..]);
         }
         let endpoints: Vec<String> = listeners
@@ -121,7 +126,8 @@ mod verbs {
         })
         .await;
         assert_eq!(first_candidate(0), endpoints[0]);
-        // In the background, since this completes only after the process exits.
+        // Run the command in the background, since the deletion completes only after this process
+        // exits.
         sh("ip link del rxe-net98 &");
     }
 
@@ -147,7 +153,7 @@ mod verbs {
         with_step_timeout(removal_task).await.unwrap();
         sh(ADD_DEVICE_COMMAND);
         let client = open(Provider::Verbs, &key, "client", tunables());
-        let accept_task = async {
+        let accept_future = async {
             listener
                 .accept()
                 .await
@@ -156,7 +162,7 @@ mod verbs {
                 .await
                 .unwrap()
         };
-        let connect_task = async {
+        let connect_future = async {
             loop {
                 match client.connect(&endpoint, ConnectOptions::default()).await {
                     Ok(connection) => return connection,
@@ -164,13 +170,14 @@ mod verbs {
                 }
             }
         };
-        let (local, remote) =
-            with_step_timeout(async { tokio::join!(connect_task, accept_task) }).await;
-        with_step_timeout(local.send(b"hello".as_slice().into()))
+        let (client_end, server_end) =
+            with_step_timeout(async { tokio::join!(connect_future, accept_future) }).await;
+        with_step_timeout(client_end.send(b"hello".as_slice().into()))
             .await
             .unwrap();
-        with_step_timeout(remote.recv()).await.unwrap();
-        // In the background, since this completes only after the process exits.
+        with_step_timeout(server_end.recv()).await.unwrap();
+        // Run the command in the background, since the deletion completes only after this process
+        // exits.
         sh("ip link del rxe-net99 &");
     }
 }

@@ -2,7 +2,7 @@
 //! reacts to tampering.
 
 use crate::common::{self, LONG_TTL, POOL_BYTES, frozen_buffer, pattern, with_step_timeout};
-use crate::recorder::Recorder;
+use crate::recorder::RecordingProxy;
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,9 +35,9 @@ struct DomainPair {
 }
 
 impl DomainPair {
-    async fn new(client: WireEncryption, server: WireEncryption) -> Self {
+    async fn new(client_encryption: WireEncryption, server_encryption: WireEncryption) -> Self {
         let key = ClusterKey::generate();
-        let (client, server) = (open(&key, client), open(&key, server));
+        let (client, server) = (open(&key, client_encryption), open(&key, server_encryption));
         let listener = server
             .listen(&"tcp:127.0.0.1:0".parse().unwrap())
             .await
@@ -130,9 +130,9 @@ async fn exercise_all_operations(
 #[tokio::test]
 async fn encrypted_traffic_leaks_no_plaintext() {
     let payload = pattern(77, 300_000);
-    // It is enough for one end to want encryption. On the wire, `never` looks like a version
-    // without encryption support.
-    for (client, server, is_encrypted) in [
+    // A connection is encrypted if one end wants encryption and the other supports it. On the wire,
+    // `never` looks like an old version without encryption support.
+    for (client_encryption, server_encryption, is_encrypted) in [
         (Always, Auto, true),
         (Auto, Always, true),
         (Always, Always, true),
@@ -140,8 +140,8 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         (Never, Auto, false),
         (Auto, Never, false),
     ] {
-        let mut domains = DomainPair::new(client, server).await;
-        let recorder = Recorder::start(domains.address()).await;
+        let mut domains = DomainPair::new(client_encryption, server_encryption).await;
+        let recorder = RecordingProxy::start(domains.address()).await;
         let (client_end, server_end) = with_step_timeout(domains.connect(recorder.address))
             .await
             .unwrap();
@@ -154,19 +154,19 @@ async fn encrypted_traffic_leaks_no_plaintext() {
         .await;
         assert_eq!(client_end.channel_binding(), server_end.channel_binding());
         assert_eq!(client_end.channel_binding().is_some(), is_encrypted);
-        let leaked_chunks = recorder.count_leaked_chunks(&payload);
+        let leaked_chunk_count = recorder.count_leaked_chunks(&payload);
         assert_eq!(
-            leaked_chunks,
+            leaked_chunk_count,
             if is_encrypted { 0 } else { payload.len() / 8 },
-            "{client} to {server}"
+            "{client_encryption} to {server_encryption}"
         );
     }
 }
 
 #[tokio::test]
 async fn always_mode_rejects_plaintext_peers_with_reason() {
-    for (client, server) in [(Always, Never), (Never, Always)] {
-        let mut domains = DomainPair::new(client, server).await;
+    for (client_encryption, server_encryption) in [(Always, Never), (Never, Always)] {
+        let mut domains = DomainPair::new(client_encryption, server_encryption).await;
         let address = domains.address();
         let error = with_step_timeout(domains.connect(address))
             .await
@@ -187,7 +187,7 @@ enum Attack {
     Replay,
     Drop,
     Reorder,
-    /// Clears the encryption offer in the setup, and leaves the records alone.
+    /// Clears the encryption offer in the `Setup` message, and leaves the records unchanged.
     Downgrade,
 }
 
@@ -199,38 +199,38 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
     tokio::spawn(async move {
         let (client_end, _) = listener.accept().await.unwrap();
         let server_end = TcpStream::connect(upstream).await.unwrap();
-        let ((mut client_in, mut client_out), (mut server_in, mut server_out)) =
+        let ((mut client_reader, mut client_writer), (mut server_reader, mut server_writer)) =
             (client_end.into_split(), server_end.into_split());
-        tokio::spawn(async move { tokio::io::copy(&mut server_in, &mut client_out).await });
+        tokio::spawn(async move { tokio::io::copy(&mut server_reader, &mut client_writer).await });
         let mut preamble = [0; PREAMBLE_BYTES];
         // Forward in two steps, since the client waits for a response in between.
-        for chunk in [0..48, 48..PREAMBLE_BYTES] {
-            client_in
-                .read_exact(&mut preamble[chunk.clone()])
+        for range in [0..48, 48..PREAMBLE_BYTES] {
+            client_reader
+                .read_exact(&mut preamble[range.clone()])
                 .await
                 .unwrap();
-            if attack == Attack::Downgrade && chunk.start > 0 {
+            if attack == Attack::Downgrade && range.start > 0 {
                 assert_eq!(
                     std::mem::take(&mut preamble[OFFER_OFFSET]),
                     3,
                     "the client should require encryption"
                 );
             }
-            server_out.write_all(&preamble[chunk]).await.unwrap();
+            server_writer.write_all(&preamble[range]).await.unwrap();
         }
         let mut delayed_record = Vec::new();
         // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
         for record_number in -4.. {
             let mut record = vec![0; 5];
-            if client_in.read_exact(&mut record).await.is_err() {
+            if client_reader.read_exact(&mut record).await.is_err() {
                 return;
             }
-            let bytes = usize::from(u16::from_be_bytes([record[3], record[4]]));
-            record.resize(5 + bytes, 0);
-            client_in.read_exact(&mut record[5..]).await.unwrap();
+            let payload_len = usize::from(u16::from_be_bytes([record[3], record[4]]));
+            record.resize(5 + payload_len, 0);
+            client_reader.read_exact(&mut record[5..]).await.unwrap();
             let output = match (record_number, attack) {
                 (2, Attack::Modify) => {
-                    record[5 + bytes / 2] ^= 1;
+                    record[5 + payload_len / 2] ^= 1;
                     record
                 }
                 (2, Attack::Replay) => record.repeat(2),
@@ -241,7 +241,7 @@ async fn start_tampering_proxy(upstream: SocketAddr, attack: Attack) -> SocketAd
                 }
                 _ => [record, std::mem::take(&mut delayed_record)].concat(),
             };
-            if server_out.write_all(&output).await.is_err() {
+            if server_writer.write_all(&output).await.is_err() {
                 return;
             }
         }
@@ -287,15 +287,15 @@ async fn tampered_record_closes_connection_without_writing() {
                 "{attack:?}: an incomplete write must not be announced"
             );
         }
-        let sealed = grant.seal().await;
-        let landed_bytes = sealed
+        let sealed_grant = grant.seal().await;
+        let written_bytes = sealed_grant
             .iter()
             .zip(&payload)
-            .take_while(|(landed_byte, sent_byte)| landed_byte == sent_byte)
+            .take_while(|(written_byte, sent_byte)| written_byte == sent_byte)
             .count();
         assert!(
-            sealed[landed_bytes..].iter().all(|byte| *byte == 0),
-            "{attack:?}: only a prefix of the sent data may land"
+            sealed_grant[written_bytes..].iter().all(|byte| *byte == 0),
+            "{attack:?}: only a prefix of the sent data may reach the granted memory"
         );
     }
 }
@@ -318,21 +318,21 @@ async fn downgrade_without_the_key_fails() {
 /// With direct memory access, the receiver decrypts the written data when it seals the grant.
 async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
-    let open = |encryption| {
+    let open_domain = |encryption| {
         let mut config = DomainConfig::new(provider, "payloads", key.clone(), POOL_BYTES);
         (config.encryption, config.encrypts_payloads) = (encryption, true);
         Domain::open(config).unwrap()
     };
-    let (client, server) = (open(Always), open(Auto));
+    let (client, server) = (open_domain(Always), open_domain(Auto));
     let mut listener = server
         .listen(&common::endpoint(provider, &dir))
         .await
         .unwrap();
     let endpoint = listener.local_endpoint();
-    let accept_task = async { listener.accept().await.unwrap().accept(Vec::new()).await };
+    let accept_future = async { listener.accept().await.unwrap().accept(Vec::new()).await };
     let (client_end, server_end) = tokio::join!(
         client.connect(&endpoint, ConnectOptions::default()),
-        accept_task
+        accept_future
     );
     let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
     assert!(
@@ -346,7 +346,7 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     let grant = server_end
         .grant_write(buffer, 100..payload.len() + 100, LONG_TTL)
         .unwrap();
-    let (first, rest) = payload.split_at(1 << 20);
+    let (first_part, second_part) = payload.split_at(1 << 20);
     let subrange = |offset: usize, bytes: &[u8]| {
         grant
             .remote()
@@ -354,34 +354,42 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
             .unwrap()
     };
     client_end
-        .write(frozen_buffer(&client, first), subrange(0, first), None)
+        .write(
+            frozen_buffer(&client, first_part),
+            subrange(0, first_part),
+            None,
+        )
         .await
         .unwrap();
-    let write = client_end
+    let post_result = client_end
         .post_write_then_send(
-            frozen_buffer(&client, rest),
-            subrange(first.len(), rest),
+            frozen_buffer(&client, second_part),
+            subrange(first_part.len(), second_part),
             "all".into(),
         )
         .await;
     assert_eq!(server_end.recv().await, Ok(Received::Message("all".into())));
-    write.unwrap().await.unwrap();
-    let sealed = grant.seal().await;
-    assert!(sealed[..] == payload);
-    assert!(sealed.into_buffer()[..100] == [7; 100]);
+    post_result.unwrap().await.unwrap();
+    let sealed_grant = grant.seal().await;
+    assert!(sealed_grant[..] == payload);
+    assert!(sealed_grant.into_buffer()[..100] == [7; 100]);
 
-    let slot = client_end
+    let client_grant = client_end
         .grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG_TTL)
         .unwrap();
     server_end
-        .write(frozen_buffer(&server, b"slot"), slot.remote(), Some(5))
+        .write(
+            frozen_buffer(&server, b"slot"),
+            client_grant.remote(),
+            Some(5),
+        )
         .await
         .unwrap();
     assert_eq!(
         client_end.recv().await,
         Ok(Received::Immediate { value: 5, bytes: 4 })
     );
-    assert_eq!(slot.seal().await[..4], *b"slot");
+    assert_eq!(client_grant.seal().await[..4], *b"slot");
     let longest_message = Bytes::from(pattern(80, tenfour_rdma::MESSAGE_BYTES_MAX));
     client_end.send(longest_message.clone()).await.unwrap();
     assert_eq!(
@@ -392,8 +400,8 @@ async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
     // Shared buffers cannot be encrypted in place, and read grants would expose plain text.
     let shared_buffer = frozen_buffer(&client, b"shared");
     assert!(
-        !client_end.can_send(&shared_buffer.clone())
-            && client_end.can_send(&frozen_buffer(&client, b"alone"))
+        !client_end.can_send_in_place(&shared_buffer.clone())
+            && client_end.can_send_in_place(&frozen_buffer(&client, b"alone"))
     );
     assert!(matches!(
         client_end.grant_read(shared_buffer, 0..6, LONG_TTL),

@@ -87,11 +87,11 @@ async fn read(
 
 async fn write(
     pair: &ForeignPair,
-    bytes: Frozen,
+    source: Frozen,
     remote: RemoteAddress,
     immediate: Option<u32>,
 ) -> Result<(), OperationError> {
-    pair.post_write(bytes, remote, immediate)
+    pair.post_write(source, remote, immediate)
         .await?
         .wait()
         .await
@@ -112,7 +112,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn device_is_found_by_address() {
-        let open_at = |address: &str| {
+        let open_with_address = |address: &str| {
             let tunables = Tunables::default();
             let address = Some(address.parse().unwrap());
             ForeignDomain::open(ForeignConfig {
@@ -122,7 +122,7 @@ mod verbs {
                 tunables,
             })
         };
-        let pair = open_at("10.77.0.3")
+        let pair = open_with_address("10.77.0.3")
             .unwrap()
             .create_queue_pair(PeerAccess::None, None)
             .unwrap();
@@ -131,7 +131,7 @@ mod verbs {
             [0xff, 0xff, 10, 77, 0, 3],
             "the source GID should match the address"
         );
-        let error = open_at("192.0.2.1").unwrap_err().to_string();
+        let error = open_with_address("192.0.2.1").unwrap_err().to_string();
         assert!(
             error.contains("no active RDMA device has the address 192.0.2.1"),
             "{error}"
@@ -149,15 +149,13 @@ mod verbs {
             )
             .await;
             for size in [1, 4096, 300_000] {
-                let bytes = pattern(size as u64, size);
-                let exposed_memory = peer
-                    .expose_for_read(frozen_buffer(&client, &bytes))
-                    .unwrap();
+                let data = pattern(size as u64, size);
+                let exposed_memory = peer.expose_for_read(frozen_buffer(&client, &data)).unwrap();
                 assert!(
                     read(&server_pair, &server, size, exposed_memory.remote_address())
                         .await
                         .unwrap()
-                        == bytes,
+                        == data,
                     "{size}"
                 );
                 drop(exposed_memory);
@@ -166,13 +164,13 @@ mod verbs {
                     .unwrap();
                 write(
                     &server_pair,
-                    frozen_buffer(&server, &bytes),
+                    frozen_buffer(&server, &data),
                     exposed_memory.remote_address(),
                     None,
                 )
                 .await
                 .unwrap();
-                assert!(exposed_memory.revoke().unwrap()[..] == bytes, "{size}");
+                assert!(exposed_memory.revoke().unwrap()[..] == data, "{size}");
             }
             // The peer writes, and signals completion with immediate data.
             let (write_only_pair, peer) = connect(
@@ -184,24 +182,24 @@ mod verbs {
                 .expose_for_write(server.pool().try_lease(5000).unwrap())
                 .unwrap();
             write_only_pair.post_receive().unwrap();
-            let bytes = pattern(7, 5000);
+            let data = pattern(7, 5000);
             write(
                 &peer,
-                frozen_buffer(&client, &bytes),
+                frozen_buffer(&client, &data),
                 exposed_memory.remote_address(),
                 Some(0xdead_beef),
             )
             .await
             .unwrap();
-            let arrival = write_only_pair.next_arrival().await.unwrap();
-            assert_eq!((arrival.value, arrival.bytes), (0xdead_beef, 5000));
+            let immediate = write_only_pair.next_arrival().await.unwrap();
+            assert_eq!((immediate.value, immediate.bytes), (0xdead_beef, 5000));
             let remote_address = exposed_memory.remote_address();
-            assert!(exposed_memory.revoke().unwrap()[..] == bytes);
+            assert!(exposed_memory.revoke().unwrap()[..] == data);
             // The memory is no longer accessible, although the connection is still up.
             assert!(!write_only_pair.is_broken());
-            let late_write =
-                write(&peer, frozen_buffer(&client, &bytes), remote_address, None).await;
-            assert_eq!(late_write, Err(OperationError::RemoteAccess));
+            let late_write_result =
+                write(&peer, frozen_buffer(&client, &data), remote_address, None).await;
+            assert_eq!(late_write_result, Err(OperationError::RemoteAccess));
             drop((server_pair, write_only_pair, peer));
             assert_no_memory_held([&server, &client]).await;
         })
@@ -213,7 +211,7 @@ mod verbs {
     async fn unexposed_memory_is_inaccessible() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
-            let bytes = pattern(3, 4096);
+            let data = pattern(3, 4096);
             for case in 0..50 {
                 let (write_only_pair, peer) = connect(
                     (&server, PeerAccess::WriteOnly),
@@ -250,7 +248,7 @@ mod verbs {
                 if remote == exposed_memory.remote_address() {
                     continue;
                 }
-                let result = write(&peer, frozen_buffer(&client, &bytes), remote, None).await;
+                let result = write(&peer, frozen_buffer(&client, &data), remote, None).await;
                 assert_eq!(
                     result,
                     Err(OperationError::RemoteAccess),
@@ -295,7 +293,7 @@ mod verbs {
             assert!(
                 write(
                     &peer,
-                    frozen_buffer(&client, &bytes),
+                    frozen_buffer(&client, &data),
                     exposed_memory.remote_address(),
                     None
                 )
@@ -329,7 +327,7 @@ mod verbs {
                     .await
                     .unwrap(),
             );
-            eventually("the READ is done", || {
+            eventually("the READ completes and releases its buffer", || {
                 server.pool().free_bytes() == POOL_BYTES
             })
             .await;
@@ -338,13 +336,13 @@ mod verbs {
             let remote_address = exposed_memory.remote_address();
             drop(exposed_memory);
             peer.close();
-            let lost = read(&server_pair, &server, 4096, remote_address).await;
+            let read_result = read(&server_pair, &server, 4096, remote_address).await;
             assert!(
                 matches!(
-                    lost,
+                    read_result,
                     Err(OperationError::RetryExceeded | OperationError::Flushed)
                 ),
-                "{lost:?}"
+                "{read_result:?}"
             );
             assert!(server_pair.is_broken());
             assert_eq!(
@@ -389,7 +387,7 @@ mod verbs {
     /// On a software device, large writes are posted from a separate thread.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn write_cancelled_while_posting_never_lands() {
+    async fn cancelling_a_write_while_it_is_posted_closes_the_queue_pair() {
         with_step_timeout(async {
             let (server, client) = (open("server"), open("client"));
             let (server_pair, peer) = connect(
@@ -400,9 +398,9 @@ mod verbs {
             let exposed_memory = peer
                 .expose_for_write(client.pool().try_lease(1 << 20).unwrap())
                 .unwrap();
-            let bytes = frozen_buffer(&server, &pattern(1, 1 << 20));
+            let source = frozen_buffer(&server, &pattern(1, 1 << 20));
             let mut post_future =
-                Box::pin(server_pair.post_write(bytes, exposed_memory.remote_address(), None));
+                Box::pin(server_pair.post_write(source, exposed_memory.remote_address(), None));
             let is_started =
                 poll_fn(|context| Poll::Ready(post_future.as_mut().poll(context).is_pending()))
                     .await;

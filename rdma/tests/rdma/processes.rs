@@ -1,6 +1,6 @@
 //! Tests of the fabric between real processes, with peers that are killed, paused or resumed late.
 //!
-//! The peer is this test binary, started again with `TENFOUR_FABRIC_PEER` set.
+//! The peer is a second instance of this test binary, started with `TENFOUR_FABRIC_PEER` set.
 
 use crate::common::{
     self, LONG_TTL, endpoint, eventually, frozen_buffer, open, pattern, rounds, scaled,
@@ -18,14 +18,14 @@ use tenfour_rdma::{
 const PEER_ENV_VAR: &str = "TENFOUR_FABRIC_PEER";
 const KEY: [u8; 32] = [42; 32];
 
-struct Parent {
+struct ParentProcess {
     domain: Domain,
     listener: Listener,
     child: Child,
     _dir: TempDir,
 }
 
-impl Parent {
+impl ParentProcess {
     /// Spawns a peer process in `role`, and accepts its connection.
     async fn new(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
         let dir = tempfile::tempdir().unwrap();
@@ -65,14 +65,14 @@ impl Parent {
 
     async fn wait_for_memory_release(&self) {
         let pool = self.domain.pool();
-        eventually("all memory returns", || {
+        eventually("all memory returns to the pool", || {
             pool.free_bytes() == pool.capacity_bytes()
         })
         .await;
     }
 }
 
-impl Drop for Parent {
+impl Drop for ParentProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -167,8 +167,8 @@ async fn recv_message(connection: &Connection) -> Bytes {
     }
 }
 
-async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
-    let (mut parent, connection) = Parent::new(provider, "grants", common::tunables()).await;
+async fn killed_peer_is_detected_during_transfers(provider: Provider) {
+    let (mut parent, connection) = ParentProcess::new(provider, "grants", common::tunables()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
     let read_remote = decode_remote(&recv_message(&connection).await);
     let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
@@ -210,27 +210,27 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     parent.signal(rustix::process::Signal::KILL);
     let killed_at = Instant::now();
     let last_result = with_step_timeout(write_burst).await.unwrap();
-    // The kernel may release the killed process's memory before its queue pair, which then rejects
-    // incoming writes.
-    let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
+    // The kernel may release the killed process's memory before destroying its queue pair. In
+    // between, the queue pair rejects incoming writes.
+    let allowed_rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
     let error = last_result.unwrap_err();
     assert!(
         matches!(
             error,
             OperationError::Flushed | OperationError::RetryExceeded
-        ) || Some(error) == rejection,
+        ) || Some(error) == allowed_rejection,
         "{error:?}"
     );
     with_step_timeout(connection.closed()).await;
     assert!(
         killed_at.elapsed() < scaled(Duration::from_secs(2)),
-        "noticed after {:?}",
+        "the peer's death was detected only after {:?}",
         killed_at.elapsed()
     );
     let reason = connection.error().unwrap();
     assert!(
         reason == ConnectionError::PeerGone
-            || Some(reason) == rejection.map(ConnectionError::Operation),
+            || Some(reason) == allowed_rejection.map(ConnectionError::Operation),
         "{reason:?}"
     );
     assert_eq!(connection.recv().await, Err(reason));
@@ -246,7 +246,7 @@ async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
 }
 
 async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
-    let (parent, connection) = Parent::new(provider, "writes", common::tunables()).await;
+    let (parent, connection) = ParentProcess::new(provider, "writes", common::tunables()).await;
     let buffer = parent.domain.pool().lease(1 << 20).await.unwrap();
     let grant = connection
         .grant_write(buffer, 0..1 << 20, LONG_TTL)
@@ -267,9 +267,9 @@ async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
             break;
         }
     }
-    let sealed = with_step_timeout(grant.seal()).await;
-    assert!(sealed.iter().all(|byte| *byte == 0xbb));
-    drop(sealed);
+    let sealed_grant = with_step_timeout(grant.seal()).await;
+    assert!(sealed_grant.iter().all(|byte| *byte == 0xbb));
+    drop(sealed_grant);
     parent.wait_for_memory_release().await;
 }
 
@@ -284,7 +284,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
     if provider == Provider::Verbs {
         return a_paused_peer_is_served_by_its_device().await;
     }
-    let (parent, connection) = Parent::new(provider, "grants", short_timeouts()).await;
+    let (parent, connection) = ParentProcess::new(provider, "grants", short_timeouts()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
     parent.signal(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -297,8 +297,8 @@ async fn a_paused_peer_times_out(provider: Provider) {
         .post_write(source, write_remote, None)
         .await
         .unwrap();
-    // The socket may have buffered the whole first write. It still times out, waiting for the
-    // acknowledgement.
+    // The socket may have buffered the whole first write. That write still times out, because no
+    // acknowledgement arrives.
     assert_eq!(
         with_step_timeout(first_write).await,
         Err(OperationError::RetryExceeded)
@@ -320,11 +320,12 @@ async fn a_paused_peer_times_out(provider: Provider) {
     parent.wait_for_memory_release().await;
 }
 
-/// A device executes one-sided operations even while its process is paused. Only operations that
-/// need the process stall.
+/// A device executes one-sided operations even while the process that uses it is paused. Only
+/// operations that need the process itself will stall.
 #[cfg_attr(not(feature = "verbs"), allow(dead_code))]
 async fn a_paused_peer_is_served_by_its_device() {
-    let (parent, connection) = Parent::new(Provider::Verbs, "grants", common::tunables()).await;
+    let (parent, connection) =
+        ParentProcess::new(Provider::Verbs, "grants", common::tunables()).await;
     let write_remote = decode_remote(&recv_message(&connection).await);
     parent.signal(rustix::process::Signal::STOP);
     let source = frozen_buffer(&parent.domain, &pattern(1, 1 << 20));
@@ -363,11 +364,14 @@ async fn dead_peers_leak_nothing(provider: Provider) {
         count_open_files() < baseline_open_files + 100
     })
     .await;
-    eventually("control blocks are unmapped", || count_mappings() < 100).await;
+    eventually("the connections' control blocks are unmapped", || {
+        count_mappings() < 100
+    })
+    .await;
 }
 
 on_every_provider!(
-    data_transfers_and_peer_death_is_detected,
+    killed_peer_is_detected_during_transfers,
     memory_granted_to_killed_peer_is_reclaimed,
     a_paused_peer_times_out,
     dead_peers_leak_nothing,

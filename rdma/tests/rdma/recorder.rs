@@ -9,27 +9,35 @@ use tokio::net::{TcpListener, TcpStream};
 
 /// Forwards connections until its runtime shuts down.
 #[derive(Clone)]
-pub struct Recorder {
+pub struct RecordingProxy {
     pub address: SocketAddr,
-    captured: Arc<Mutex<Vec<u8>>>,
+    captured_bytes: Arc<Mutex<Vec<u8>>>,
 }
 
-impl Recorder {
+impl RecordingProxy {
     /// Starts a proxy that forwards to `upstream`.
     pub async fn start(upstream: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let recorder = Self {
             address: listener.local_addr().unwrap(),
-            captured: Arc::default(),
+            captured_bytes: Arc::default(),
         };
-        let captured = recorder.captured.clone();
+        let captured_bytes = recorder.captured_bytes.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(upstream).await.unwrap();
-                let ((client_in, client_out), (server_in, server_out)) =
+                let ((client_reader, client_writer), (server_reader, server_writer)) =
                     (client.into_split(), server.into_split());
-                tokio::spawn(forward(client_in, server_out, captured.clone()));
-                tokio::spawn(forward(server_in, client_out, captured.clone()));
+                tokio::spawn(forward(
+                    client_reader,
+                    server_writer,
+                    captured_bytes.clone(),
+                ));
+                tokio::spawn(forward(
+                    server_reader,
+                    client_writer,
+                    captured_bytes.clone(),
+                ));
             }
         });
         recorder
@@ -37,21 +45,22 @@ impl Recorder {
 
     /// Counts the distinct 8-byte chunks of `payload` that appear unencrypted in the capture.
     pub fn count_leaked_chunks(&self, payload: &[u8]) -> usize {
-        let captured = self.captured.lock().unwrap();
+        let captured_bytes = self.captured_bytes.lock().unwrap();
         assert!(
-            captured.len() > payload.len(),
+            captured_bytes.len() > payload.len(),
             "the payload should have passed through this recorder"
         );
         let chunks: HashSet<&[u8]> = payload.chunks_exact(8).collect();
         // Filter by a 3-byte prefix, so that most windows need no hashing.
-        let prefix = |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
-        let mut prefixes = vec![false; 1 << 24];
+        let prefix_index =
+            |chunk: &[u8]| u32::from_be_bytes([0, chunk[0], chunk[1], chunk[2]]) as usize;
+        let mut is_payload_prefix = vec![false; 1 << 24];
         chunks
             .iter()
-            .for_each(|chunk| prefixes[prefix(chunk)] = true);
-        let windows = captured
+            .for_each(|chunk| is_payload_prefix[prefix_index(chunk)] = true);
+        let windows = captured_bytes
             .windows(8)
-            .filter(|window| prefixes[prefix(window)] && chunks.contains(window));
+            .filter(|window| is_payload_prefix[prefix_index(window)] && chunks.contains(window));
         windows.collect::<HashSet<_>>().len()
     }
 }
@@ -59,7 +68,7 @@ impl Recorder {
 async fn forward(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
-    captured: Arc<Mutex<Vec<u8>>>,
+    captured_bytes: Arc<Mutex<Vec<u8>>>,
 ) -> io::Result<()> {
     let mut buf = vec![0; 64 << 10];
     loop {
@@ -67,7 +76,10 @@ async fn forward(
         if count == 0 {
             return writer.shutdown().await;
         }
-        captured.lock().unwrap().extend_from_slice(&buf[..count]);
+        captured_bytes
+            .lock()
+            .unwrap()
+            .extend_from_slice(&buf[..count]);
         writer.write_all(&buf[..count]).await?;
     }
 }

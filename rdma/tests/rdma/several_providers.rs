@@ -23,14 +23,14 @@ async fn connect(client: &Domain, server: &Domain, provider: Provider) -> (Conne
     let dir = tempfile::tempdir().unwrap();
     let mut listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
     let server_endpoint = listener.local_endpoint();
-    let accept_task = async {
+    let accept_future = async {
         let incoming = listener.accept().await.unwrap();
         assert_eq!(incoming.provider(), provider);
         incoming.accept(Vec::new()).await.unwrap()
     };
     let (client, server) = tokio::join!(
         client.connect(&server_endpoint, ConnectOptions::default()),
-        accept_task
+        accept_future
     );
     (client.unwrap(), server)
 }
@@ -56,7 +56,7 @@ async fn assert_one_pool_serves(providers: &[Provider]) {
     with_step_timeout(async {
         let key = ClusterKey::generate();
         let (client, server) = (open_domain(providers, &key), open_domain(providers, &key));
-        let free_bytes_before = (client.pool().free_bytes(), server.pool().free_bytes());
+        let initial_free_bytes = (client.pool().free_bytes(), server.pool().free_bytes());
         let data = pattern(7, 100_000);
         let source = frozen_buffer(&client, &data);
         let mut connections = Vec::new();
@@ -82,7 +82,7 @@ async fn assert_one_pool_serves(providers: &[Provider]) {
         }
         // A grant is invalid on another connection, although both share the pool.
         let [(_, shm_server_end), (tcp_client_end, _), ..] = &connections[..] else {
-            panic!("two connections")
+            panic!("expected at least two connections")
         };
         let grant = shm_server_end
             .grant_write(server.pool().lease(4096).await.unwrap(), 0..4096, LONG_TTL)
@@ -95,30 +95,33 @@ async fn assert_one_pool_serves(providers: &[Provider]) {
         );
         drop((source, grant, connections));
         common::eventually("all memory is back", || {
-            (client.pool().free_bytes(), server.pool().free_bytes()) == free_bytes_before
+            (client.pool().free_bytes(), server.pool().free_bytes()) == initial_free_bytes
         })
         .await;
     })
     .await;
 }
 
-/// A single-provider domain can connect to a multi-provider one, but cannot use a provider that it
-/// has not enabled.
+/// A single-provider domain can connect to a multi-provider domain, but cannot use a provider that
+/// it has not enabled itself.
 #[tokio::test]
 async fn disabled_provider_is_rejected() {
     with_step_timeout(async {
         let key = ClusterKey::generate();
-        let (multi_provider, tcp_only) = (
+        let (multi_provider_domain, tcp_only_domain) = (
             open_domain(&SHM_AND_TCP, &key),
             open_domain(&[Provider::Tcp], &key),
         );
-        assert!(multi_provider.supports(Provider::Shm) && !tcp_only.supports(Provider::Shm));
-        assert_eq!(multi_provider.providers(), SHM_AND_TCP);
-        connect(&tcp_only, &multi_provider, Provider::Tcp).await;
+        assert!(
+            multi_provider_domain.supports(Provider::Shm)
+                && !tcp_only_domain.supports(Provider::Shm)
+        );
+        assert_eq!(multi_provider_domain.providers(), SHM_AND_TCP);
+        connect(&tcp_only_domain, &multi_provider_domain, Provider::Tcp).await;
         let dir = tempfile::tempdir().unwrap();
         let shm_endpoint = endpoint(Provider::Shm, &dir);
-        let _listener = multi_provider.listen(&shm_endpoint).await.unwrap();
-        let result = tcp_only
+        let _listener = multi_provider_domain.listen(&shm_endpoint).await.unwrap();
+        let result = tcp_only_domain
             .connect(&shm_endpoint, ConnectOptions::default())
             .await;
         assert!(matches!(
@@ -127,7 +130,7 @@ async fn disabled_provider_is_rejected() {
                 endpoint: Provider::Shm
             })
         ));
-        let result = tcp_only.listen(&shm_endpoint).await;
+        let result = tcp_only_domain.listen(&shm_endpoint).await;
         assert!(matches!(
             result,
             Err(ListenError::WrongProvider {
@@ -143,8 +146,8 @@ async fn disabled_provider_is_rejected() {
     .await;
 }
 
-/// Different peers try a provider's endpoints in different orders, and have the others as
-/// fallbacks.
+/// Different peers try a provider's endpoints in different orders. Each peer keeps the remaining
+/// endpoints as fallbacks.
 #[tokio::test]
 async fn peers_rotate_over_endpoints_of_one_provider() {
     with_step_timeout(async {
@@ -154,10 +157,15 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
             open_domain(&SHM_AND_TCP, &key),
         );
         let dir = tempfile::tempdir().unwrap();
-        let socket = |name: &str| Endpoint::Shm(dir.path().join(name));
-        let tcp = |address: &str| format!("tcp:{address}:0").parse::<Endpoint>().unwrap();
-        let endpoints = [socket("a"), socket("b"), tcp("127.0.0.2"), tcp("127.0.0.3")]
-            .map(ListenEndpoint::from);
+        let shm_endpoint = |name: &str| Endpoint::Shm(dir.path().join(name));
+        let tcp_endpoint = |address: &str| format!("tcp:{address}:0").parse::<Endpoint>().unwrap();
+        let endpoints = [
+            shm_endpoint("a"),
+            shm_endpoint("b"),
+            tcp_endpoint("127.0.0.2"),
+            tcp_endpoint("127.0.0.3"),
+        ]
+        .map(ListenEndpoint::from);
         let mut listeners = server.listen_all(&endpoints).await.unwrap();
         let bound_endpoints: Vec<Endpoint> =
             listeners.iter().map(Listener::local_endpoint).collect();
@@ -174,17 +182,17 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
             client.candidate_endpoints(&advertised_endpoints, 9),
             [&shm_b, &shm_a, &tcp_b, &tcp_a].map(Clone::clone)
         );
-        let tcp_only = open_domain(&[Provider::Tcp], &key);
+        let tcp_only_domain = open_domain(&[Provider::Tcp], &key);
         assert_eq!(
-            tcp_only.candidate_endpoints(&advertised_endpoints, 1),
+            tcp_only_domain.candidate_endpoints(&advertised_endpoints, 1),
             [&tcp_b, &tcp_a].map(Clone::clone)
         );
         for index in [3, 1] {
             let mut listener = listeners.remove(index);
-            let accept_task = async { listener.accept().await.unwrap().accept(Vec::new()).await };
+            let accept_future = async { listener.accept().await.unwrap().accept(Vec::new()).await };
             let (client_end, server_end) = tokio::join!(
                 client.connect(&bound_endpoints[index], ConnectOptions::default()),
-                accept_task
+                accept_future
             );
             let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
             drop(listener);
@@ -203,12 +211,12 @@ async fn peers_rotate_over_endpoints_of_one_provider() {
     .await;
 }
 
-/// Lives in this binary because it changes the process's time scale, and no other test here waits
-/// for a timeout.
+/// Changes the time scale of the whole process, so it must not share a process with tests that wait
+/// for a timeout. nextest runs each test in its own process.
 #[tokio::test]
 async fn idle_unauthenticated_peers_cannot_lock_out_others() {
     common::slowness();
-    // Keeps the idle peers from being disconnected by a timeout.
+    // Lengthen all timeouts, so that the idle peers are not disconnected during the test.
     TimeScale::try_from(1000.0).unwrap().set_for_process();
     with_step_timeout(async {
         let key = ClusterKey::generate();
@@ -228,10 +236,10 @@ async fn idle_unauthenticated_peers_cannot_lock_out_others() {
         for _ in 0..300 {
             idle_peers.push(tokio::net::TcpStream::connect(address).await.unwrap());
         }
-        let accept_task = async { listener.accept().await.unwrap().accept(Vec::new()).await };
+        let accept_future = async { listener.accept().await.unwrap().accept(Vec::new()).await };
         let (client_end, server_end) = tokio::join!(
             client.connect(&server_endpoint, ConnectOptions::default()),
-            accept_task
+            accept_future
         );
         assert!(client_end.is_ok() && server_end.is_ok());
     })

@@ -1,21 +1,22 @@
-//! Requests on buckets themselves. The bucket field uses a URL-like form: `photos?bucket`, or
-//! `?bucket` for all buckets visible to the user.
+//! Bucket-level requests (create, delete, list) in the native protocol.
 //!
-//! They reuse the object operations: an empty `Put` creates a bucket, `Delete` removes it, and
-//! `List` lists all buckets.
+//! These requests reuse the object operations: an empty `Put` creates a bucket, `Delete` removes a
+//! bucket, and `List` lists the buckets. The suffix `?bucket` in the bucket field marks a request
+//! as bucket-level. `photos?bucket` addresses the bucket `photos`, and `?bucket` alone addresses
+//! all buckets visible to the user.
 //!
-//! This form is not a valid bucket name, so a gateway without this feature responds with
+//! A name with this suffix is not a valid bucket name, so an older gateway responds with
 //! `InvalidBucketName` and keeps the connection open.
 
 const BUCKET_SUFFIX: &str = "?bucket";
 
-/// Returns the bucket field for a request on the bucket itself, or on all buckets if the name is
-/// empty.
+/// Returns the value of the bucket field for a bucket-level request. An empty `bucket` addresses
+/// all buckets.
 pub fn resource(bucket: &str) -> String {
     format!("{bucket}{BUCKET_SUFFIX}")
 }
 
-/// Returns the bucket name if `resource` addresses a bucket itself.
+/// Returns the bucket name if `resource` is the bucket field of a bucket-level request.
 pub fn parse_resource(resource: &str) -> Option<&str> {
     resource.strip_suffix(BUCKET_SUFFIX)
 }

@@ -1,18 +1,18 @@
-//! Reads the test vectors in docs/PROTOCOL.md, section "Test vectors". Each starts with its name,
-//! followed by hexadecimal digits on the same line and on the indented lines below.
+//! Reads the test vectors in docs/PROTOCOL.md, section "Test vectors". Each vector starts with its
+//! name, followed by hexadecimal digits on the same line and on the indented lines below.
 //!
-//! Invariant: the vectors exist only in that document. Tests compare the code's output with it, so
-//! neither can change without the other.
+//! Invariant: the vectors exist only in that document. Tests compare the code's output with the
+//! document, so neither can change without the other.
 #![cfg(test)]
 
 use std::fmt::Write as _;
 use std::iter::once;
 
-const DOCUMENT: &str = include_str!("../../../docs/PROTOCOL.md");
+const PROTOCOL_DOC: &str = include_str!("../../../docs/PROTOCOL.md");
 
 /// Returns the hexadecimal digits of the named vector.
 pub(crate) fn vector(name: &str) -> String {
-    let section = DOCUMENT
+    let section = PROTOCOL_DOC
         .split("\n### ")
         .find(|section| section.starts_with("Test vectors\n"));
     let starts_vector = |line: &&str| {
@@ -23,18 +23,18 @@ pub(crate) fn vector(name: &str) -> String {
         .unwrap_or_default()
         .lines()
         .skip_while(|line| !starts_vector(line));
-    let first = lines
+    let first_line = lines
         .next()
         .and_then(|line| line.strip_prefix(name))
         .unwrap_or_default();
     let continuation = lines.take_while(|line| line.starts_with("  "));
-    once(first)
+    once(first_line)
         .chain(continuation)
         .flat_map(str::split_whitespace)
         .collect()
 }
 
-/// Formats bytes as the document does.
+/// Formats bytes as lower-case hexadecimal, as in docs/PROTOCOL.md.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut digits, byte| {
         let _ = write!(digits, "{byte:02x}");

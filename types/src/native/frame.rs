@@ -4,13 +4,15 @@
 //!  0 magic "S3R1"   4 message bytes u32   8 sequence u64   16 MAC [32]   48 message
 //! ```
 //!
-//! Little-endian. The MAC is BLAKE3 keyed with the direction's key, over bytes 0..16 and the
-//! message. Sequence numbers start at 0 in each direction and increase by one. The fabric delivers
-//! in order, so any other number means that an attacker replayed, reordered or dropped a message. A
-//! reflected message fails because each direction has its own key.
+//! Integers are little-endian. The MAC is keyed BLAKE3 over bytes 0..16 and the message. Each
+//! direction has its own key, so a message reflected back to its sender is rejected.
 //!
-//! In a SEND, the message is everything after the header. In a slot, object bytes may follow; the
-//! MAC covers them through the digest in the message.
+//! Sequence numbers start at 0 in each direction and increase by one. The fabric delivers in order,
+//! so an unexpected number means that an attacker replayed, reordered or dropped a message.
+//!
+//! In an RDMA SEND, the message is everything after the header. In a staging slot, object data may
+//! follow the message. The message contains that data's digest, so the MAC covers the data
+//! indirectly.
 
 use crate::codec::FieldReader;
 use thiserror::Error;
@@ -18,19 +20,19 @@ use thiserror::Error;
 /// Length of the frame header.
 pub const HEADER_BYTES: usize = 48;
 const MAGIC: [u8; 4] = *b"S3R1";
-const SIGNED_BYTES: usize = 16;
+const SIGNED_PREFIX_BYTES: usize = 16;
 
 /// Why bytes are not a valid frame of this session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// Truncated, too long, or from another protocol.
-    #[error("malformed frame")]
+    /// The frame is truncated, too long, or from another protocol.
+    #[error("malformed native protocol frame")]
     Malformed,
     /// A frame was replayed, reordered or dropped.
     #[error("frame out of sequence: got {found}, expected {expected}")]
     Sequence { found: u64, expected: u64 },
     /// The frame was modified in transit, or forged.
-    #[error("invalid frame MAC")]
+    #[error("frame failed authentication (invalid MAC)")]
     Mac,
 }
 
@@ -60,18 +62,22 @@ impl FrameHeader {
         (magic == MAGIC).then_some(header)
     }
 
-    fn signed_bytes(message_bytes: u32, sequence: u64) -> [u8; SIGNED_BYTES] {
-        let mut signed_bytes = [0; SIGNED_BYTES];
-        signed_bytes[..4].copy_from_slice(&MAGIC);
-        signed_bytes[4..8].copy_from_slice(&message_bytes.to_le_bytes());
-        signed_bytes[8..].copy_from_slice(&sequence.to_le_bytes());
-        signed_bytes
+    fn signed_prefix(message_bytes: u32, sequence: u64) -> [u8; SIGNED_PREFIX_BYTES] {
+        let mut prefix = [0; SIGNED_PREFIX_BYTES];
+        prefix[..4].copy_from_slice(&MAGIC);
+        prefix[4..8].copy_from_slice(&message_bytes.to_le_bytes());
+        prefix[8..].copy_from_slice(&sequence.to_le_bytes());
+        prefix
     }
 }
 
-fn mac(key: &[u8; 32], signed_bytes: &[u8; SIGNED_BYTES], message: &[u8]) -> blake3::Hash {
+fn compute_mac(
+    key: &[u8; 32],
+    signed_prefix: &[u8; SIGNED_PREFIX_BYTES],
+    message: &[u8],
+) -> blake3::Hash {
     blake3::Hasher::new_keyed(key)
-        .update(signed_bytes)
+        .update(signed_prefix)
         .update(message)
         .finalize()
 }
@@ -92,10 +98,11 @@ impl Sealer {
     /// [`Sealer::advance`], so an unsent message leaves no gap.
     pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let message_len = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
-        let signed_bytes = FrameHeader::signed_bytes(message_len, self.sequence);
+        let signed_prefix = FrameHeader::signed_prefix(message_len, self.sequence);
         let mut header = [0; HEADER_BYTES];
-        header[..SIGNED_BYTES].copy_from_slice(&signed_bytes);
-        header[SIGNED_BYTES..].copy_from_slice(mac(&self.key, &signed_bytes, message).as_bytes());
+        header[..SIGNED_PREFIX_BYTES].copy_from_slice(&signed_prefix);
+        header[SIGNED_PREFIX_BYTES..]
+            .copy_from_slice(compute_mac(&self.key, &signed_prefix, message).as_bytes());
         Ok(header)
     }
 
@@ -138,9 +145,9 @@ pub fn open<'a>(
     let (message, trailing) = rest
         .split_at_checked(header.message_bytes as usize)
         .ok_or(FrameError::Malformed)?;
-    let expected_mac = mac(
+    let expected_mac = compute_mac(
         key,
-        &FrameHeader::signed_bytes(header.message_bytes, header.sequence),
+        &FrameHeader::signed_prefix(header.message_bytes, header.sequence),
         message,
     );
     if expected_mac != blake3::Hash::from_bytes(header.mac) {

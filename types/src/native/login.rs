@@ -12,34 +12,36 @@
 //! secret(label) = BLAKE3 keyed with the signing key, over: transcript (32) ‖ label (ASCII)
 //! ```
 //!
-//! The labels are `client proof` and `gateway proof`, and for the session keys `client to gateway`
-//! and `gateway to client`. Fresh nonces defeat replay, the labels defeat reflection, and the
-//! transport code defeats relaying over another provider. As with any SigV4 signature, a recorded
-//! login allows offline guessing of the secret, so secrets must be long and random.
+//! The labels are `client proof` and `gateway proof` for the proofs, and `client to gateway` and
+//! `gateway to client` for the session keys. Fresh nonces prevent replay, and the labels prevent
+//! reflection. The `transport` byte prevents relaying a login over another fabric provider. As with
+//! any SigV4 signature, a recorded login allows offline guessing of the secret key, so secret keys
+//! must be long and random.
 //!
-//! A sender that supports encryption ends its nonce with `ENCRYPTION_MARKER`, much as TLS 1.3
-//! marks its random values. Each side can thus detect a downgrade to plaintext. A man in the middle
-//! of an encrypted connection is detected because the two sides get different channel bindings.
+//! A sender that supports encryption ends its nonce with `ENCRYPTION_MARKER`, much as TLS 1.3 marks
+//! its random values. Each side can thus detect a downgrade to plaintext. On an encrypted
+//! connection, a man in the middle is detected because the two sides get different channel
+//! bindings.
 //!
-//! The session token of temporary credentials is appended to the access key ([`with_token`]), so
-//! the transcript covers it. No user has such an access key, so a gateway without token support
-//! rejects the login as an unknown user.
+//! The session token of temporary credentials is appended to the access key
+//! ([`format_access_key`]), so that the transcript covers the token. A gateway without token
+//! support finds no user with the combined key, and rejects the login.
 
 use crate::codec::FieldReader;
 use crate::{DecodeError, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-use super::{NAME_BYTES_MAX, TOKEN_BYTES_MAX, VERSION};
+use super::{LOGIN_FIELD_BYTES_MAX, SESSION_TOKEN_BYTES_MAX, VERSION};
 
 pub use crate::sigv4::SigningKey;
 
 /// Length of a greeting.
 pub const GREETING_BYTES: usize = 36;
 const MAGIC: [u8; 3] = *b"S3R";
-const CONTEXT: &str = "tenfour S3 over RDMA login v1";
+const TRANSCRIPT_CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const TOKEN_SEPARATOR: &str = "?token=";
-/// Ends the nonce of a sender that supports encryption.
+/// Suffix of the nonce if the sender supports encryption.
 const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
 /// Starts the nonce of a gateway that accepts CRC digests on this connection. The transcript covers
 /// it, so it cannot be added in transit.
@@ -64,8 +66,8 @@ impl Greeting {
 
     /// Marks the greeting as supporting encryption, if `can_encrypt` is set.
     pub fn with_encryption(mut self, can_encrypt: bool) -> Self {
-        if can_encrypt && let Some(end) = self.nonce.last_chunk_mut() {
-            *end = ENCRYPTION_MARKER;
+        if can_encrypt && let Some(nonce_suffix) = self.nonce.last_chunk_mut() {
+            *nonce_suffix = ENCRYPTION_MARKER;
         }
         self
     }
@@ -113,9 +115,9 @@ impl Greeting {
                 version: VERSION,
                 nonce,
             }),
-            Some((MAGIC, found, _, true)) => Err(DecodeError::Version {
+            Some((MAGIC, found_version, _, true)) => Err(DecodeError::Version {
                 name: NAME,
-                found,
+                found: found_version,
                 newest: VERSION,
             }),
             _ => Err(DecodeError::Malformed { name: NAME }),
@@ -126,7 +128,7 @@ impl Greeting {
 /// The client's login request, sent after the greetings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Login {
-    /// The access key, formatted by [`with_token`].
+    /// The access key, formatted by [`format_access_key`].
     pub access_key: String,
     /// The date of the signing key, `YYYYMMDD` in UTC. Must be within a day of the gateway's date.
     pub date: String,
@@ -154,8 +156,8 @@ impl Wire for LoginResponse {
 }
 
 /// Formats the access key of a login, appending the session token if there is one.
-pub fn with_token(access_key: &str, token: Option<&str>) -> String {
-    match token {
+pub fn format_access_key(access_key: &str, session_token: Option<&str>) -> String {
+    match session_token {
         Some(token) => format!("{access_key}{TOKEN_SEPARATOR}{token}"),
         None => access_key.to_owned(),
     }
@@ -172,10 +174,10 @@ impl Login {
 
     /// Whether all fields have valid lengths and formats.
     pub fn is_well_formed(&self) -> bool {
-        let has_valid_length = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len());
+        let has_valid_length = |text: &str| (1..=LOGIN_FIELD_BYTES_MAX).contains(&text.len());
         let (access_key, token) = self.credentials();
         has_valid_length(access_key)
-            && token.is_none_or(|token| (1..=TOKEN_BYTES_MAX).contains(&token.len()))
+            && token.is_none_or(|token| (1..=SESSION_TOKEN_BYTES_MAX).contains(&token.len()))
             && has_valid_length(&self.region)
             && self.date.len() == 8
             && day_number(&self.date).is_some()
@@ -204,8 +206,8 @@ pub fn day_number(date: &str) -> Option<i64> {
 }
 
 /// Converts days since the Unix epoch to `YYYYMMDD` (`civil_from_days`).
-pub fn format_date(day_number: i64) -> String {
-    let shifted_days = day_number + 719_468;
+pub fn format_date(days_since_epoch: i64) -> String {
+    let shifted_days = days_since_epoch + 719_468;
     let era = shifted_days.div_euclid(146_097);
     let day_of_era = shifted_days.rem_euclid(146_097);
     let year_of_era =
@@ -228,7 +230,7 @@ pub struct Secrets {
     transcript: [u8; 32],
 }
 
-/// The key of each direction.
+/// The session's MAC keys, one for each direction.
 #[derive(Clone)]
 pub struct SessionKeys {
     pub to_gateway: [u8; 32],
@@ -245,33 +247,36 @@ impl fmt::Debug for SessionKeys {
 #[derive(Clone, Copy, Debug)]
 pub struct TransportBinding {
     code: u8,
-    binding: Option<[u8; 32]>,
+    channel_binding: Option<[u8; 32]>,
 }
 
 impl TransportBinding {
-    /// Creates the binding for the provider `name`, with the channel binding if the connection is
-    /// encrypted. Returns `None` on a downgrade: the connection is plaintext although this end
-    /// wanted encryption and `peer_greeting` supports it.
+    /// Creates the binding for a connection over the fabric provider `provider_name`.
+    /// `channel_binding` is set if the connection is encrypted.
+    ///
+    /// Returns `None` on a downgrade: the connection is plaintext, although this side wants
+    /// encryption and the peer supports it.
     pub fn new(
-        name: &str,
-        binding: Option<[u8; 32]>,
+        provider_name: &str,
+        channel_binding: Option<[u8; 32]>,
         wants_encryption: bool,
         peer_greeting: &Greeting,
     ) -> Option<Self> {
-        let is_downgraded = binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
+        let is_downgraded =
+            channel_binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
         (!is_downgraded).then(|| Self {
-            code: transport_code(name),
-            binding,
+            code: transport_code(provider_name),
+            channel_binding,
         })
     }
 }
 
-/// A plaintext connection with this transport code.
+/// Creates the binding for a plaintext connection from its transport code.
 impl From<u8> for TransportBinding {
     fn from(code: u8) -> Self {
         Self {
             code,
-            binding: None,
+            channel_binding: None,
         }
     }
 }
@@ -280,17 +285,17 @@ impl Secrets {
     /// Computes the transcript from the greetings, the transport (a [`transport_code`] for a
     /// plaintext connection), and the login's access key, date and region.
     pub fn new(
-        key: SigningKey,
-        client: &Greeting,
-        gateway: &Greeting,
+        signing_key: SigningKey,
+        client_greeting: &Greeting,
+        gateway_greeting: &Greeting,
         transport: impl Into<TransportBinding>,
         credential_scope: (&str, &str, &str),
     ) -> Self {
         let transport = transport.into();
-        let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
+        let mut hasher = blake3::Hasher::new_derive_key(TRANSCRIPT_CONTEXT);
         hasher
-            .update(&client.encode())
-            .update(&gateway.encode())
+            .update(&client_greeting.encode())
+            .update(&gateway_greeting.encode())
             .update(&[transport.code]);
         for field in [credential_scope.0, credential_scope.1, credential_scope.2] {
             let length = u16::try_from(field.len()).unwrap_or(u16::MAX);
@@ -298,11 +303,11 @@ impl Secrets {
                 .update(&length.to_le_bytes())
                 .update(field.as_bytes());
         }
-        if let Some(binding) = &transport.binding {
+        if let Some(binding) = &transport.channel_binding {
             hasher.update(binding);
         }
         Self {
-            key,
+            key: signing_key,
             transcript: *hasher.finalize().as_bytes(),
         }
     }
@@ -324,7 +329,7 @@ impl Secrets {
         *self.derive("client proof").as_bytes()
     }
 
-    /// Compares in constant time.
+    /// Checks the client's proof in constant time.
     pub fn verify_client_proof(&self, proof: [u8; 32]) -> bool {
         self.derive("client proof") == blake3::Hash::from_bytes(proof)
     }
@@ -334,7 +339,7 @@ impl Secrets {
         *self.derive("gateway proof").as_bytes()
     }
 
-    /// Compares in constant time.
+    /// Checks the gateway's proof in constant time.
     pub fn verify_gateway_proof(&self, proof: [u8; 32]) -> bool {
         self.derive("gateway proof") == blake3::Hash::from_bytes(proof)
     }
@@ -348,9 +353,10 @@ impl Secrets {
     }
 }
 
-/// Returns a provider's code in the transcript, or 0 if this version does not know it.
-pub fn transport_code(name: &str) -> u8 {
-    match name {
+/// Returns the code that identifies a fabric provider in the transcript, or 0 for an unknown
+/// provider.
+pub fn transport_code(provider_name: &str) -> u8 {
+    match provider_name {
         "shm" => 1,
         "tcp" => 2,
         "verbs" => 3,

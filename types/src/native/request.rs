@@ -9,14 +9,14 @@ use zeroize::Zeroize as _;
 /// A message to a gateway.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ToGateway {
-    /// A request, sent either as a SEND or at the start of a slot, followed by the bytes of a small
-    /// object.
+    /// A request, sent either as an RDMA SEND or by writing it to the start of a request slot. In a
+    /// slot, the data of a small object may follow the request.
     Request {
         /// Unique among the connection's outstanding requests.
         id: u32,
         request: Request,
     },
-    /// The client has written a granted chunk.
+    /// The client has finished writing object data into a granted chunk.
     Written {
         /// Request id of the PUT.
         id: u32,
@@ -38,11 +38,12 @@ pub enum ToGateway {
         messages: u32,
     },
     /// A [`ToGateway::Request`] for an object encrypted with a customer key (SSE-C). Sent only over
-    /// encrypted connections; every gateway that supports encryption also supports this message.
+    /// encrypted connections; every gateway that supports connection encryption also supports this
+    /// message.
     RequestWithKey {
         /// Unique among the connection's outstanding requests.
         id: u32,
-        /// Must be a request that [takes a key](Request::takes_customer_key).
+        /// Must be a request for which [`Request::takes_customer_key`] is true.
         request: Request,
         key: CustomerKey,
     },
@@ -111,11 +112,11 @@ impl Request {
 pub enum Operation {
     /// Returns an object's metadata.
     Head(Read),
-    /// Writes an object's bytes into the client's memory.
+    /// Reads an object. The gateway writes the data into the client's memory.
     Get {
         read: Read,
-        /// The destination, filled from its start. `None` if no bytes are expected, as for an empty
-        /// object.
+        /// Client memory that receives the data, starting at offset 0. `None` if no bytes are
+        /// expected, as for an empty object.
         destination: Option<Remote>,
     },
     /// Stores an object.
@@ -140,7 +141,7 @@ pub enum Operation {
     },
     /// Starts a multipart upload.
     CreateUpload {
-        /// As for `Put`.
+        /// Standard headers and user metadata, with lower-case names.
         headers: Headers,
         /// The checksum algorithm, and whether it is a full-object checksum.
         checksum: Option<(ChecksumKind, bool)>,
@@ -149,14 +150,15 @@ pub enum Operation {
     UploadPart {
         /// The upload id returned by `CreateUpload`.
         upload: String,
-        /// 1 to 10,000.
+        /// The part number, 1 to 10,000.
         number: u32,
         content: Content,
     },
     /// Completes a multipart upload.
     CompleteUpload {
         upload: String,
-        /// Total number of parts. Those beyond `parts` follow in [`ToGateway::MoreParts`].
+        /// Total number of parts. Parts that do not fit into `parts` follow in
+        /// [`ToGateway::MoreParts`] messages.
         count: u32,
         /// The first parts, in ascending order.
         parts: Vec<NamedPart>,
@@ -183,7 +185,8 @@ pub enum Operation {
 pub struct Read {
     pub range: Range,
     pub conditions: Conditions,
-    /// As in `If-Range`: if the object does not match, all of it is returned.
+    /// As in `If-Range`: if the object does not match, the range is ignored and the whole object is
+    /// returned.
     pub if_range: Option<IfRange>,
 }
 
@@ -192,9 +195,10 @@ pub struct Read {
 pub enum Range {
     #[default]
     All,
-    /// From the first offset up to the second (exclusive), or to the end.
+    /// A start offset and an exclusive end offset. Without an end offset, the range extends to the
+    /// end of the object.
     From(u64, Option<u64>),
-    /// A suffix of this length.
+    /// The last N bytes of the object.
     Last(u64),
     /// A part of a multipart object, 1 to 10,000.
     Part(u32),
@@ -249,7 +253,8 @@ pub enum Precondition {
 pub struct Content {
     /// Size in bytes.
     pub size: u64,
-    /// BLAKE3 of the body, which binds it to this message's MAC.
+    /// BLAKE3 digest of the body. The digest is part of the message, so the message's MAC also
+    /// authenticates the body.
     pub digest: [u8; 32],
     /// As in `Content-MD5`.
     pub md5: Option<[u8; 16]>,
@@ -264,12 +269,13 @@ pub struct Content {
 /// How the body of a PUT is transferred.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum TransferMode {
-    /// In the request's slot, after the message.
+    /// The body follows the message in the request's slot.
     Inline,
-    /// The gateway grants memory chunk by chunk ([`super::ToClient::WriteHere`]), and the client
-    /// writes to it.
+    /// The gateway grants its memory one chunk at a time ([`super::ToClient::WriteHere`]), and the
+    /// client RDMA-writes the body into the chunks.
     Push,
-    /// The gateway reads these ranges completely, in order.
+    /// The gateway RDMA-reads the body from these ranges of client memory, each in full and in
+    /// order.
     Pull(Vec<Remote>),
 }
 
@@ -281,14 +287,15 @@ pub enum From {
     Start,
     /// After this key or common prefix.
     After(String),
-    /// The continuation token of an earlier listing ([`super::Response::Listed`]).
+    /// At the position given by the continuation token of an earlier listing
+    /// ([`super::Response::Listed`]).
     Token(String),
 }
 
-/// A part in a request to complete an upload.
+/// A part, as listed in a request to complete a multipart upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct NamedPart {
-    /// 1 to 10,000.
+    /// The part number, 1 to 10,000.
     pub number: u32,
     pub etag: ETag,
     pub checksum: Option<Checksum>,

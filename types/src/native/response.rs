@@ -26,14 +26,15 @@ pub enum ToClient {
         /// Never empty.
         entries: Vec<Entry>,
     },
-    /// The final response to a request. The gateway no longer uses any memory granted for it.
+    /// The final response to a request. After sending it, the gateway no longer accesses any memory
+    /// granted for the request.
     Reply {
         /// Request id.
         id: u32,
-        /// A new grant for the slot in which the request arrived, which acts as a flow control
-        /// credit. The old grant is revoked.
+        /// A new grant for the slot in which the request arrived. The old grant has been revoked,
+        /// so the client cannot reuse the slot before it has this one. This provides flow control.
         slot: Option<Slot>,
-        /// The provider that carries shards between the gateway and the nodes.
+        /// The fabric provider that the gateway uses to exchange shards with the nodes.
         fabric: String,
         result: Result<Response, Refusal>,
     },
@@ -61,11 +62,11 @@ pub fn decode(bytes: &[u8]) -> Result<ToClient, DecodeError> {
 /// The connection's parameters, in addition to the protocol's fixed limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Each slot can take one request.
+    /// The request slots granted to the client. Each holds one request at a time.
     pub slots: Vec<Slot>,
     /// Maximum number of outstanding requests.
     pub requests_max: u32,
-    /// The provider of this connection: `shm`, `tcp` or `verbs`.
+    /// The fabric provider of this connection: `shm`, `tcp` or `verbs`.
     pub transport: String,
 }
 
@@ -88,14 +89,14 @@ pub enum Response {
     /// Response to a GET. The bytes are already in the client's memory.
     Read {
         object: ObjectInfo,
-        /// The half-open byte range that was written.
+        /// The half-open range of the object's bytes that was written to the client's memory.
         range: (u64, u64),
         /// BLAKE3 of those bytes, or their CRC for [`super::Operation::GetCrc64`].
         digest: [u8; 32],
     },
     /// Response to a conditional GET or HEAD when the client's copy is current.
     NotModified { object: ObjectInfo },
-    /// Response to a PUT or part upload, which is now durable and visible.
+    /// Response to a PUT or part upload. The object or part is now durable and visible.
     Stored {
         etag: ETag,
         /// The checksums that were verified or computed.
@@ -118,7 +119,7 @@ pub enum Response {
     /// A multipart upload was completed.
     Completed {
         etag: ETag,
-        /// Omitted if the upload had already been completed.
+        /// `None` if an earlier request had already completed the upload.
         checksum: Option<Checksum>,
     },
     /// A multipart upload was aborted.
@@ -142,7 +143,7 @@ pub enum Response {
     /// Like `Completed`, for a request with a version selector.
     VersionCompleted {
         etag: ETag,
-        /// Omitted if the upload had already been completed.
+        /// `None` if an earlier request had already completed the upload.
         checksum: Option<Checksum>,
         /// The version id; `None` in an unversioned bucket.
         version: Option<String>,
@@ -160,17 +161,17 @@ pub struct ObjectInfo {
     /// Standard headers and user metadata.
     pub headers: Headers,
     pub checksums: Vec<Checksum>,
-    /// The object's part count, if a part was requested.
+    /// The object's part count, if the request asked for a specific part.
     pub parts: Option<u32>,
 }
 
 /// The response header that holds the version id.
-const VERSION_ID: &str = "x-amz-version-id";
+const VERSION_ID_HEADER: &str = "x-amz-version-id";
 
 impl ObjectInfo {
     /// Returns the version id, if the bucket is versioned.
     pub fn version_id(&self) -> Option<&str> {
-        self.headers.get(VERSION_ID)
+        self.headers.get(VERSION_ID_HEADER)
     }
 }
 
@@ -236,6 +237,7 @@ pub enum Retry {
     Never,
     /// The request had no effect, and a later retry may succeed.
     Later,
-    /// The request took effect completely or not at all, and the gateway does not know which.
+    /// The gateway does not know whether the request took effect. It cannot have taken partial
+    /// effect.
     OutcomeUnknown,
 }

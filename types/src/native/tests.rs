@@ -427,73 +427,106 @@ fn signing_key_matches_aws_example() {
         0x91, 0x12, 0xbb, 0x83, 0x4b, 0x03, 0x97, 0x5c, 0xdd, 0x6b, 0x1f, 0xd7, 0xd1, 0x62, 0x48,
         0xc2, 0x69,
     ];
-    assert_eq!(key.expose(), expected);
+    assert_eq!(key.expose_secret(), expected);
 }
 
 #[test]
 fn proofs_match_only_for_identical_inputs() {
     let credential_scope = ("alice", "20261128", "us-east-1");
-    let (client, gateway) = (Greeting::new([1; 32]), Greeting::new([2; 32]));
-    let derive = |secret: &str,
-                  client: &Greeting,
-                  gateway: &Greeting,
-                  transport: u8,
-                  credential_scope: (&str, &str, &str)| {
+    let (client_greeting, gateway_greeting) = (Greeting::new([1; 32]), Greeting::new([2; 32]));
+    let derive_secrets = |secret: &str,
+                          client_greeting: &Greeting,
+                          gateway_greeting: &Greeting,
+                          transport: u8,
+                          credential_scope: (&str, &str, &str)| {
         Secrets::new(
             SigningKey::derive(secret, credential_scope.1, credential_scope.2),
-            client,
-            gateway,
+            client_greeting,
+            gateway_greeting,
             transport,
             credential_scope,
         )
     };
-    let client_side = derive("secret", &client, &gateway, 1, credential_scope);
-    let gateway_side = derive("secret", &client, &gateway, 1, credential_scope);
+    let client_secrets = derive_secrets(
+        "secret",
+        &client_greeting,
+        &gateway_greeting,
+        1,
+        credential_scope,
+    );
+    let gateway_secrets = derive_secrets(
+        "secret",
+        &client_greeting,
+        &gateway_greeting,
+        1,
+        credential_scope,
+    );
     assert!(
-        gateway_side.verify_client_proof(client_side.client_proof())
-            && client_side.verify_gateway_proof(gateway_side.gateway_proof())
+        gateway_secrets.verify_client_proof(client_secrets.client_proof())
+            && client_secrets.verify_gateway_proof(gateway_secrets.gateway_proof())
     );
     assert_eq!(
-        client_side.session_keys().to_client,
-        gateway_side.session_keys().to_client
+        client_secrets.session_keys().to_client,
+        gateway_secrets.session_keys().to_client
     );
     assert_ne!(
-        client_side.session_keys().to_client,
-        client_side.session_keys().to_gateway
+        client_secrets.session_keys().to_client,
+        client_secrets.session_keys().to_gateway
     );
     assert!(
-        !gateway_side.verify_client_proof(gateway_side.gateway_proof()),
+        !gateway_secrets.verify_client_proof(gateway_secrets.gateway_proof()),
         "a reflected proof must be rejected"
     );
     for mismatched_secrets in [
-        derive("Secret", &client, &gateway, 1, credential_scope),
-        derive("secret", &gateway, &client, 1, credential_scope),
-        derive("secret", &client, &gateway, 2, credential_scope),
-        derive(
+        derive_secrets(
+            "Secret",
+            &client_greeting,
+            &gateway_greeting,
+            1,
+            credential_scope,
+        ),
+        derive_secrets(
             "secret",
-            &client,
-            &gateway,
+            &gateway_greeting,
+            &client_greeting,
+            1,
+            credential_scope,
+        ),
+        derive_secrets(
+            "secret",
+            &client_greeting,
+            &gateway_greeting,
+            2,
+            credential_scope,
+        ),
+        derive_secrets(
+            "secret",
+            &client_greeting,
+            &gateway_greeting,
             1,
             ("alic", "e20261128", "us-east-1"),
         ),
-        derive(
+        derive_secrets(
             "secret",
-            &client,
-            &gateway,
+            &client_greeting,
+            &gateway_greeting,
             1,
             ("alice", "20261129", "us-east-1"),
         ),
-        derive(
+        derive_secrets(
             "secret",
-            &client,
+            &client_greeting,
             &Greeting::new([3; 32]),
             1,
             credential_scope,
         ),
     ] {
-        assert!(!gateway_side.verify_client_proof(mismatched_secrets.client_proof()));
+        assert!(!gateway_secrets.verify_client_proof(mismatched_secrets.client_proof()));
     }
-    assert_eq!(Greeting::decode(&client.encode()), Ok(client));
+    assert_eq!(
+        Greeting::decode(&client_greeting.encode()),
+        Ok(client_greeting)
+    );
     assert_eq!(
         ["shm", "tcp", "verbs", "x"].map(transport_code),
         [1, 2, 3, 0]
@@ -502,18 +535,18 @@ fn proofs_match_only_for_identical_inputs() {
 
 #[test]
 fn login_is_bound_to_its_encrypted_connection() {
-    let greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
-    assert!(greeting(true).can_encrypt() && !greeting(false).can_encrypt());
-    let proof = |can_encrypt, binding| {
+    let make_greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
+    assert!(make_greeting(true).can_encrypt() && !make_greeting(false).can_encrypt());
+    let compute_proof = |can_encrypt, binding| {
         let (key, credential_scope) = (
             SigningKey::derive("secret", "20261224", "here"),
             ("user", "20261224", "here"),
         );
         let transport =
-            TransportBinding::new("tcp", binding, false, &greeting(can_encrypt)).unwrap();
+            TransportBinding::new("tcp", binding, false, &make_greeting(can_encrypt)).unwrap();
         Secrets::new(
             key,
-            &greeting(can_encrypt),
+            &make_greeting(can_encrypt),
             &Greeting::new([2; 32]),
             transport,
             credential_scope,
@@ -521,17 +554,17 @@ fn login_is_bound_to_its_encrypted_connection() {
         .client_proof()
     };
     let proofs = [
-        proof(true, None),
-        proof(false, None),
-        proof(true, Some([1; 32])),
-        proof(true, Some([2; 32])),
+        compute_proof(true, None),
+        compute_proof(false, None),
+        compute_proof(true, Some([1; 32])),
+        compute_proof(true, Some([2; 32])),
     ];
     assert!(
         (1..4).all(|i| !proofs[..i].contains(&proofs[i])),
-        "the proofs must all differ"
+        "each greeting and channel binding must yield a different proof"
     );
     let is_accepted = |wants_encryption, can_encrypt| {
-        TransportBinding::new("tcp", None, wants_encryption, &greeting(can_encrypt)).is_some()
+        TransportBinding::new("tcp", None, wants_encryption, &make_greeting(can_encrypt)).is_some()
     };
     assert_eq!(
         [

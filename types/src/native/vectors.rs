@@ -7,16 +7,16 @@ use super::login::{Secrets, SigningKey, TransportBinding};
 use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 
-const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
+const SECRET_KEY: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
 const CREDENTIAL_SCOPE: (&str, &str, &str) = ("alice", "20261128", "us-east-1");
 const TCP: u8 = 2;
-const OBJECT: &[u8] = b"tenfour";
+const OBJECT_DATA: &[u8] = b"tenfour";
 const MD5: [u8; 16] = 0x7167_6e07_0789_efdd_519f_8e30_b534_b34b_u128.to_be_bytes();
 const CRC64: [u8; 8] = 0x4bb2_40fd_7722_0188_u64.to_be_bytes();
 
-fn secrets() -> (Greeting, Greeting, Secrets) {
+fn greetings_and_secrets() -> (Greeting, Greeting, Secrets) {
     let (client, gateway) = (Greeting::new([3; 32]), Greeting::new([4; 32]));
-    let key = SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let key = SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
     (
         client,
         gateway,
@@ -35,8 +35,8 @@ fn slot(index: u16) -> Slot {
 
 fn put_request() -> ToGateway {
     let content = Content {
-        size: OBJECT.len() as u64,
-        digest: *blake3::hash(OBJECT).as_bytes(),
+        size: OBJECT_DATA.len() as u64,
+        digest: *blake3::hash(OBJECT_DATA).as_bytes(),
         md5: None,
         checksum: None,
         checksum_kind: Some(ChecksumKind::Crc64Nvme),
@@ -121,20 +121,20 @@ fn error_reply() -> ToClient {
     }
 }
 
-/// Seals consecutive messages of one direction.
+/// Frames `messages` with consecutive sequence numbers, using one direction's key.
 fn seal_frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut sealer = Sealer::new(key);
-    let seal = |message: &Vec<u8>| {
+    let seal_frame = |message: &Vec<u8>| {
         let header = sealer.header(message).unwrap();
         sealer.advance();
         [&header[..], message].concat()
     };
-    messages.iter().map(seal).collect()
+    messages.iter().map(seal_frame).collect()
 }
 
 #[test]
 fn login_matches_documented_vectors() {
-    let (client, gateway, secrets) = secrets();
+    let (client_greeting, gateway_greeting, secrets) = greetings_and_secrets();
     let (access_key, date, region) = CREDENTIAL_SCOPE;
     let (access_key, date, region) = (access_key.to_owned(), date.to_owned(), region.to_owned());
     let login = Login {
@@ -145,11 +145,11 @@ fn login_matches_documented_vectors() {
     };
     let keys = secrets.session_keys();
     assert_documented(&[
-        ("client's greeting", &client.encode()),
-        ("gateway's greeting", &gateway.encode()),
+        ("client's greeting", &client_greeting.encode()),
+        ("gateway's greeting", &gateway_greeting.encode()),
         (
             "signing key",
-            &SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2).expose(),
+            &SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2).expose_secret(),
         ),
         ("login transcript", &secrets.transcript()),
         ("client proof", &secrets.client_proof()),
@@ -166,28 +166,34 @@ fn login_matches_documented_vectors() {
 
 #[test]
 fn encrypted_login_matches_documented_vectors() {
-    let greeting = |nonce| Greeting::new([nonce; 32]).with_encryption(true);
-    let (client, gateway) = (greeting(3), greeting(4));
-    let digits = vector("binding");
+    let make_greeting = |nonce| Greeting::new([nonce; 32]).with_encryption(true);
+    let (client_greeting, gateway_greeting) = (make_greeting(3), make_greeting(4));
+    let binding_hex = vector("binding");
     let binding =
-        std::array::from_fn(|i| u8::from_str_radix(&digits[2 * i..2 * i + 2], 16).unwrap());
-    let transport = TransportBinding::new("tcp", Some(binding), true, &gateway).unwrap();
-    let key = SigningKey::derive(SECRET, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
-    let secrets = Secrets::new(key, &client, &gateway, transport, CREDENTIAL_SCOPE);
+        std::array::from_fn(|i| u8::from_str_radix(&binding_hex[2 * i..2 * i + 2], 16).unwrap());
+    let transport = TransportBinding::new("tcp", Some(binding), true, &gateway_greeting).unwrap();
+    let key = SigningKey::derive(SECRET_KEY, CREDENTIAL_SCOPE.1, CREDENTIAL_SCOPE.2);
+    let secrets = Secrets::new(
+        key,
+        &client_greeting,
+        &gateway_greeting,
+        transport,
+        CREDENTIAL_SCOPE,
+    );
     assert_documented(&[
-        ("encrypted greeting", &client.encode()),
+        ("encrypted greeting", &client_greeting.encode()),
         ("encrypted proof", &secrets.client_proof()),
     ]);
 }
 
 #[test]
 fn messages_and_frames_match_documented_vectors() {
-    let keys = secrets().2.session_keys();
+    let keys = greetings_and_secrets().2.session_keys();
     let (put_bytes, get_bytes) = (put_request().to_bytes(), get_request().to_bytes());
     let client_frames = seal_frames(keys.to_gateway, &[put_bytes.clone(), get_bytes.clone()]);
     let mut slot_bytes = client_frames[0].clone();
     slot_bytes.resize(slot_body_offset(put_bytes.len()), 0);
-    slot_bytes.extend_from_slice(OBJECT);
+    slot_bytes.extend_from_slice(OBJECT_DATA);
     let welcome = ToClient::Welcome(Welcome {
         slots: vec![slot(0), slot(1)],
         requests_max: REQUESTS_MAX as u32,

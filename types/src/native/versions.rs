@@ -1,8 +1,8 @@
 //! The version selector of a request, appended to the bucket name as in a URL: `photos?versions`,
 //! `photos?versionId=…`.
 //!
-//! This form is not a valid bucket name, so a gateway without versioning responds with
-//! `InvalidBucketName` and keeps the connection open.
+//! A name with a selector is not a valid bucket name, so a gateway without versioning support
+//! responds with `InvalidBucketName` and keeps the connection open.
 
 const VERSIONS_QUERY: &str = "versions";
 const VERSION_ID_QUERY: &str = "versionId=";
@@ -13,8 +13,8 @@ pub enum VersionSelector<'a> {
     /// The current version.
     #[default]
     None,
-    /// The current version, and responses to writes report the version id. A listing returns all
-    /// versions.
+    /// Selects the current version, and asks for version ids in the responses to writes. A listing
+    /// returns all versions.
     ReportVersions,
     /// The version with this id.
     Id(&'a str),
@@ -30,18 +30,18 @@ impl<'a> VersionSelector<'a> {
         }
     }
 
-    /// Splits a bucket field into the name and the selector. An unknown suffix stays in the name,
-    /// which makes it invalid.
-    pub fn split(bucket: &'a str) -> (&'a str, Self) {
+    /// Splits a bucket field into the bucket name and the selector. An unknown suffix is left in
+    /// the name, so that name validation rejects it.
+    pub fn split(bucket_field: &'a str) -> (&'a str, Self) {
         let parse_query =
             |(name, query): (&'a str, &'a str)| match query.strip_prefix(VERSION_ID_QUERY) {
                 Some(id) => Some((name, Self::Id(id))),
                 None => (query == VERSIONS_QUERY).then_some((name, Self::ReportVersions)),
             };
-        bucket
+        bucket_field
             .split_once('?')
             .and_then(parse_query)
-            .unwrap_or((bucket, Self::None))
+            .unwrap_or((bucket_field, Self::None))
     }
 }
 

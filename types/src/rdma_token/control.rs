@@ -12,11 +12,11 @@ use super::headers::{
     COOKIE, MR_ADDR, MR_RKEY, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SESSION, SIZE, TARGET, TOKEN,
 };
 use super::{
-    HIPOBJ_RC_V2, Psn, QueuePairToken, SessionId, Token, TokenError, Transport, parse_hex,
+    HIPOBJ_RC_V2, Psn, QueuePairToken, QueuePairTransport, SessionId, Token, TokenError, parse_hex,
 };
 use thiserror::Error;
 
-/// Longest transfer of `hipobj-rc-v2`, bytes.
+/// Maximum size of one `hipobj-rc-v2` transfer, bytes.
 pub const HIPOBJ_BYTES_MAX: u64 = (1 << 31) - 1;
 
 /// Headers to send.
@@ -26,7 +26,7 @@ pub type HeaderList = Vec<(&'static str, String)>;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ControlError {
     /// The protocol header is missing or names another protocol.
-    #[error("x-amz-rdma-protocol must be hipobj-rc-v2")]
+    #[error("the x-amz-rdma-protocol header must be hipobj-rc-v2")]
     Protocol,
     /// A header is missing.
     #[error("missing header {0}")]
@@ -39,12 +39,12 @@ pub enum ControlError {
     Token(#[from] TokenError),
     /// The queue pair does not use RC transport.
     #[error(
-        "the queue pair uses DC transport, but only reliable connections (RC) are supported here"
+        "the queue pair uses DC transport, but this request requires a reliable connection (RC)"
     )]
     NotReliable,
 }
 
-/// Looks up a header.
+/// Provides access to HTTP headers by name.
 pub trait HeaderLookup {
     /// Returns the header's value, or `None` if it is missing or not text.
     fn header(&self, name: &str) -> Option<&str>;
@@ -63,7 +63,8 @@ impl HeaderLookup for [(&str, String)] {
     }
 }
 
-/// A request to connect a client's queue pair for many transfers.
+/// A request to connect a client's queue pair to the gateway. The connection is reused for many
+/// transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connect {
     pub queue_pair: QueuePairToken,
@@ -146,7 +147,7 @@ pub enum Op {
     Put,
 }
 
-/// Announces one transfer.
+/// A request to set up a single `hipobj-rc-v2` transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prepare {
     /// The client's queue pair.
@@ -156,7 +157,8 @@ pub struct Prepare {
     /// The immediate data that will mark the end of the transfer.
     pub cookie: u32,
     pub op: Op,
-    /// `/bucket/key`, percent-encoded, with a query for a part.
+    /// `/bucket/key`, percent-encoded. A query string is appended to address a part of a multipart
+    /// upload.
     pub target: String,
     /// Size of the transfer, from 1 to `HIPOBJ_BYTES_MAX`.
     pub bytes: u64,
@@ -210,7 +212,7 @@ impl Prepare {
     }
 }
 
-/// Signals that the client's end of a transfer is ready.
+/// A request that tells the gateway that the client is ready for a prepared transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ready {
     pub session: SessionId,
@@ -227,11 +229,11 @@ pub struct Ready {
 impl Ready {
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         check_hipobj_protocol(headers)?;
-        let parse_header = |name, digits: usize, expected| match headers.header(name) {
+        let parse_header = |name, max_digits: usize, expected_format| match headers.header(name) {
             None => Ok(None),
-            Some(text) => parse_hex(text, 1..=digits)
+            Some(text) => parse_hex(text, 1..=max_digits)
                 .map(Some)
-                .ok_or(ControlError::Malformed(name, expected)),
+                .ok_or(ControlError::Malformed(name, expected_format)),
         };
         let to_u32 = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Ok(Self {
@@ -239,7 +241,7 @@ impl Ready {
             cookie: parse_cookie(headers)?,
             queue_pair: parse_header(QPN, 8, "1 to 8 hexadecimal digits")?
                 .map(to_u32)
-                .filter(|queue_pair| *queue_pair != 0),
+                .filter(|number| *number != 0),
             address: parse_header(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
             key: to_u32(parse_header(MR_RKEY, 8, "1 to 8 hexadecimal digits")?.unwrap_or(0)),
         })
@@ -253,10 +255,7 @@ impl Ready {
             (MR_ADDR, format!("{:x}", self.address)),
             (MR_RKEY, format!("{:x}", self.key)),
         ];
-        headers.extend(
-            self.queue_pair
-                .map(|queue_pair| (QPN, format!("{queue_pair:x}"))),
-        );
+        headers.extend(self.queue_pair.map(|number| (QPN, format!("{number:x}"))));
         headers
     }
 }
@@ -280,7 +279,7 @@ fn parse_rc_queue_pair(
 ) -> Result<QueuePairToken, ControlError> {
     match headers.required(TOKEN)?.parse::<Token>()? {
         Token::QueuePair(queue_pair, _)
-            if queue_pair.transport == Transport::Rc || queue_pair.has_zero_gid() =>
+            if queue_pair.transport == QueuePairTransport::Rc || queue_pair.has_zero_gid() =>
         {
             Ok(queue_pair)
         }
@@ -293,9 +292,9 @@ fn parse_rc_queue_pair(
 }
 
 fn parse_cookie(headers: &(impl HeaderLookup + ?Sized)) -> Result<u32, ControlError> {
-    let number =
+    let cookie =
         parse_hex(headers.required(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
-    number.ok_or(ControlError::Malformed(COOKIE, "8 hexadecimal digits"))
+    cookie.ok_or(ControlError::Malformed(COOKIE, "8 hexadecimal digits"))
 }
 
 fn parse_decimal(text: &str) -> Option<u64> {

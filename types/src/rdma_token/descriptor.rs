@@ -12,8 +12,8 @@ use super::{Hexadecimal, SessionId, TokenError, parse_hex, parse_hex_bytes};
 use std::fmt;
 use std::str::FromStr;
 
-/// A client's memory, and the dynamically connected (DC) target through which it is reached. Only
-/// one vendor's devices support DC.
+/// Describes a client's memory and the dynamically connected (DC) target that gives access to that
+/// memory. Only NVIDIA (Mellanox) adapters support DC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DcDescriptor {
     pub address: u64,
@@ -31,9 +31,9 @@ pub struct DcDescriptor {
 }
 
 impl DcDescriptor {
-    /// Returns the address and length of the request's buffer, or `None` if it is empty or
-    /// overflows. An appended buffer is used only if it lies within the registration that the other
-    /// fields describe.
+    /// Returns the address and length of the request's buffer, or `None` if the buffer is empty or
+    /// extends beyond the address space. `appended_buffer` is used only if it lies within the
+    /// registered memory that `address` and `bytes` describe.
     pub fn buffer(&self) -> Option<(u64, u64)> {
         let registration = (self.address, u64::from(self.bytes));
         let last_address =
@@ -57,11 +57,11 @@ impl FromStr for DcDescriptor {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.strip_suffix(';').unwrap_or(text);
         let mut fields = text.split(':');
-        let mut parse_field = |name, digits: usize, expected| {
+        let mut parse_field = |name, digit_count: usize, expected_format| {
             fields
                 .next()
-                .and_then(|field| parse_hex(field, digits..=digits))
-                .ok_or(TokenError::Field(name, expected))
+                .and_then(|field| parse_hex(field, digit_count..=digit_count))
+                .ok_or(TokenError::Field(name, expected_format))
         };
         let address = parse_field("address", 16, "16 hexadecimal digits")?;
         let bytes = parse_field("size", 8, "8 hexadecimal digits")?;
@@ -77,7 +77,7 @@ impl FromStr for DcDescriptor {
             .next()
             .and_then(parse_hex_bytes)
             .ok_or(TokenError::Field("GID", "32 hexadecimal digits"))?;
-        let appended = match (fields.next(), fields.next(), fields.next()) {
+        let appended_buffer = match (fields.next(), fields.next(), fields.next()) {
             (None, ..) => None,
             (Some(address), Some(bytes), None) => {
                 let parse_number = |text| parse_hex(text, 16..=16);
@@ -104,7 +104,7 @@ impl FromStr for DcDescriptor {
             lid,
             target,
             gid: has_gid.then_some(gid),
-            appended_buffer: appended,
+            appended_buffer,
         })
     }
 }
@@ -118,7 +118,7 @@ impl fmt::Display for DcDescriptor {
             lid,
             target,
             gid,
-            appended_buffer: appended,
+            appended_buffer,
         } = self;
         let has_gid = u8::from(gid.is_some());
         write!(
@@ -126,13 +126,13 @@ impl fmt::Display for DcDescriptor {
             "{address:016x}:{bytes:08x}:{key:08x}:{lid:04x}:{target:06x}:{has_gid}:"
         )?;
         Hexadecimal(&gid.unwrap_or_default()).fmt(out)?;
-        appended.map_or(Ok(()), |(address, bytes)| {
+        appended_buffer.map_or(Ok(()), |(address, bytes)| {
             write!(out, ":{address:016x}:{bytes:016x}")
         })
     }
 }
 
-/// Memory of a client with an established RC connection.
+/// Describes the memory of a client that already has an RC connection to the gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RcToken {
     pub session: SessionId,
@@ -143,7 +143,7 @@ pub struct RcToken {
     pub key: u32,
 }
 
-/// The `rc:` prefix is optional.
+/// Parses the token, with or without its `rc:` prefix.
 impl FromStr for RcToken {
     type Err = TokenError;
 
@@ -151,11 +151,11 @@ impl FromStr for RcToken {
         let text = text.strip_prefix("rc:").unwrap_or(text);
         let mut fields = text.split(':');
         let session = fields.next().unwrap_or_default().parse()?;
-        let mut parse_field = |name, digits: usize, expected| {
+        let mut parse_field = |name, max_digits: usize, expected_format| {
             fields
                 .next()
-                .and_then(|field| parse_hex(field, 1..=digits))
-                .ok_or(TokenError::Field(name, expected))
+                .and_then(|field| parse_hex(field, 1..=max_digits))
+                .ok_or(TokenError::Field(name, expected_format))
         };
         let address = parse_field("address", 16, "1 to 16 hexadecimal digits")?;
         let bytes = parse_field("size", 16, "1 to 16 hexadecimal digits")?;
@@ -192,7 +192,7 @@ impl fmt::Display for RcToken {
 
 /// The transport type of a queue pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Transport {
+pub enum QueuePairTransport {
     /// Dynamically connected.
     Dc,
     /// Reliable connection.
@@ -202,7 +202,7 @@ pub enum Transport {
 /// A queue pair, and optionally memory that is accessible through it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueuePairToken {
-    pub transport: Transport,
+    pub transport: QueuePairTransport,
     pub number: u32,
     pub gid: [u8; 16],
     /// The remote key of the memory.
@@ -217,12 +217,12 @@ pub struct QueuePairToken {
 
 impl QueuePairToken {
     /// Length of the text form.
-    pub const DIGITS: usize = 88;
+    pub const HEX_DIGIT_COUNT: usize = 88;
 
     /// Creates a token for an RC queue pair, without memory.
     pub fn new(number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
         Self {
-            transport: Transport::Rc,
+            transport: QueuePairTransport::Rc,
             number,
             gid,
             key: 0,
@@ -240,8 +240,8 @@ impl QueuePairToken {
 
     fn encode(&self) -> [u8; 44] {
         let mut bytes = [0; 44];
-        let transport = [u8::from(self.transport == Transport::Rc)];
-        let parts: [&[u8]; 8] = [
+        let transport = [u8::from(self.transport == QueuePairTransport::Rc)];
+        let fields: [&[u8]; 8] = [
             &transport,
             &self.number.to_le_bytes(),
             &self.gid,
@@ -251,7 +251,7 @@ impl QueuePairToken {
             &[self.port],
             &self.lid.to_le_bytes(),
         ];
-        let field_bytes = parts.into_iter().flatten();
+        let field_bytes = fields.into_iter().flatten();
         bytes
             .iter_mut()
             .zip(field_bytes)
@@ -268,8 +268,8 @@ impl QueuePairToken {
         let (length, rest) = rest.split_first_chunk()?;
         let (&[port], rest) = rest.split_first_chunk()?;
         let transport = match transport {
-            0 => Transport::Dc,
-            1 => Transport::Rc,
+            0 => QueuePairTransport::Dc,
+            1 => QueuePairTransport::Rc,
             _ => return None,
         };
         Some(Self {

@@ -8,15 +8,16 @@ pub const REPLY: &str = "x-amz-rdma-reply";
 pub const BYTES_TRANSFERRED: &str = "x-amz-rdma-bytes-transferred";
 /// The protocol used to negotiate a transfer.
 pub const PROTOCOL: &str = "x-amz-rdma-protocol";
-/// Set to `unsupported` with status 501.
+/// Set to `unsupported` in a response with status 501.
 pub const PROTOCOL_STATUS: &str = "x-amz-rdma-protocol-status";
 /// An initial packet sequence number.
 pub const PSN: &str = "x-amz-rdma-psn";
-/// The expected immediate data of a transfer.
+/// The cookie: the immediate data that marks the end of a transfer.
 pub const COOKIE: &str = "x-amz-rdma-cookie";
 /// `GET` or `PUT`.
 pub const OP: &str = "x-amz-rdma-op";
-/// `/bucket/key`, percent-encoded, with a query for a part.
+/// `/bucket/key`, percent-encoded. A query string is appended to address a part of a multipart
+/// upload.
 pub const TARGET: &str = "x-amz-rdma-target";
 /// Size of a transfer in bytes, decimal.
 pub const SIZE: &str = "x-amz-rdma-size";
@@ -33,7 +34,7 @@ pub const MR_RKEY: &str = "x-amz-rdma-mr-rkey";
 /// The ETag of the stored object.
 pub const ETAG: &str = "x-amz-rdma-etag";
 
-/// Connects a queue pair, for many transfers.
+/// Connects a queue pair that is then reused for many transfers.
 pub const CONNECT_PATH: &str = "/.s3rdma-rc/connect";
 /// Closes a connection that was set up through [`CONNECT_PATH`].
 pub const DISCONNECT_PATH: &str = "/.s3rdma-rc/disconnect";
@@ -43,7 +44,8 @@ pub const PREPARE_PATH: &str = "/.hipobj-rc/prepare";
 pub const READY_PATH: &str = "/.hipobj-rc/ready";
 /// Cancels a prepared transfer.
 pub const CANCEL_PATH: &str = "/.hipobj-rc/cancel";
-/// Path prefixes of the control requests. Neither is a valid bucket name.
+/// Path prefixes of the control requests. Neither prefix is a valid bucket name, so the paths
+/// cannot collide with S3 requests.
 pub const CONTROL_PREFIXES: [&str; 2] = ["/.s3rdma-rc/", "/.hipobj-rc/"];
 /// The protocol of the prepare, ready and cancel requests.
 pub const HIPOBJ_RC_V2: &str = "hipobj-rc-v2";

@@ -1,10 +1,10 @@
-//! S3 over RDMA by HTTP headers: the descriptors that several vendors' clients send in
-//! `x-amz-rdma-token`, and the control messages that set up a reliable connection beforehand.
+//! RDMA transfers for HTTP S3 requests: the memory descriptors that several vendors' clients send
+//! in `x-amz-rdma-token`, and the control messages that set up a reliable connection beforehand.
 //!
 //! The formats are taken from public sources (NVIDIA's cuObject documents, NooBaa's design, AMD's
-//! hipObject, elbencho's `tools/s3rdma`). Where these differ, all variants are accepted. Numbers
-//! are hexadecimal unless noted, written in lower case and read in either case. This module does no
-//! I/O, and no decoder panics or allocates more than the size of its input.
+//! hipObject, elbencho's `tools/s3rdma`). Where the sources differ, all variants are accepted.
+//! Numbers are hexadecimal unless noted; they are written in lower case and parsed in either case.
+//! This module does no I/O, and no decoder panics or allocates more than the size of its input.
 //!
 //! Invariant: every decoded value round-trips through its text form.
 
@@ -14,7 +14,7 @@ pub mod headers;
 
 mod tests;
 
-pub use descriptor::{DcDescriptor, QueuePairToken, RcToken, Transport};
+pub use descriptor::{DcDescriptor, QueuePairToken, QueuePairTransport, RcToken};
 pub use headers::HIPOBJ_RC_V2;
 
 use std::fmt;
@@ -31,8 +31,8 @@ pub enum Token {
     /// libfabric's format, as sent by Ceph clients: `ADDRESS:SIZE:ofi1:WIRE:ENDPOINT:KEY`, with any
     /// version in the third field. Kept unparsed.
     Fabric(String),
-    /// hipObject's format: a queue pair that is not connected yet, and the buffer's address and
-    /// length if appended.
+    /// hipObject's format: a queue pair that is not connected yet, optionally followed by a
+    /// buffer's address and length.
     QueuePair(QueuePairToken, Option<(u64, u64)>),
 }
 
@@ -51,10 +51,10 @@ pub enum TokenError {
         fields: usize,
     },
     /// A field has an invalid value.
-    #[error("invalid {0} in the descriptor: expected {1}")]
+    #[error("invalid {0} in the RDMA descriptor: expected {1}")]
     Field(&'static str, &'static str),
     /// The buffer is empty, or extends beyond the address space.
-    #[error("the descriptor's buffer is empty or extends beyond the address space")]
+    #[error("the RDMA descriptor's buffer is empty or extends beyond the address space")]
     Range,
 }
 
@@ -65,21 +65,21 @@ impl FromStr for Token {
         if let Some(rest) = text.strip_prefix("rc:") {
             return rest.parse().map(Self::Rc);
         }
-        let version = text
+        let ofi_version = text
             .split(':')
             .nth(2)
             .and_then(|field| field.strip_prefix("ofi"));
-        if version.is_some_and(|version| version.parse::<u32>().is_ok()) {
+        if ofi_version.is_some_and(|version| version.parse::<u32>().is_ok()) {
             return Ok(Self::Fabric(text.to_owned()));
         }
         let field_count = text.split(':').count();
         match (text.split(':').next().map(str::len), field_count) {
-            (Some(QueuePairToken::DIGITS), 1 | 3) => {
-                let (digits, buffer) = text
+            (Some(QueuePairToken::HEX_DIGIT_COUNT), 1 | 3) => {
+                let (queue_pair_text, buffer_text) = text
                     .split_once(':')
                     .map_or((text, None), |(head, tail)| (head, Some(tail)));
-                let buffer = buffer.map(parse_buffer).transpose()?;
-                Ok(Self::QueuePair(digits.parse()?, buffer))
+                let buffer_range = buffer_text.map(parse_buffer).transpose()?;
+                Ok(Self::QueuePair(queue_pair_text.parse()?, buffer_range))
             }
             (_, 7 | 9) => text.parse().map(Self::Dc),
             _ => Err(TokenError::UnknownFormat {
@@ -118,10 +118,14 @@ fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
     ))
 }
 
-/// Parses a hexadecimal number whose length is within `digit_count`.
-pub(crate) fn parse_hex(text: &str, digit_count: std::ops::RangeInclusive<usize>) -> Option<u64> {
-    let is_number =
-        digit_count.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+/// Parses a hexadecimal number. Returns `None` if its number of digits is outside
+/// `allowed_digit_counts`.
+pub(crate) fn parse_hex(
+    text: &str,
+    allowed_digit_counts: std::ops::RangeInclusive<usize>,
+) -> Option<u64> {
+    let is_number = allowed_digit_counts.contains(&text.len())
+        && text.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_number
         .then(|| u64::from_str_radix(text, 16).ok())
         .flatten()
@@ -150,7 +154,8 @@ impl fmt::Display for Hexadecimal<'_> {
     }
 }
 
-/// Identifies a negotiated connection or transfer. Random, and bound to one user.
+/// Identifies a negotiated connection or transfer. The id is random, and valid only for the user
+/// who obtained it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct SessionId(pub [u8; 16]);
 

@@ -7,13 +7,13 @@ use super::headers::{COOKIE, MR_ADDR, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SIZ
 use super::*;
 use proptest::prelude::*;
 
-/// 81 characters, as cuObject prints it: RoCE v2 over 10.0.0.7.
-const DC: &str =
+/// A cuObject descriptor (81 characters) for RoCE v2 on 10.0.0.7.
+const DC_DESCRIPTOR: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a000007";
 
 fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
     let gid = any::<Option<[u8; 16]>>();
-    let appended = any::<Option<(u64, u64)>>();
+    let appended_buffer = any::<Option<(u64, u64)>>();
     (
         any::<u64>(),
         any::<u32>(),
@@ -21,17 +21,17 @@ fn dc_descriptors() -> impl Strategy<Value = DcDescriptor> {
         any::<u16>(),
         0..1u32 << 24,
         gid,
-        appended,
+        appended_buffer,
     )
         .prop_map(
-            |(address, bytes, key, lid, target, gid, appended)| DcDescriptor {
+            |(address, bytes, key, lid, target, gid, appended_buffer)| DcDescriptor {
                 address,
                 bytes,
                 key,
                 lid,
                 target,
                 gid,
-                appended_buffer: appended,
+                appended_buffer,
             },
         )
 }
@@ -117,8 +117,8 @@ proptest! {
 
 #[test]
 fn parses_descriptors_of_public_clients() {
-    let Ok(Token::Dc(descriptor)) = DC.parse() else {
-        panic!("{:?}", DC.parse::<Token>())
+    let Ok(Token::Dc(descriptor)) = DC_DESCRIPTOR.parse() else {
+        panic!("{:?}", DC_DESCRIPTOR.parse::<Token>())
     };
     assert_eq!(
         (descriptor.address, descriptor.bytes, descriptor.key),
@@ -136,20 +136,21 @@ fn parses_descriptors_of_public_clients() {
         descriptor.gid.map(|gid| gid[10..].to_vec()),
         Some(vec![0xff, 0xff, 10, 0, 0, 7])
     );
-    let dc_with_buffer = format!("{DC}:00007f12a4000000:0000000000100000");
+    let dc_with_buffer = format!("{DC_DESCRIPTOR}:00007f12a4000000:0000000000100000");
     assert_eq!(dc_with_buffer.len(), 115);
     for text in [
         dc_with_buffer.clone(),
         dc_with_buffer + ";",
-        format!("{DC};"),
+        format!("{DC_DESCRIPTOR};"),
     ] {
         assert!(matches!(text.parse(), Ok(Token::Dc(_))), "{text}");
     }
-    let rc = "rc:000102030405060708090a0b0c0d0e0f:00007f12a4000000:00100000:0001a2b3";
+    let rc_token_text = "rc:000102030405060708090a0b0c0d0e0f:00007f12a4000000:00100000:0001a2b3";
     assert!(
-        matches!(rc.parse(), Ok(Token::Rc(token)) if token.bytes == 1 << 20 && token.session.0[15] == 15)
+        matches!(rc_token_text.parse(), Ok(Token::Rc(token)) if token.bytes == 1 << 20 && token.session.0[15] == 15)
     );
-    // transport, number, GID, rkey, address, length, port, LID; integers little-endian.
+    // Fields: transport, queue pair number, GID, rkey, address, length, port, LID. Integers are
+    // little-endian.
     let queue_pair_text = [
         "01",
         "44330000",
@@ -161,13 +162,13 @@ fn parses_descriptors_of_public_clients() {
         "0000",
     ]
     .concat();
-    assert_eq!(queue_pair_text.len(), QueuePairToken::DIGITS);
+    assert_eq!(queue_pair_text.len(), QueuePairToken::HEX_DIGIT_COUNT);
     let Ok(Token::QueuePair(token, None)) = queue_pair_text.parse() else {
         panic!("{:?}", queue_pair_text.parse::<Token>())
     };
     assert_eq!(
         (token.transport, token.number, token.key),
-        (Transport::Rc, 0x3344, 0x1a2b3)
+        (QueuePairTransport::Rc, 0x3344, 0x1a2b3)
     );
     assert_eq!(
         (token.address, token.bytes, token.port),
@@ -181,9 +182,9 @@ fn parses_descriptors_of_public_clients() {
 
 #[test]
 fn dc_descriptor_yields_request_buffer() {
-    let parse_buffer = |appended: &str| {
-        let Ok(Token::Dc(descriptor)) = format!("{DC}{appended}").parse() else {
-            panic!("{appended}")
+    let parse_buffer = |appended_text: &str| {
+        let Ok(Token::Dc(descriptor)) = format!("{DC_DESCRIPTOR}{appended_text}").parse() else {
+            panic!("{appended_text}")
         };
         descriptor.buffer()
     };
@@ -198,24 +199,24 @@ fn dc_descriptor_yields_request_buffer() {
         Some((0x7f12_a400_1000, 0x2000))
     );
     // An appended buffer outside the registration is ignored.
-    for out_of_range in [
+    for out_of_range_suffix in [
         ":0000000000001000:0000000000002000",
         ":00007f12a4001000:0000000000100000",
     ] {
         assert_eq!(
-            parse_buffer(out_of_range),
+            parse_buffer(out_of_range_suffix),
             full_registration,
-            "{out_of_range}"
+            "{out_of_range_suffix}"
         );
     }
     assert_eq!(
         parse_buffer(":00007f12a4001000:0000000000000000"),
         full_registration
     );
-    // An empty buffer, and one that ends beyond the address space.
+    // A buffer that is empty or ends beyond the address space is rejected.
     for invalid_text in [
-        DC.replace(":00100000:", ":00000000:"),
-        DC.replace("00007f12a4", "ffffffffff"),
+        DC_DESCRIPTOR.replace(":00100000:", ":00000000:"),
+        DC_DESCRIPTOR.replace("00007f12a4", "ffffffffff"),
     ] {
         let invalid_text = invalid_text.replace("ffffffffff000000", "ffffffffffff0000");
         let Ok(Token::Dc(descriptor)) = invalid_text.parse() else {
@@ -244,12 +245,15 @@ fn invalid_descriptors_are_rejected_with_a_reason() {
         (String::new(), "0 characters"),
         ("hello".to_owned(), "5 characters"),
         ("a".repeat(10_000), "10000 characters"),
-        (DC.replace("0000:0012ab", "0000:0012aZ"), "DC target"),
-        (DC.replace("00100000", "0010000"), "size"),
-        (DC.replace(":1:", ":2:"), "GID flag"),
-        (format!("{DC}0"), "GID"),
-        (format!("{DC};;"), "GID"),
-        (format!("{DC}:1:2"), "appended"),
+        (
+            DC_DESCRIPTOR.replace("0000:0012ab", "0000:0012aZ"),
+            "DC target",
+        ),
+        (DC_DESCRIPTOR.replace("00100000", "0010000"), "size"),
+        (DC_DESCRIPTOR.replace(":1:", ":2:"), "GID flag"),
+        (format!("{DC_DESCRIPTOR}0"), "GID"),
+        (format!("{DC_DESCRIPTOR};;"), "GID"),
+        (format!("{DC_DESCRIPTOR}:1:2"), "appended"),
         ("rc:12:0:1:2".to_owned(), "session"),
         (format!("rc:{session}:0:0:2"), "empty"),
         (
@@ -272,7 +276,7 @@ fn invalid_descriptors_are_rejected_with_a_reason() {
 }
 
 #[test]
-fn invalid_control_requests_report_the_error() {
+fn invalid_control_headers_are_rejected_with_specific_errors() {
     let prepare = Prepare {
         queue_pair: QueuePairToken::new(7, [1; 16], 1, 0),
         psn: Psn::new(9),
@@ -329,7 +333,7 @@ fn invalid_control_requests_report_the_error() {
         );
     }
     assert_eq!(
-        parse_with_header(TOKEN, Some(DC)),
+        parse_with_header(TOKEN, Some(DC_DESCRIPTOR)),
         Err(ControlError::NotReliable)
     );
     let dc_queue_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
@@ -342,12 +346,12 @@ fn invalid_control_requests_report_the_error() {
         parse_with_header(TOKEN, Some(&"0".repeat(88)))
             .is_ok_and(|prepare| prepare.queue_pair.has_zero_gid())
     );
-    let reply = [(REPLY, "501".to_owned())];
+    let reply_headers = [(REPLY, "501".to_owned())];
     assert!(matches!(
-        Connected::from_headers(&reply[..]),
+        Connected::from_headers(&reply_headers[..]),
         Err(ControlError::Malformed(REPLY, _))
     ));
-    let ready = [
+    let ready_headers = [
         (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
         (COOKIE, "00000001".to_owned()),
         (super::headers::SESSION, "00".repeat(16)),
@@ -355,8 +359,8 @@ fn invalid_control_requests_report_the_error() {
         (MR_ADDR, "xyz".to_owned()),
     ];
     assert!(matches!(
-        Ready::from_headers(&ready[..]),
+        Ready::from_headers(&ready_headers[..]),
         Err(ControlError::Malformed(MR_ADDR, _))
     ));
-    assert!(Ready::from_headers(&ready[..4]).is_ok_and(|ready| ready.queue_pair.is_none()));
+    assert!(Ready::from_headers(&ready_headers[..4]).is_ok_and(|ready| ready.queue_pair.is_none()));
 }

@@ -20,9 +20,9 @@ use tokio::time::Instant;
 
 /// Minimum time for which an overview is cached.
 const OVERVIEW_TTL: Duration = Duration::from_secs(1);
-/// An overview is cached for at least this multiple of its collection time, since collection is
-/// expensive in large clusters. Errors are not cached: only the requests that were already waiting
-/// receive them.
+/// An overview is cached for at least this multiple of the time that it took to collect, because
+/// collection is expensive in large clusters. Errors are not cached; they are returned only to
+/// requests that were already waiting.
 const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Default number of buckets per page.
 const DEFAULT_PAGE_SIZE: usize = 1000;
@@ -62,29 +62,29 @@ impl OverviewCache {
             return entry.result.clone();
         }
         let (client, started) = (metadata.clone(), Instant::now());
-        // The overview computes pending data movement, which is slow in large clusters, so keep it
-        // off the async workers.
+        // Collecting the overview computes the pending data movement, which is slow in large
+        // clusters. Run it on a blocking thread.
         let task = spawn_blocking(move || {
             let overview =
                 Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
             Ok::<_, ReportError>(Arc::new(overview.as_json()))
         });
-        let overview_json = match task.await {
+        let overview_result = match task.await {
             Ok(overview_json) => overview_json.map_err(ApiError::from),
             Err(error) => Err(ApiError::new("InternalError", 500, error.to_string())),
         };
         let fetched_at = Instant::now();
-        let expires_at = if overview_json.is_ok() {
+        let expires_at = if overview_result.is_ok() {
             fetched_at + OVERVIEW_TTL.max((fetched_at - started) * OVERVIEW_TTL_FACTOR)
         } else {
             fetched_at
         };
         *cache = Some(CachedOverview {
-            result: overview_json.clone(),
+            result: overview_result.clone(),
             fetched_at,
             expires_at,
         });
-        overview_json
+        overview_result
     }
 
     /// Discards the cached overview after a change to the cluster.
@@ -106,10 +106,10 @@ pub async fn usage(
     parameters: &Parameters,
 ) -> Result<Value, ApiError> {
     let max_buckets = parse_limit(parameters, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE)?;
-    let after = parameters.get("after").map(BucketName::new).transpose();
-    let after =
-        after.map_err(|error| invalid_request(format!("Invalid value for 'after': {error}")))?;
-    let usage_page = usage::fetch_page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
+    let start_after = parameters.get("after").map(BucketName::new).transpose();
+    let start_after = start_after
+        .map_err(|error| invalid_request(format!("Invalid value for 'after': {error}")))?;
+    let usage_page = usage::fetch_page(metadata, config, start_after.as_ref(), max_buckets).await?.ok_or_else(|| {
         let message = "Bucket usage is still being counted, which happens once after an upgrade. Try again \
              in a few minutes.";
         ApiError::new("ServiceUnavailable", 503, message)
@@ -120,11 +120,11 @@ pub async fn usage(
         .map(|last_report| last_report.bucket.name.to_string());
     let bucket_json = |BucketUsageReport {
                            bucket,
-                           usage: used,
+                           usage: bucket_usage,
                            quota,
                        }: &BucketUsageReport| {
         json!({
-            "name": bucket.name.to_string(), "owner": bucket.owner, "objects": used.objects, "bytes": used.bytes,
+            "name": bucket.name.to_string(), "owner": bucket.owner, "objects": bucket_usage.objects, "bytes": bucket_usage.bytes,
             "quota_objects": quota.objects, "quota_bytes": quota.bytes,
         })
     };

@@ -65,7 +65,8 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Creates the state at gateway startup; uptime counts from this call.
+    /// Creates the state. Call this at gateway startup, because the reported uptime counts from
+    /// this call.
     pub fn new(audit: &AuditLog, config: &AdminConfig) -> Self {
         Self {
             overview_cache: OverviewCache::default(),
@@ -82,7 +83,8 @@ impl Admin {
 /// An error response of the admin API.
 struct AdminError {
     error: ApiError,
-    /// The request field that overrides the failed safety check, if any.
+    /// The request field that the client can set to override the failed safety check, if there is
+    /// one.
     override_field: Option<&'static str>,
 }
 
@@ -223,7 +225,7 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
     let (config, identity) = authorize(api, call, route.required_action()).await?;
     let admin_handles = || api.backend.admin_handles().ok_or_else(no_cluster_error);
     Ok(match route {
-        Route::WhoAmI => who_am_i(call, &identity, &config),
+        Route::WhoAmI => describe_caller(call, &identity, &config),
         Route::Cluster => {
             api.admin
                 .overview_cache
@@ -233,10 +235,10 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
         Route::Usage => {
             cluster::usage(admin_handles()?.metadata, &config, &call.parameters).await?
         }
-        Route::NodeAction(node, node_action) => {
+        Route::NodeAction(node_id, node_action) => {
             let outcome = node_actions::run(
                 admin_handles()?.metadata,
-                node,
+                node_id,
                 node_action,
                 &parse_body(body)?,
             )
@@ -288,18 +290,18 @@ fn parse_limit(
     let Some(text) = parameters.get("limit") else {
         return Ok(default);
     };
-    let number = text
+    let limit = text
         .parse()
         .ok()
         .filter(|number| (1..=max).contains(number));
-    number.ok_or_else(|| {
+    limit.ok_or_else(|| {
         invalid_request(format!(
             "Invalid limit={text}: must be a number from 1 to {max}."
         ))
     })
 }
 
-fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
+fn describe_caller(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
     let context = caller::condition_keys(call, &directory(config), principal);
     let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];

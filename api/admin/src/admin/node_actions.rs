@@ -1,4 +1,5 @@
-//! Operator actions on nodes. Shares its implementation with `tenfour admin node`.
+//! Admin endpoints for operator actions on nodes. They share their implementation with `tenfour
+//! admin node`.
 
 use super::super::response::ApiError;
 use super::AdminError;
@@ -15,8 +16,8 @@ use tokio::task::spawn_blocking;
 #[derive(Clone, Copy, Deserialize, Default, Debug)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeActionOptions {
-    /// Proceed even if redundancy or capacity is reduced. For a removal, declares the node and its
-    /// disks lost.
+    /// Proceed even if the action reduces redundancy or capacity. With `remove`, this flag declares
+    /// the node and its disks lost.
     force: bool,
     /// Proceed even if objects will be lost.
     accept_loss: bool,
@@ -28,15 +29,15 @@ pub struct NodeActionOptions {
 /// client disconnects.
 pub async fn run(
     metadata: &Metadata,
-    node: NodeId,
+    node_id: NodeId,
     action: NodeAction,
     options: &NodeActionOptions,
 ) -> Result<String, AdminError> {
     let (metadata, options) = (metadata.clone(), *options);
-    // Computing the resulting data movement is slow in large clusters, so keep it off the async
-    // workers.
+    // Computing the resulting data movement is slow in large clusters, so run the action on a
+    // blocking thread.
     let task = spawn_blocking(move || {
-        Handle::current().block_on(execute(&metadata, node, action, options))
+        Handle::current().block_on(execute(&metadata, node_id, action, options))
     });
     match task.await {
         Ok(outcome) => outcome,
@@ -46,32 +47,32 @@ pub async fn run(
 
 async fn execute(
     metadata: &Metadata,
-    node: NodeId,
+    node_id: NodeId,
     action: NodeAction,
     options: NodeActionOptions,
 ) -> Result<String, AdminError> {
-    let outcome = match action {
-        NodeAction::Add => node_actions::add(metadata, vec![node]).await,
-        NodeAction::Drain => node_actions::drain(metadata, node, options.force).await,
+    let action_result = match action {
+        NodeAction::Add => node_actions::add(metadata, vec![node_id]).await,
+        NodeAction::Drain => node_actions::drain(metadata, node_id, options.force).await,
         NodeAction::Replace => {
             let replacement_id = options.by.ok_or_else(|| {
                 invalid_request(
-                    "Specify the replacement node, for example {\"by\": 15}. It must have \
+                    "Specify the replacement node, for example {\"by\": 15}. That node must have \
                      registered and be waiting to join.",
                 )
             })?;
-            node_actions::replace(metadata, node, NodeId(replacement_id)).await
+            node_actions::replace(metadata, node_id, NodeId(replacement_id)).await
         }
         NodeAction::Remove if options.force => {
-            let outcome = node_actions::declare_lost(metadata, node, options.accept_loss).await;
+            let outcome = node_actions::declare_lost(metadata, node_id, options.accept_loss).await;
             outcome.map(|outcome| {
-                format!("{outcome}; remove it without `force` once nothing depends on it")
+                format!("{outcome}; remove the node without `force` once no data depends on it")
             })
         }
-        NodeAction::Remove => node_actions::remove(metadata, node).await,
-        NodeAction::Return => node_actions::return_to_service(metadata, node).await,
+        NodeAction::Remove => node_actions::remove(metadata, node_id).await,
+        NodeAction::Return => node_actions::return_to_service(metadata, node_id).await,
     };
-    outcome.map_err(AdminError::from)
+    action_result.map_err(AdminError::from)
 }
 
 impl From<NodeActionError> for AdminError {

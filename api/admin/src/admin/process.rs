@@ -47,14 +47,14 @@ fn latency_json(
 }
 
 /// Returns the most recent requests, newest first.
-pub fn recent_requests(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
+pub fn recent_requests(audit_log: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_requests = parse_limit(parameters, DEFAULT_REQUEST_LIMIT, RECENT_REQUESTS_MAX)?;
-    let lines = audit.recent_requests(max_requests).ok_or_else(|| {
+    let audit_lines = audit_log.recent_requests(max_requests).ok_or_else(|| {
         let message = "This gateway does not keep recent requests. Enable its console (`console` in \
              gateway.toml) to keep them.";
         ApiError::new("NotRemembered", 404, message)
     })?;
-    let requests = lines
+    let requests = audit_lines
         .iter()
         .filter_map(|line| serde_json::from_str::<Value>(line).ok());
     Ok(json!({ "requests": requests.collect::<Vec<_>>() }))

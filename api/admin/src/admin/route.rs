@@ -37,7 +37,7 @@ pub enum Route {
 /// An operator action on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NodeAction {
-    /// Admit the node, or cancel its drain.
+    /// Admit the node to the cluster, or cancel its drain.
     Add,
     /// Move all shards off the node.
     Drain,
@@ -45,7 +45,7 @@ pub enum NodeAction {
     Replace,
     /// Remove the node permanently.
     Remove,
-    /// Return a node to service after it was marked out.
+    /// Return the node to service after it was marked out (taken out of data placement).
     Return,
 }
 
@@ -82,8 +82,8 @@ impl Route {
     }
 
     fn for_path(path: &str) -> Option<(Method, Self)> {
-        let rest = path.strip_prefix(PREFIX)?.strip_prefix("v1/")?;
-        let segments: Vec<&str> = rest.split('/').collect();
+        let endpoint_path = path.strip_prefix(PREFIX)?.strip_prefix("v1/")?;
+        let segments: Vec<&str> = endpoint_path.split('/').collect();
         Some(match segments[..] {
             ["whoami"] => (Method::GET, Self::WhoAmI),
             ["openapi.json"] => (Method::GET, Self::OpenApi),

@@ -2,8 +2,8 @@
 //! S3, IAM, STS and admin APIs, which require authentication.
 //!
 //! The pages and the APIs share one origin, so that the pages need no cross-origin requests. Stored
-//! objects are therefore sandboxed: a browser gives an opened object a unique origin, and runs none
-//! of its scripts.
+//! objects are served from that origin too, so they must be sandboxed. The browser gives a
+//! sandboxed object a unique origin, and runs none of its scripts.
 
 mod sign_in;
 
@@ -35,7 +35,8 @@ const PAGE_CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self';
 /// can start downloads, but cannot run scripts.
 const OBJECT_CSP: &str = "sandbox allow-downloads";
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
-/// Header in which browsers state how a resource will be used. Pages cannot forge it.
+/// The header in which a browser states how it will use the response. Scripts cannot forge this
+/// header.
 const SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// `Sec-Fetch-Dest` values for which the response is executed in the requesting page's origin.
 const SCRIPT_DESTINATIONS: [&str; 6] = [
@@ -50,24 +51,24 @@ const SCRIPT_DESTINATIONS: [&str; 6] = [
 /// Settings specific to the console's listener.
 #[derive(Clone, Debug, Default)]
 pub struct ConsoleConfig {
-    /// The public S3 port, used in shared links.
+    /// The public S3 port, used in the links that the console creates for sharing objects.
     pub s3_port: u16,
-    /// Identity providers offered in addition to access keys.
+    /// Identity providers that users may sign in with, as an alternative to access keys.
     pub sign_in: Vec<SignInConfig>,
 }
 
 /// Serves the console's pages and sign-in flow.
 pub(crate) struct Console {
-    /// Settings that the page needs before sign-in.
+    /// JSON with the settings that the console page needs before sign-in.
     bootstrap_json: String,
     sign_in: SignIn,
 }
 
 impl Console {
-    pub fn new(config: &ConsoleConfig, http: &HttpConfig, issuers: Issuers) -> Self {
+    pub fn new(config: &ConsoleConfig, http_config: &HttpConfig, issuers: Issuers) -> Self {
         let provider_json = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
         let bootstrap_json = json!({
-            "region": http.region, "s3": { "port": config.s3_port, "tls": http.tls.is_some() },
+            "region": http_config.region, "s3": { "port": config.s3_port, "tls": http_config.tls.is_some() },
             "providers": config.sign_in.iter().map(provider_json).collect::<Vec<_>>(),
         });
         Self {
@@ -83,7 +84,7 @@ impl Console {
         if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
             return Some(redirect(PAGES_PREFIX));
         }
-        let Some(rest) = path.strip_prefix(PAGES_PREFIX) else {
+        let Some(page_path) = path.strip_prefix(PAGES_PREFIX) else {
             let message = "Scripts stored in buckets are not served on the console port. Load them from the \
                  S3 port.\n";
             return is_script_request(&parts.headers)
@@ -99,7 +100,7 @@ impl Console {
                 .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return Some(response);
         }
-        let mut response = match rest {
+        let mut response = match page_path {
             "sign-in" => {
                 let mut response = HttpResponse::new(Body::from(self.bootstrap_json.clone()));
                 response
@@ -108,8 +109,8 @@ impl Console {
                 response
             }
             "sign-in/begin" => self.sign_in.start(parts, is_tls).await,
-            "sign-in/done" => self.sign_in.callback(parts, is_tls).await,
-            _ => match tenfour_console::asset(rest) {
+            "sign-in/done" => self.sign_in.handle_callback(parts, is_tls).await,
+            _ => match tenfour_console::asset(page_path) {
                 Some(asset) => asset_response(asset, &parts.headers),
                 None => text_response(
                     StatusCode::NOT_FOUND,
@@ -130,8 +131,8 @@ impl Console {
     }
 }
 
-/// Whether a user opened the server's root URL in a browser. ListBuckets requests are signed, and
-/// do not accept HTML.
+/// Whether a user opened the server's root URL in a browser. A ListBuckets request has the same
+/// path, but is signed and does not accept HTML.
 fn is_browser_at_root(parts: &Parts) -> bool {
     let accepts_html = |value: &HeaderValue| {
         value
@@ -145,8 +146,9 @@ fn is_browser_at_root(parts: &Parts) -> bool {
         && Query::parse(parts.uri.query()).is_some_and(|query| query.count() == 0)
 }
 
-/// Whether the browser would execute the response. The content security policy cannot distinguish
-/// stored objects from the console's own scripts, since they share an origin.
+/// Whether the browser would execute the response as a script. Such requests for stored objects
+/// must be blocked here: objects share an origin with the console's own scripts, so the content
+/// security policy cannot tell them apart.
 fn is_script_request(headers: &HeaderMap) -> bool {
     headers.get(SEC_FETCH_DEST).is_some_and(|destination| {
         SCRIPT_DESTINATIONS
@@ -160,9 +162,10 @@ fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
     let if_none_match = headers
         .get(IF_NONE_MATCH)
         .and_then(|if_none_match| if_none_match.to_str().ok());
-    let is_cached = if_none_match.is_some_and(|if_none_match| if_none_match.contains(asset.etag));
-    let is_page = asset.content_type.starts_with("text/html");
-    let mut response = if is_cached && !is_page {
+    let etag_matches =
+        if_none_match.is_some_and(|if_none_match| if_none_match.contains(asset.etag));
+    let is_html = asset.content_type.starts_with("text/html");
+    let mut response = if etag_matches && !is_html {
         let mut response = HttpResponse::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
@@ -171,7 +174,7 @@ fn asset_response(asset: &'static Asset, headers: &HeaderMap) -> HttpResponse {
     };
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(asset.content_type));
-    if !is_page {
+    if !is_html {
         headers.insert(ETAG, HeaderValue::from_static(asset.etag));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     }
@@ -198,8 +201,8 @@ fn redirect(location: &str) -> HttpResponse {
     response
 }
 
-/// Sandboxes a stored object, so that it cannot access the console's sign-in session when a browser
-/// opens it in the console's origin.
+/// Adds headers that sandbox a stored object. Without them, an object opened in the console's
+/// origin could access the user's sign-in session.
 pub(crate) fn add_sandbox_headers(headers: &mut HeaderMap) {
     headers.insert(
         CONTENT_SECURITY_POLICY,

@@ -1,9 +1,9 @@
-//! Console sign-in with an identity provider. The browser is redirected to the provider and returns
-//! with a token, which the page exchanges for credentials through STS.
+//! Console sign-in with an identity provider. The browser is redirected to the provider and comes
+//! back with an ID token. The console page then exchanges the token for credentials through STS.
 //!
-//! The gateway makes no access decision here and keeps no state: the callback derives what it needs
-//! from a secret in a cookie. Any gateway with the same configuration can therefore finish a
-//! sign-in that another one started.
+//! The gateway makes no access decision here and keeps no state: the callback derives everything it
+//! needs from a secret in a cookie. Any gateway with the same configuration can therefore finish a
+//! sign-in that another gateway started.
 
 use super::{OAuthClient, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;
@@ -14,13 +14,13 @@ use s3s::HttpResponse;
 use tenfour_s3::query::{Query, percent_decode, percent_encode};
 use tokio::sync::Semaphore;
 
-/// Name of the cookie that holds an attempt's secret.
+/// Name of the cookie that holds the secret of a sign-in attempt.
 const COOKIE_NAME: &str = "tenfour-sign-in";
 const COOKIE_PATH: &str = "/-/console/sign-in";
 /// Maximum duration of a sign-in attempt.
 const ATTEMPT_TIMEOUT_SECONDS: u64 = 600;
-/// Maximum number of concurrent requests to identity providers. Limited because unauthenticated
-/// clients can trigger these requests.
+/// Maximum number of concurrent requests to identity providers. The limit exists because
+/// unauthenticated clients can trigger these requests.
 const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// An identity provider for console sign-in.
@@ -56,9 +56,12 @@ impl SignIn {
     pub async fn start(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let start_attempt = async {
             let query = parse_query(parts);
-            let name = query.get("provider").unwrap_or_default();
-            let provider = self.providers.iter().find(|provider| provider.name == name);
-            let provider = provider.ok_or_else(|| SignInError::unknown_provider(name))?;
+            let provider_name = query.get("provider").unwrap_or_default();
+            let provider = self
+                .providers
+                .iter()
+                .find(|provider| provider.name == provider_name);
+            let provider = provider.ok_or_else(|| SignInError::unknown_provider(provider_name))?;
             let _permit = self
                 .request_permits
                 .try_acquire()
@@ -87,23 +90,27 @@ impl SignIn {
     }
 
     /// Handles the provider's callback, and passes the ID token to the page.
-    pub async fn callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
+    pub async fn handle_callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let finish_attempt = async {
             let query = parse_query(parts);
-            let (attempt, name) = attempt_from_cookie(parts).ok_or_else(SignInError::expired)?;
-            let provider = self.providers.iter().find(|provider| provider.name == name);
-            let provider = provider.ok_or_else(|| SignInError::unknown_provider(&name))?;
+            let (attempt, provider_name) =
+                attempt_from_cookie(parts).ok_or_else(SignInError::expired)?;
+            let provider = self
+                .providers
+                .iter()
+                .find(|provider| provider.name == provider_name);
+            let provider = provider.ok_or_else(|| SignInError::unknown_provider(&provider_name))?;
             if !attempt.matches_state(query.get("state").unwrap_or_default()) {
                 return Err(SignInError::expired());
             }
-            // All providers share the callback URL, so make sure that a code is sent only to the
-            // provider that issued it (RFC 9207).
+            // All providers share the callback URL. Check the issuer, so that an authorization code
+            // is sent only to the provider that issued it (RFC 9207).
             if query
                 .get("iss")
                 .is_some_and(|issuer| issuer != provider.url)
             {
                 return Err(SignInError::rejected(
-                    "the response came from a different provider",
+                    "the response's issuer is not the identity provider that the sign-in was started with",
                 ));
             }
             if let Some(reason) = query.get("error") {
@@ -120,7 +127,7 @@ impl SignIn {
                 .try_acquire()
                 .map_err(|_| SignInError::busy())?;
             let callback_url = redirect_uri(parts, is_tls);
-            let token = provider
+            let id_token = provider
                 .client
                 .exchange_code(
                     self.issuers.get(&provider.url),
@@ -129,10 +136,13 @@ impl SignIn {
                     &callback_url,
                 )
                 .await?;
-            // Pass only the provider's name: the role must come from the configuration, not from a
-            // URL that can be forged.
-            let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
-            Ok(format!("{PAGES_PREFIX}#id_token={token}&provider={name}"))
+            // Put the provider's name in the URL, but not its role. A URL can be forged, so the
+            // page must look up the role in the configuration.
+            let (encoded_token, encoded_provider_name) =
+                (percent_encode(&id_token), percent_encode(&provider.name));
+            Ok(format!(
+                "{PAGES_PREFIX}#id_token={encoded_token}&provider={encoded_provider_name}"
+            ))
         };
         let response = match finish_attempt.await {
             Ok(location) => redirect(&location),
@@ -146,10 +156,11 @@ fn parse_query(parts: &Parts) -> Query {
     Query::parse(parts.uri.query()).unwrap_or_default()
 }
 
-/// Redirects to the page, which displays the error.
+/// Redirects to the console page, which displays the error.
 fn error_redirect(error: &SignInError) -> HttpResponse {
     let error = error.to_string();
-    // Log the error as a string, so that newlines are escaped: it may contain untrusted input.
+    // The error may contain untrusted input. Log it as a string field, so that newlines are
+    // escaped.
     tracing::info!(error, "console sign-in failed");
     redirect(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
 }
@@ -178,10 +189,10 @@ fn attempt_from_cookie(parts: &Parts) -> Option<(SignInAttempt, String)> {
         .flat_map(|cookies| cookies.split(';'))
         .filter_map(|cookie| cookie.trim().split_once('='));
     let (_, value) = cookies.find(|(name, _)| *name == COOKIE_NAME)?;
-    let (secret, name) = value.split_once('.')?;
+    let (secret, provider_name) = value.split_once('.')?;
     Some((
         SignInAttempt::from_secret(secret)?,
-        percent_decode(name, false)?,
+        percent_decode(provider_name, false)?,
     ))
 }
 

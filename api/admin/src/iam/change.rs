@@ -1,5 +1,5 @@
-//! Applies changes to users, groups, roles and policies with optimistic concurrency: a change is
-//! computed from the latest revision, and committed only if the revision has not advanced since.
+//! Applies changes to users, groups, roles and policies with optimistic concurrency. A change is
+//! computed from the latest revision, and is committed only if that revision is still the latest.
 
 use super::view::{CallContext, GeneratedValues};
 use crate::Api;
@@ -14,9 +14,9 @@ use tenfour_ops::{Backend, OpError};
 use tenfour_types::Scaled as _;
 use tokio::time::timeout;
 
-/// Maximum number of attempts when a change conflicts with those of other gateways.
+/// Maximum number of attempts to commit a change that conflicts with other gateways' changes.
 const ATTEMPTS_MAX: usize = 10;
-/// How long a change waits for earlier changes on this gateway.
+/// How long a change waits for this gateway's earlier changes to finish.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs an operation and commits its changes, if any. Returns once the changes are in effect on all
@@ -25,13 +25,14 @@ pub async fn run(
     api: &Api,
     call: &Call,
     requester: &Requester,
-    generated: &GeneratedValues,
-    is_change: bool,
+    generated_values: &GeneratedValues,
+    is_mutating: bool,
     operation: impl Fn(&CallContext<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
 ) -> Result<Xml, ApiError> {
     let backend = api.backend();
-    // Serialize changes, because concurrent changes would force each other to retry.
-    let _guard = match is_change {
+    // Run this gateway's changes one at a time, because concurrent changes would force each other
+    // to retry.
+    let _guard = match is_mutating {
         true => Some(
             timeout(QUEUE_TIMEOUT.scaled(), api.change_lock.lock())
                 .await
@@ -49,11 +50,14 @@ pub async fn run(
                 identity: &identity,
                 directory: &directory,
                 config: &config,
-                generated,
+                generated: generated_values,
             };
             let (changes, response) = operation(&ctx)?;
             match changes {
-                Some(changes) => (to_identity_change(changes, &config, generated), response),
+                Some(changes) => (
+                    to_identity_change(changes, &config, generated_values),
+                    response,
+                ),
                 None => return Ok(response),
             }
         };
@@ -84,7 +88,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             Err(OpError::Cluster(
                 ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets,
             )) => {
-                let message = "The limit for users, groups, roles and policies has been reached. Delete \
+                let message = "The cluster's limit on users, groups, roles and policies has been reached. Delete \
                      some that are no longer needed.";
                 return Err(ApiError::new("LimitExceeded", 409, message));
             }
@@ -94,8 +98,8 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             Err(error) => return Err(error.into()),
         }
         // The conflict may be with an earlier submission of this same change, whose response was
-        // lost. Resubmitting is then a no-op, and its response confirms that the change is in
-        // effect on all gateways.
+        // lost. In that case, resubmit the change. The resubmission alters nothing, but its
+        // response confirms that the change is in effect on all gateways.
         let config = backend.refresh_config().await?;
         if !is_applied(&change, &config) {
             return Ok(false);
@@ -118,26 +122,27 @@ fn is_applied(change: &IdentityChange, config: &Config) -> bool {
         && change
             .removed_users
             .iter()
-            .all(|key| !config.users.contains_key(key))
+            .all(|access_key| !config.users.contains_key(access_key))
 }
 
-/// Converts directory changes into a command for the cluster configuration group (group 0).
+/// Converts directory changes into a command for metadata group 0, which stores the cluster
+/// configuration.
 fn to_identity_change(
     changes: Changes,
     config: &Config,
-    generated: &GeneratedValues,
+    generated_values: &GeneratedValues,
 ) -> IdentityChange {
     let mut identity_change = IdentityChange {
         revision: config.identities.revision,
         documents: changes.documents,
         ..IdentityChange::default()
     };
-    for (access_key, change) in changes.keys {
+    for (access_key, key_change) in changes.keys {
         let existing_user = || config.users.get(&access_key).cloned();
-        let user = match change {
+        let user = match key_change {
             KeyChange::Create(name) => Some(User {
                 access_key: access_key.clone(),
-                secret_key: generated.secret_key.clone(),
+                secret_key: generated_values.secret_key.clone(),
                 display_name: name,
                 enabled: true,
                 root: false,
@@ -150,7 +155,7 @@ fn to_identity_change(
             KeyChange::Remove => None,
             KeyChange::Retire => existing_user().map(|user| User {
                 enabled: false,
-                secret_key: generated.secret_key.clone(),
+                secret_key: generated_values.secret_key.clone(),
                 ..user
             }),
         };

@@ -6,7 +6,7 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document as _, Group, ManagedPolicy, PolicySet, Role, User};
 
-/// Each `Filter` value, with the response list that holds its items.
+/// Each `Filter` value, with the name of the response element that lists its items.
 const FILTER_KINDS: [(&str, &str); 5] = [
     ("User", "UserDetailList"),
     ("Group", "GroupDetailList"),
@@ -22,9 +22,9 @@ enum Item<'a> {
     Policy(&'a ManagedPolicy),
 }
 
-pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let filter = ctx.call.parameters.list("Filter");
-    if let Some(unknown_kind) = filter
+pub(super) fn get_authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
+    let requested_kinds = ctx.call.parameters.list("Filter");
+    if let Some(unknown_kind) = requested_kinds
         .iter()
         .find(|requested_kind| !FILTER_KINDS.iter().any(|(kind, _)| kind == *requested_kind))
     {
@@ -54,12 +54,13 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
         )
     });
     let items = users.chain(groups).chain(roles).chain(policies);
-    let is_requested =
-        |kind_index: usize| filter.is_empty() || filter.contains(&FILTER_KINDS[kind_index].0);
-    let items = items.filter(|(kind, ..)| is_requested(*kind));
-    let items = items.map(|(kind, arn, item)| (format!("{kind}{arn}"), item));
+    let is_requested = |kind_index: usize| {
+        requested_kinds.is_empty() || requested_kinds.contains(&FILTER_KINDS[kind_index].0)
+    };
+    let items = items.filter(|(kind_index, ..)| is_requested(*kind_index));
+    let items = items.map(|(kind_index, arn, item)| (format!("{kind_index}{arn}"), item));
     let (page, pagination_xml) = paginate(ctx, items)?;
-    let mut lists = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
+    let mut members_by_list = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {
         let (list_index, xml) = match item {
             Item::User(stored_user) => (0, render_user(ctx, stored_user)),
@@ -67,13 +68,13 @@ pub(super) fn authorization_details(ctx: &CallContext<'_>) -> Result<Xml, ApiErr
             Item::Role(stored_role) => (2, render_role(stored_role)),
             Item::Policy(policy) => (3, render_managed_policy(ctx, policy)),
         };
-        lists[list_index].push(xml);
+        members_by_list[list_index].push(xml);
     }
     let lists_xml = FILTER_KINDS
         .iter()
-        .zip(lists)
-        .fold(Xml::default(), |xml, ((_, name), list)| {
-            xml.members(name, list)
+        .zip(members_by_list)
+        .fold(Xml::default(), |xml, ((_, element_name), list)| {
+            xml.members(element_name, list)
         });
     Ok(lists_xml.append(pagination_xml))
 }
@@ -96,13 +97,13 @@ fn render_policy_set(policy_set: &PolicySet, inline_list_name: &str) -> Xml {
 }
 
 fn render_user(ctx: &CallContext<'_>, user: &User) -> Xml {
-    let groups = ctx
+    let group_names = ctx
         .directory
         .groups_of(user)
         .map(|group| group.entity.name.as_str());
     render::user_details(user)
         .append(render_policy_set(&user.rights, "UserPolicyList"))
-        .text_members("GroupList", groups)
+        .text_members("GroupList", group_names)
 }
 
 fn render_group(group: &Group) -> Xml {

@@ -23,10 +23,10 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .directory
         .members(group)
         .map(|user| (user.entity.name.as_str(), user));
-    let members = render_page(ctx, "Users", members, render::user)?;
+    let members_xml = render_page(ctx, "Users", members, render::user)?;
     Ok(Xml::default()
         .element("Group", render::group(group))
-        .append(members))
+        .append(members_xml))
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {

@@ -17,26 +17,28 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
         return Err(ApiError::new("LimitExceeded", 409, message));
     }
     let user = users::requested_user(ctx)?;
-    let generated = ctx.generated;
+    let generated_values = ctx.generated;
     let changes = ctx.directory.create_key(
         &user.entity.name,
-        &generated.access_key,
-        &generated.creation,
+        &generated_values.access_key,
+        &generated_values.creation,
     )?;
     let key = KeyView {
-        access_key: &generated.access_key,
+        access_key: &generated_values.access_key,
         is_enabled: true,
-        created_s: generated.creation.now_s,
+        created_s: generated_values.creation.now_s,
     };
-    let xml =
-        render::key(Some(&user.entity.name), key).text("SecretAccessKey", &generated.secret_key);
+    let xml = render::key(Some(&user.entity.name), key)
+        .text("SecretAccessKey", &generated_values.secret_key);
     Ok((changes, Xml::default().element("AccessKey", xml)))
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let render_keys = |user, keys: Vec<KeyView<'_>>| {
+    let render_keys = |user_name, keys: Vec<KeyView<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
-        render_page(ctx, "AccessKeyMetadata", keys, |key| render::key(user, key))
+        render_page(ctx, "AccessKeyMetadata", keys, |key| {
+            render::key(user_name, key)
+        })
     };
     if ctx.targets_root() {
         return render_keys(None, ctx.directory.root_keys().collect());
@@ -60,9 +62,11 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
             ));
         }
     };
-    let changes =
-        ctx.directory
-            .set_key_enabled(key_owner(ctx)?, ctx.required("AccessKeyId")?, is_enabled)?;
+    let changes = ctx.directory.set_key_enabled(
+        key_owner_name(ctx)?,
+        ctx.required("AccessKeyId")?,
+        is_enabled,
+    )?;
     Ok((changes, Xml::default()))
 }
 
@@ -71,14 +75,14 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
     let owns_buckets = !ctx.config.buckets_owned_by(key).is_empty();
     Ok((
         ctx.directory
-            .remove_key(key_owner(ctx)?, key, owns_buckets)?,
+            .remove_key(key_owner_name(ctx)?, key, owns_buckets)?,
         Xml::default(),
     ))
 }
 
-/// Returns the name of the user whose key is being changed. Root's key cannot be deactivated or
-/// deleted, because that could not be undone.
-fn key_owner<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
+/// Returns the name of the user whose key is being changed. Fails for root, because deactivating or
+/// deleting root's only key would lock root out permanently.
+fn key_owner_name<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
     if ctx.targets_root() {
         let message = "The root access key cannot be deactivated or deleted. Use `tenfour admin user \
              rotate-secret` to revoke its secret.";
@@ -87,15 +91,16 @@ fn key_owner<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
     ctx.user_name()
 }
 
-/// Returns the key's owner. [`with_last_use`] adds the rest of the response.
+/// `GetAccessKeyLastUsed`: returns the key's owner. [`append_last_use`] adds the rest of the
+/// response.
 pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let key = ctx.required("AccessKeyId")?;
-    let user = ctx
+    let user_name = ctx
         .directory
         .user_for_key(key)
         .filter(|user| !user.is_retired_key(key))
         .map(|user| user.entity.name.as_str());
-    if user.is_none()
+    if user_name.is_none()
         && !ctx
             .directory
             .root_keys()
@@ -104,19 +109,23 @@ pub(super) fn get_last_used(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         let message = format!("The Access Key with id {key} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, message));
     }
-    Ok(Xml::default().optional_text("UserName", user))
+    Ok(Xml::default().optional_text("UserName", user_name))
 }
 
 /// Adds the time, service and region of the access key's last use to the response.
-pub(super) async fn with_last_use(
+pub(super) async fn append_last_use(
     backend: &dyn Backend,
     call: &Call,
     response: Xml,
 ) -> Result<Xml, ApiError> {
-    let key_use = key_usage::last_use(backend, call.parameters.required("AccessKeyId")?).await?;
-    let last_use = match key_use {
+    let key_use =
+        key_usage::fetch_last_use(backend, call.parameters.required("AccessKeyId")?).await?;
+    let last_use_xml = match key_use {
         Some(key_use) => Xml::default()
-            .text("LastUsedDate", render::date(key_use.used_at_ms / 1000))
+            .text(
+                "LastUsedDate",
+                render::format_date(key_use.used_at_ms / 1000),
+            )
             .text("ServiceName", key_use.service)
             .text("Region", key_use.region),
         // Matches the AWS response for a key that was never used.
@@ -124,5 +133,5 @@ pub(super) async fn with_last_use(
             .text("ServiceName", "N/A")
             .text("Region", "N/A"),
     };
-    Ok(response.element("AccessKeyLastUsed", last_use))
+    Ok(response.element("AccessKeyLastUsed", last_use_xml))
 }

@@ -1,8 +1,8 @@
 //! The IAM API: users, groups, roles and policies.
 //!
-//! Each operation takes a snapshot of the [`Directory`](tenfour_access::Directory) and either reads
-//! from it or returns changes to it. The caller is authorized first, and [`change`] commits the
-//! changes.
+//! Each operation receives a snapshot of the [`Directory`](tenfour_access::Directory), and either
+//! reads from it or returns changes to it. The caller is authorized before the operation runs, and
+//! [`change`] commits any changes afterwards.
 
 mod accounts;
 mod allowed;
@@ -57,17 +57,17 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     if !may_use_iam(call) {
         return Err(unknown_key_error());
     }
-    let entry = table::OPERATIONS
+    let table_entry = table::OPERATIONS
         .iter()
         .find(|(name, ..)| *name == call.action);
-    let Some((_, resource_kind, handler)) = entry else {
+    let Some((_, resource_kind, handler)) = table_entry else {
         let message = format!(
             "Could not find operation {} for version 2010-05-08",
             call.action
         );
         return Err(ApiError::new("InvalidAction", 400, message));
     };
-    let generated = GeneratedValues::new();
+    let generated_values = GeneratedValues::new();
     let operation = |ctx: &CallContext<'_>| {
         authorize(ctx, *resource_kind, &ctx.resource_arn(*resource_kind))?;
         if let Some(new_arn) = ctx.renamed_arn() {
@@ -80,10 +80,18 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
             }
         }
     };
-    let is_change = matches!(handler, Handler::Change(_));
-    let response = change::run(api, call, requester, &generated, is_change, operation).await?;
+    let is_mutating = matches!(handler, Handler::Change(_));
+    let response = change::run(
+        api,
+        call,
+        requester,
+        &generated_values,
+        is_mutating,
+        operation,
+    )
+    .await?;
     if call.action == "GetAccessKeyLastUsed" {
-        return keys::with_last_use(api.backend(), call, response).await;
+        return keys::append_last_use(api.backend(), call, response).await;
     }
     Ok(response)
 }
@@ -93,14 +101,14 @@ pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
 fn authorize(
     ctx: &CallContext<'_>,
     resource_kind: ResourceKind,
-    resource: &str,
+    resource_arn: &str,
 ) -> Result<(), ApiError> {
     let action = format!("iam:{}", ctx.call.action);
     caller::authorize(
         ctx.call,
         ctx.identity,
         &action,
-        resource,
+        resource_arn,
         &ctx.condition_context(resource_kind),
     )
 }

@@ -7,8 +7,8 @@ use super::view::CallContext;
 use crate::response::{ApiError, Xml};
 use tenfour_access::directory::PolicyHolder;
 
-/// Returns the user, group or role that the call applies to. The kind is derived from the operation
-/// name, such as `PutGroupPolicy`.
+/// Returns the user, group or role that the call applies to. The operation's name, such as
+/// `PutGroupPolicy`, determines which of the three it is.
 fn policy_holder<'a>(ctx: &CallContext<'a>) -> Result<PolicyHolder<'a>, ApiError> {
     let action_mentions = |kind: &str| ctx.call.action.contains(kind);
     Ok(if action_mentions("User") {

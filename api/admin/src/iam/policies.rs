@@ -44,7 +44,8 @@ pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             && policy.path().starts_with(prefix)
             && (!only_attached || ctx.directory.policy_usage_counts(&policy.arn()).0 > 0)
     });
-    // Paginate by ARN, because a customer policy may have the same name as an AWS managed one.
+    // Paginate by ARN, because a customer managed policy may have the same name as an AWS managed
+    // policy.
     let policies = policies.map(|policy| (policy.arn(), policy));
     render_page(ctx, "Policies", policies, |policy| {
         render::policy(ctx.directory, policy)
@@ -79,31 +80,34 @@ pub(super) fn create_version(ctx: &CallContext<'_>) -> ChangeResult {
     let xml = Xml::default()
         .text("VersionId", render::version(version_number))
         .text("IsDefaultVersion", is_default.to_string())
-        .text("CreateDate", render::date(ctx.generated.creation.now_s));
+        .text(
+            "CreateDate",
+            render::format_date(ctx.generated.creation.now_s),
+        );
     Ok((changes, Xml::default().element("PolicyVersion", xml)))
 }
 
 pub(super) fn get_version(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let (policy, number) = (requested_policy(ctx)?, parse_version_number(ctx)?);
+    let (policy, version_number) = (requested_policy(ctx)?, parse_version_number(ctx)?);
     let version = policy
         .versions
-        .get(&number)
-        .ok_or_else(|| no_such_version_error(&policy.arn(), number))?;
+        .get(&version_number)
+        .ok_or_else(|| no_such_version_error(&policy.arn(), version_number))?;
     let xml = Xml::default().text("Document", render::document(&version.text));
     Ok(Xml::default().element(
         "PolicyVersion",
-        xml.append(render::policy_version(policy, number, version)),
+        xml.append(render::policy_version(policy, version_number, version)),
     ))
 }
 
 pub(super) fn list_versions(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let policy = requested_policy(ctx)?;
-    // Newest first. All versions always fit on one page.
+    // List the newest version first. All versions always fit on one page.
     let versions = policy.versions.iter().rev();
-    let xml = versions
+    let versions_xml = versions
         .map(|(version_number, version)| render::policy_version(policy, *version_number, version));
     Ok(Xml::default()
-        .members("Versions", xml)
+        .members("Versions", versions_xml)
         .text("IsTruncated", "false"))
 }
 
@@ -138,10 +142,10 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
-    let keys = ctx.call.parameters.list("TagKeys");
+    let tag_keys = ctx.call.parameters.list("TagKeys");
     let arn = ctx.required("PolicyArn")?;
     let changes = ctx.directory.tag_policy(arn, |existing_tags| {
-        existing_tags.retain(|key, _| !keys.contains(&key.as_str()));
+        existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
@@ -161,11 +165,12 @@ pub(super) fn list_entities(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (ctx.directory, requested_policy(ctx)?.arn());
     let filter_by_boundary = ctx.get("PolicyUsageFilter") == Some("PermissionsBoundary");
     let is_requested = |kind: &str| ctx.get("EntityFilter").is_none_or(|filter| filter == kind);
-    let uses_policy = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {
+    let uses_policy = |attached_arns: &std::collections::BTreeSet<String>,
+                       boundary_arn: Option<&String>| {
         if filter_by_boundary {
-            boundary == Some(&arn)
+            boundary_arn == Some(&arn)
         } else {
-            attached.contains(&arn)
+            attached_arns.contains(&arn)
         }
     };
     let render_entity = |kind: &str, entity: &Entity| {

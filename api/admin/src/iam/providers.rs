@@ -12,7 +12,7 @@ fn provider_arn<'a>(ctx: &CallContext<'a>) -> Result<&'a str, ApiError> {
     ctx.required("OpenIDConnectProviderArn")
 }
 
-fn list_as_set(ctx: &CallContext<'_>, parameter: &str) -> BTreeSet<String> {
+fn list_parameter_as_set(ctx: &CallContext<'_>, parameter: &str) -> BTreeSet<String> {
     ctx.call
         .parameters
         .list(parameter)
@@ -22,7 +22,7 @@ fn list_as_set(ctx: &CallContext<'_>, parameter: &str) -> BTreeSet<String> {
 }
 
 fn requested_thumbprints(ctx: &CallContext<'_>) -> BTreeSet<String> {
-    list_as_set(ctx, "ThumbprintList")
+    list_parameter_as_set(ctx, "ThumbprintList")
         .into_iter()
         .map(|thumbprint| thumbprint.to_ascii_lowercase())
         .collect()
@@ -31,7 +31,7 @@ fn requested_thumbprints(ctx: &CallContext<'_>) -> BTreeSet<String> {
 pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let (changes, provider) = ctx.directory.create_provider(
         ctx.required("Url")?,
-        list_as_set(ctx, "ClientIDList"),
+        list_parameter_as_set(ctx, "ClientIDList"),
         requested_thumbprints(ctx),
         ctx.tags()?,
         &ctx.generated.creation,
@@ -54,16 +54,16 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
         .text("Url", &provider.name)
         .text_members("ClientIDList", &provider.client_ids)
         .text_members("ThumbprintList", &provider.thumbprints)
-        .text("CreateDate", render::date(provider.created_s))
+        .text("CreateDate", render::format_date(provider.created_s))
         .members("Tags", render::tags(&provider.tags)))
 }
 
 pub(super) fn list(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    let arns = ctx
+    let arn_elements = ctx
         .directory
         .providers()
         .map(|provider| Xml::default().text("Arn", provider.arn()));
-    Ok(Xml::default().members("OpenIDConnectProviderList", arns))
+    Ok(Xml::default().members("OpenIDConnectProviderList", arn_elements))
 }
 
 pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
@@ -108,8 +108,10 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
-    let keys = ctx.call.parameters.list("TagKeys");
+    let tag_keys = ctx.call.parameters.list("TagKeys");
     update(ctx, |provider| {
-        provider.tags.retain(|key, _| !keys.contains(&key.as_str()));
+        provider
+            .tags
+            .retain(|key, _| !tag_keys.contains(&key.as_str()));
     })
 }

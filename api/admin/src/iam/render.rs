@@ -9,9 +9,9 @@ use tenfour_access::directory::{
 use tenfour_ops::dates::iso_date;
 use tenfour_s3::query::percent_encode;
 
-/// Formats Unix time as an ISO 8601 date.
-pub fn date(seconds: u64) -> String {
-    iso_date(seconds.saturating_mul(1000))
+/// Formats a time in Unix seconds as an ISO 8601 timestamp.
+pub fn format_date(unix_time_s: u64) -> String {
+    iso_date(unix_time_s.saturating_mul(1000))
 }
 
 /// Percent-encodes a policy document, as IAM does.
@@ -40,7 +40,7 @@ fn with_tags(xml: Xml, entity: &Entity) -> Xml {
     }
 }
 
-fn with_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
+fn append_boundary(xml: Xml, boundary: Option<&String>) -> Xml {
     let Some(arn) = boundary else { return xml };
     let boundary_xml = Xml::default()
         .text("PermissionsBoundaryType", "PermissionsBoundaryPolicy")
@@ -55,13 +55,13 @@ pub fn user(user: &User) -> Xml {
         .text("UserName", &user.entity.name)
         .text("UserId", &user.entity.id)
         .text("Arn", user.arn())
-        .text("CreateDate", date(user.entity.created_s))
+        .text("CreateDate", format_date(user.entity.created_s))
 }
 
 /// Renders a user with its permissions boundary and tags.
 pub fn user_details(stored_user: &User) -> Xml {
     with_tags(
-        with_boundary(user(stored_user), stored_user.boundary.as_ref()),
+        append_boundary(user(stored_user), stored_user.boundary.as_ref()),
         &stored_user.entity,
     )
 }
@@ -72,7 +72,7 @@ pub fn group(group: &Group) -> Xml {
         .text("GroupName", &group.entity.name)
         .text("GroupId", &group.entity.id)
         .text("Arn", group.arn())
-        .text("CreateDate", date(group.entity.created_s))
+        .text("CreateDate", format_date(group.entity.created_s))
 }
 
 /// Renders a role in the short form that list responses use.
@@ -82,7 +82,7 @@ pub fn role(role: &Role) -> Xml {
         .text("RoleName", &role.entity.name)
         .text("RoleId", &role.entity.id)
         .text("Arn", role.arn())
-        .text("CreateDate", date(role.entity.created_s))
+        .text("CreateDate", format_date(role.entity.created_s))
         .text("AssumeRolePolicyDocument", document(&role.trust))
         .optional_text("Description", role.description.as_ref())
         .text("MaxSessionDuration", role.session_s_max.to_string())
@@ -91,7 +91,7 @@ pub fn role(role: &Role) -> Xml {
 /// Renders a role with its permissions boundary and tags.
 pub fn role_details(stored_role: &Role) -> Xml {
     with_tags(
-        with_boundary(role(stored_role), stored_role.boundary.as_ref()),
+        append_boundary(role(stored_role), stored_role.boundary.as_ref()),
         &stored_role.entity,
     )
 }
@@ -112,8 +112,8 @@ pub fn policy(directory: &Directory, policy: &ManagedPolicy) -> Xml {
             boundary_usage_count.to_string(),
         )
         .text("IsAttachable", "true")
-        .text("CreateDate", date(policy.entity.created_s))
-        .text("UpdateDate", date(policy.updated_s))
+        .text("CreateDate", format_date(policy.entity.created_s))
+        .text("UpdateDate", format_date(policy.updated_s))
 }
 
 /// Renders a managed policy with its description and tags.
@@ -128,7 +128,7 @@ pub fn policy_version(policy: &ManagedPolicy, number: u32, stored_version: &Poli
     Xml::default()
         .text("VersionId", version(number))
         .text("IsDefaultVersion", (policy.default == number).to_string())
-        .text("CreateDate", date(stored_version.created_s))
+        .text("CreateDate", format_date(stored_version.created_s))
 }
 
 /// Renders an attached managed policy.
@@ -139,10 +139,10 @@ pub fn attached_policy(arn: &str) -> Xml {
 }
 
 /// Renders an access key, without its secret.
-pub fn key(user: Option<&str>, key: KeyView<'_>) -> Xml {
+pub fn key(user_name: Option<&str>, key: KeyView<'_>) -> Xml {
     Xml::default()
-        .optional_text("UserName", user)
+        .optional_text("UserName", user_name)
         .text("AccessKeyId", key.access_key)
         .text("Status", if key.is_enabled { "Active" } else { "Inactive" })
-        .text("CreateDate", date(key.created_s))
+        .text("CreateDate", format_date(key.created_s))
 }

@@ -11,7 +11,7 @@ fn requested_role<'a>(ctx: &CallContext<'a>) -> Result<&'a Role, ApiError> {
     Ok(ctx.directory.role(ctx.required("RoleName")?)?)
 }
 
-fn max_session_seconds(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
+fn parse_max_session_duration_s(ctx: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
     let seconds = ctx.get("MaxSessionDuration").map(str::parse).transpose();
     seconds.map_err(|_| {
         ApiError::new(
@@ -26,7 +26,7 @@ pub(super) fn create(ctx: &CallContext<'_>) -> ChangeResult {
     let role_update = RoleUpdate {
         trust_policy: Some(ctx.required("AssumeRolePolicyDocument")?),
         description: ctx.get("Description"),
-        max_session_duration_s: max_session_seconds(ctx)?,
+        max_session_duration_s: parse_max_session_duration_s(ctx)?,
     };
     let boundary = ctx.get("PermissionsBoundary");
     let spec = ctx.entity_spec("RoleName")?;
@@ -43,7 +43,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     let role = requested_role(ctx)?;
     let trust_policy = ctx
         .directory
-        .with_current_principals(&role.trust, &role.trust_ids);
+        .render_with_current_principals(&role.trust, &role.trust_ids);
     Ok(Xml::default().element(
         "Role",
         render::role_details(&Role {
@@ -71,7 +71,7 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
     let description = ctx.call.parameters.get_raw("Description");
     let role_update = RoleUpdate {
         description,
-        max_session_duration_s: max_session_seconds(ctx)?,
+        max_session_duration_s: parse_max_session_duration_s(ctx)?,
         ..RoleUpdate::default()
     };
     Ok((
@@ -132,10 +132,10 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
-    let keys = ctx.call.parameters.list("TagKeys");
+    let tag_keys = ctx.call.parameters.list("TagKeys");
     let name = ctx.required("RoleName")?;
     let changes = ctx.directory.tag_role(name, |existing_tags| {
-        existing_tags.retain(|key, _| !keys.contains(&key.as_str()));
+        existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
@@ -167,8 +167,8 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Lists instance profiles. The list is always empty, since there are no compute instances that
-/// could assume a role.
+/// Lists instance profiles. The list is always empty, because the cluster has no compute instances
+/// that could assume a role.
 pub(super) fn list_instance_profiles(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
     if ctx.get("RoleName").is_some() {
         requested_role(ctx)?;

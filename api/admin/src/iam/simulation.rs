@@ -36,10 +36,10 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
             context.add(key, value);
         }
     }
-    let evaluations = actions
+    let action_resource_pairs = actions
         .iter()
         .flat_map(|action| resources.iter().map(move |resource| (*action, *resource)));
-    let results = evaluations.map(|(action, resource)| {
+    let results = action_resource_pairs.map(|(action, resource)| {
         let request = Request {
             principal: &identity.principal,
             action,
@@ -49,7 +49,7 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
         Xml::default()
             .text("EvalActionName", action)
             .text("EvalResourceName", resource)
-            .append(evaluation_result(&identity, &request))
+            .append(render_evaluation_result(&identity, &request))
             .members("MissingContextValues", [])
     });
     Ok(Xml::default()
@@ -57,7 +57,7 @@ pub(super) fn simulate_principal_policy(ctx: &CallContext<'_>) -> Result<Xml, Ap
         .text("IsTruncated", "false"))
 }
 
-fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
+fn render_evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let Identity {
         policies, boundary, ..
     } = identity;
@@ -72,7 +72,7 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
         matching_statements(all_policies, request)
             .into_iter()
             .partition(|statement| statement.is_allow);
-    // After an explicit deny, only the denying statements are reported.
+    // For an explicit deny, report only the `Deny` statements.
     let (decision, statements) = match (is_allowed, deny_statements.is_empty()) {
         (true, _) => ("allowed", allow_statements),
         (false, true) => ("implicitDeny", allow_statements),
@@ -85,18 +85,18 @@ fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
 }
 
 /// Renders the name and type of the policy that contains a statement. Both are parsed from the
-/// policy's label in authorization decisions.
+/// label that authorization decisions use for the policy, such as `policy P of the user alice`.
 fn render_source_policy(statement: &MatchedStatement<'_>) -> Xml {
-    let name = statement
+    let policy_label = statement
         .policy
         .strip_prefix("policy ")
         .unwrap_or(statement.policy);
-    let (name, kind) = match name.split_once(" of the ") {
+    let (name, policy_type) = match policy_label.split_once(" of the ") {
         Some((name, holder_label)) => (name, holder_label.split(' ').next().unwrap_or_default()),
-        None if builtin::find(name).is_some() => (name, "aws-managed"),
-        None => (name, "user-managed"),
+        None if builtin::find(policy_label).is_some() => (policy_label, "aws-managed"),
+        None => (policy_label, "user-managed"),
     };
     Xml::default()
         .text("SourcePolicyId", name)
-        .text("SourcePolicyType", kind)
+        .text("SourcePolicyType", policy_type)
 }

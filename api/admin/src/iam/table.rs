@@ -205,7 +205,7 @@ pub(super) const OPERATIONS: &[(&str, ResourceKind, Handler)] = &[
     (
         "GetAccountAuthorizationDetails",
         All,
-        Read(details::authorization_details),
+        Read(details::get_authorization_details),
     ),
     ("GetAccountSummary", All, Read(accounts::get_summary)),
     ("ListAccountAliases", All, Read(accounts::list_aliases)),

@@ -28,7 +28,7 @@ pub(super) fn get(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
             .text("UserName", "root")
             .text("UserId", tenfour_access::ACCOUNT)
             .text("Arn", &ctx.identity.principal.arn)
-            .text("CreateDate", render::date(0));
+            .text("CreateDate", render::format_date(0));
         return Ok(Xml::default().element("User", root_xml));
     }
     Ok(Xml::default().element("User", render::user_details(requested_user(ctx)?)))
@@ -60,11 +60,11 @@ pub(super) fn update(ctx: &CallContext<'_>) -> ChangeResult {
         .update_user(name, ctx.get("NewUserName"), ctx.get("NewPath"))?;
     let arn = ctx.directory.user(name)?.arn();
     if ctx.renamed_arn().is_some_and(|new_arn| new_arn != arn)
-        && let Some(policy) = find_unbound_deny(ctx.config, &arn)
+        && let Some(policy_label) = find_unbound_deny(ctx.config, &arn)
     {
         let message = format!(
-            "Renaming {arn} would bypass a Deny in the {policy}, which matches it by name. Store \
-             that policy again, with the cluster at feature level 4 or later, and retry."
+            "Renaming {arn} would bypass a Deny in the {policy_label}, which matches the user by name. Save \
+             that policy again while the cluster is at feature level 4 or later, then retry the rename."
         );
         return Err(ApiError::new("InvalidInput", 400, message));
     }
@@ -81,8 +81,8 @@ pub(super) fn delete(ctx: &CallContext<'_>) -> ChangeResult {
             .values()
             .any(|bucket| bucket.owner == *owner)
     {
-        let message = "Cannot delete entity, must delete its buckets first. `tenfour admin user remove` \
-             transfers them to root.";
+        let message = "Cannot delete entity, must delete its buckets first. Alternatively, `tenfour admin user remove` \
+             deletes the user and transfers the buckets to root.";
         return Err(ApiError::new("DeleteConflict", 409, message));
     }
     Ok((changes, Xml::default()))
@@ -100,10 +100,10 @@ pub(super) fn tag(ctx: &CallContext<'_>) -> ChangeResult {
 }
 
 pub(super) fn untag(ctx: &CallContext<'_>) -> ChangeResult {
-    let keys = ctx.call.parameters.list("TagKeys");
+    let tag_keys = ctx.call.parameters.list("TagKeys");
     let name = ctx.required("UserName")?;
     let changes = ctx.directory.tag_user(name, |existing_tags| {
-        existing_tags.retain(|key, _| !keys.contains(&key.as_str()));
+        existing_tags.retain(|key, _| !tag_keys.contains(&key.as_str()));
     })?;
     Ok((changes, Xml::default()))
 }
@@ -135,9 +135,9 @@ pub(super) fn delete_boundary(ctx: &CallContext<'_>) -> ChangeResult {
     ))
 }
 
-/// Returns an empty list for an unsupported user feature. IAM tools list these features before
-/// deleting a user.
-fn empty_user_list(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
+/// Returns an empty list for a user feature that is not supported. These calls must succeed,
+/// because IAM tools make them before they delete a user.
+fn empty_list_for_user(ctx: &CallContext<'_>, element_name: &str) -> Result<Xml, ApiError> {
     if !ctx.targets_root() {
         requested_user(ctx)?;
     }
@@ -151,19 +151,19 @@ fn empty_list(element_name: &str) -> Xml {
 }
 
 pub(super) fn list_mfa_devices(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(ctx, "MFADevices")
+    empty_list_for_user(ctx, "MFADevices")
 }
 
 pub(super) fn list_signing_certificates(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(ctx, "Certificates")
+    empty_list_for_user(ctx, "Certificates")
 }
 
 pub(super) fn list_ssh_keys(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(ctx, "SSHPublicKeys")
+    empty_list_for_user(ctx, "SSHPublicKeys")
 }
 
 pub(super) fn list_service_credentials(ctx: &CallContext<'_>) -> Result<Xml, ApiError> {
-    empty_user_list(ctx, "ServiceSpecificCredentials")
+    empty_list_for_user(ctx, "ServiceSpecificCredentials")
 }
 
 pub(super) fn list_virtual_mfa_devices(_: &CallContext<'_>) -> Result<Xml, ApiError> {

@@ -13,7 +13,8 @@ use tenfour_ops::now_ms;
 const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
-/// Maximum number of tags added to the condition context. No operation accepts more.
+/// Maximum number of request tags that are added to the condition context. No operation accepts
+/// more tags than this.
 const TAGS_MAX: usize = 50;
 
 /// Random values and a timestamp for entities that an operation creates. Generated once per call,
@@ -80,7 +81,6 @@ pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
 /// The inputs of an IAM operation.
 pub struct CallContext<'a> {
     pub call: &'a Call,
-    /// The caller.
     pub identity: &'a Identity,
     pub directory: &'a Directory,
     /// The configuration from which `directory` was built.
@@ -108,7 +108,7 @@ impl<'a> CallContext<'a> {
             })
     }
 
-    /// Whether the caller is root, and the call names no other user.
+    /// Whether the call applies to root: the caller is root, and there is no `UserName` parameter.
     pub fn targets_root(&self) -> bool {
         self.get("UserName").is_none() && self.identity.principal.kind == PrincipalKind::Root
     }
@@ -125,7 +125,11 @@ impl<'a> CallContext<'a> {
     /// Parses the call's `Tags` parameter.
     pub fn tags(&self) -> Result<BTreeMap<String, String>, ApiError> {
         let mut tags = BTreeMap::new();
-        for [key, value] in self.call.parameters.struct_list("Tags", ["Key", "Value"]) {
+        for [key, value] in self
+            .call
+            .parameters
+            .list_struct_members("Tags", ["Key", "Value"])
+        {
             let (Some(key), value) = (key, value.unwrap_or_default()) else {
                 return Err(ApiError::new(
                     "ValidationError",
@@ -135,7 +139,7 @@ impl<'a> CallContext<'a> {
             };
             let is_duplicate = tags
                 .keys()
-                .any(|earlier: &String| earlier.eq_ignore_ascii_case(key));
+                .any(|existing_key: &String| existing_key.eq_ignore_ascii_case(key));
             tags.insert(key.to_owned(), value.to_owned());
             if is_duplicate {
                 let message =
@@ -231,7 +235,8 @@ impl<'a> CallContext<'a> {
         }
     }
 
-    /// Returns the ARN in a parameter, or `None` for create calls, whose resource has no ARN yet.
+    /// Returns the ARN in `parameter`. Returns `None` for calls that create the resource, because
+    /// it has no ARN yet.
     fn existing_resource_arn(&self, parameter: &str) -> Option<String> {
         let is_create = matches!(
             &*self.call.action,
@@ -243,7 +248,7 @@ impl<'a> CallContext<'a> {
     }
 
     /// Returns the new ARN of a user or group whose name or path is being changed. The caller needs
-    /// permission for both ARNs.
+    /// permission for both the old and the new ARN.
     pub fn renamed_arn(&self) -> Option<String> {
         let (kind, path, name, new_name_parameter) = match &*self.call.action {
             "UpdateUser" => {
@@ -300,7 +305,7 @@ impl<'a> CallContext<'a> {
     }
 
     /// Builds the context for policy conditions. Parameters that the operation does not use are
-    /// ignored, because a caller could add them to satisfy a condition.
+    /// left out, because a caller could add them just to satisfy a condition.
     pub fn condition_context(&self, resource_kind: ResourceKind) -> Context {
         let mut context =
             caller::condition_keys(self.call, self.directory, &self.identity.principal);
@@ -319,7 +324,10 @@ impl<'a> CallContext<'a> {
             context.add("iam:PolicyARN", arn);
         }
         if action.starts_with("Create") || action.starts_with("Tag") {
-            let tags = self.call.parameters.struct_list("Tags", ["Key", "Value"]);
+            let tags = self
+                .call
+                .parameters
+                .list_struct_members("Tags", ["Key", "Value"]);
             for [key, value] in tags.into_iter().take(TAGS_MAX) {
                 if let Some(key) = key {
                     context.add(&format!("aws:RequestTag/{key}"), value.unwrap_or_default());

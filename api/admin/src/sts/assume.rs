@@ -5,7 +5,7 @@ use super::super::call::{Call, Parameters};
 use super::super::caller;
 use super::super::response::{ApiError, Xml};
 use super::issue::{self, CredentialsRequest, IssuedCredentials};
-use super::params::{self, SOURCE_IDENTITY, SessionTags, inherited_condition_keys};
+use super::params::{self, SOURCE_IDENTITY_KEY, SessionTags, inherited_condition_keys};
 use tenfour_access::directory::Document as _;
 use tenfour_access::session::SessionSubject;
 use tenfour_access::{
@@ -15,7 +15,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_ops::requester::{Verdict, directory};
 use tenfour_ops::sessions::SessionKeyring;
 
-/// Maximum session duration with role chaining.
+/// Maximum session duration when a role session assumes another role (role chaining).
 const CHAINED_SESSION_SECONDS_MAX: u64 = 3600;
 const SESSION_SECONDS_MIN: u64 = 900;
 const SESSION_SECONDS_DEFAULT: u64 = 3600;
@@ -41,16 +41,16 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         Some(SessionSubject::Role { .. })
     );
     if let Some(session) = &call.session {
-        request.inherited_context = inherited_condition_keys(&session.context);
+        request.inherited_condition_keys = inherited_condition_keys(&session.context);
     }
-    let mut context = caller::condition_keys(call, &directory(&config), &identity.principal);
+    let mut condition_keys = caller::condition_keys(call, &directory(&config), &identity.principal);
     if let Some(external_id) = call.parameters.get("ExternalId") {
-        context.add("sts:ExternalId", external_id);
+        condition_keys.add("sts:ExternalId", external_id);
     }
     let role_caller = RoleCaller {
         call,
         identity,
-        context,
+        context: condition_keys,
         action: "sts:AssumeRole",
         is_chained,
     };
@@ -66,7 +66,7 @@ pub struct SessionRequest<'a> {
     pub tags: SessionTags,
     pub source_identity: Option<String>,
     /// Condition keys inherited from the caller's session.
-    pub inherited_context: Vec<(String, String)>,
+    pub inherited_condition_keys: Vec<(String, String)>,
 }
 
 impl<'a> SessionRequest<'a> {
@@ -76,7 +76,7 @@ impl<'a> SessionRequest<'a> {
             return Err(ApiError::new(
                 "ValidationError",
                 400,
-                format!("{role_arn} is invalid"),
+                format!("RoleArn {role_arn} is invalid"),
             ));
         }
         let session_name = params::parse_name(parameters, "RoleSessionName", 2..=64)?;
@@ -91,7 +91,7 @@ impl<'a> SessionRequest<'a> {
             session_name,
             tags,
             source_identity,
-            inherited_context: Vec::new(),
+            inherited_condition_keys: Vec::new(),
         })
     }
 }
@@ -101,7 +101,7 @@ pub struct RoleCaller<'a> {
     pub call: &'a Call,
     /// The caller, with its policies.
     pub identity: &'a Identity,
-    /// Condition context of the request.
+    /// Condition keys for policy evaluation.
     pub context: Context,
     /// The IAM action, such as `sts:AssumeRole`.
     pub action: &'static str,
@@ -120,7 +120,7 @@ pub struct AssumedRole {
 }
 
 impl RoleCaller<'_> {
-    /// Issues the credentials, if the role may be assumed.
+    /// Checks that the caller may assume the role, and issues the session's credentials.
     pub fn assume(
         mut self,
         config: &Config,
@@ -130,13 +130,13 @@ impl RoleCaller<'_> {
         self.context
             .add("sts:RoleSessionName", request.session_name);
         request.tags.add_to_context(&mut self.context);
-        let inherited_source = request
-            .inherited_context
+        let inherited_source_identity = request
+            .inherited_condition_keys
             .iter()
-            .find(|(name, _)| name == SOURCE_IDENTITY)
+            .find(|(name, _)| name == SOURCE_IDENTITY_KEY)
             .map(|(_, source)| source.clone());
         if let (Some(inherited_source), Some(requested_source)) =
-            (&inherited_source, &request.source_identity)
+            (&inherited_source_identity, &request.source_identity)
             && inherited_source != requested_source
         {
             let message = "The source identity of a session cannot be changed by role chaining.";
@@ -147,7 +147,8 @@ impl RoleCaller<'_> {
                 .add("sts:SourceIdentity", requested_source.clone());
         }
         let directory = directory(config);
-        // A missing role gets the same error as one that the caller may not assume.
+        // A missing role and a role that the caller may not assume return the same error, so that
+        // callers cannot probe for role names.
         let role_name = request.role_arn.rsplit('/').next().unwrap_or_default();
         let role = directory
             .role(role_name)
@@ -157,7 +158,7 @@ impl RoleCaller<'_> {
             role.and_then(|role| Some((role, directory.named_trust_policy(role)?)))
         else {
             let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
-            return Err(self.access_denied(
+            return Err(self.record_denial(
                 self.action,
                 request.role_arn,
                 Decision {
@@ -174,10 +175,14 @@ impl RoleCaller<'_> {
         if request.source_identity.is_some() {
             self.check_allowed("sts:SetSourceIdentity", request.role_arn, &trust_policy)?;
         }
-        let max_seconds = u64::from(role.session_s_max);
-        let mut context = request.tags.condition_keys(&request.inherited_context)?;
-        if let (None, Some(requested_source)) = (&inherited_source, &request.source_identity) {
-            context.push((SOURCE_IDENTITY.to_owned(), requested_source.clone()));
+        let role_max_duration_s = u64::from(role.session_s_max);
+        let mut session_condition_keys = request
+            .tags
+            .condition_keys(&request.inherited_condition_keys)?;
+        if let (None, Some(requested_source)) =
+            (&inherited_source_identity, &request.source_identity)
+        {
+            session_condition_keys.push((SOURCE_IDENTITY_KEY.to_owned(), requested_source.clone()));
         }
         let (role_name, role_id, session_name) = (
             role.entity.name.clone(),
@@ -192,12 +197,13 @@ impl RoleCaller<'_> {
                 id: role_id,
                 name: session_name,
             },
-            lifetime_seconds: self.session_duration_seconds(request.parameters, max_seconds)?,
+            lifetime_seconds: self
+                .session_duration_seconds(request.parameters, role_max_duration_s)?,
             policies: session_policies(config, request.parameters)?,
-            context,
+            context: session_condition_keys,
         };
         let issued_credentials = issue::issue_credentials(config, keyring, credentials_request)?;
-        let source_identity = inherited_source.or_else(|| request.source_identity.clone());
+        let source_identity = inherited_source_identity.or_else(|| request.source_identity.clone());
         Ok(AssumedRole {
             issued_credentials,
             arn,
@@ -209,26 +215,27 @@ impl RoleCaller<'_> {
     fn session_duration_seconds(
         &self,
         parameters: &Parameters,
-        max_seconds: u64,
+        role_max_duration_s: u64,
     ) -> Result<u64, ApiError> {
-        let seconds = params::parse_duration_seconds(
+        let duration_s = params::parse_duration_seconds(
             parameters,
             SESSION_SECONDS_DEFAULT,
             SESSION_SECONDS_MIN..=43_200,
         )?;
-        let reject = |message: &'static str| Err(ApiError::new("ValidationError", 400, message));
-        if self.is_chained && seconds > CHAINED_SESSION_SECONDS_MAX {
-            return reject(
+        let validation_error =
+            |message: &'static str| Err(ApiError::new("ValidationError", 400, message));
+        if self.is_chained && duration_s > CHAINED_SESSION_SECONDS_MAX {
+            return validation_error(
                 "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed \
                  by role chaining.",
             );
         }
-        if seconds > max_seconds {
-            return reject(
+        if duration_s > role_max_duration_s {
+            return validation_error(
                 "The requested DurationSeconds exceeds the MaxSessionDuration set for this role.",
             );
         }
-        Ok(seconds)
+        Ok(duration_s)
     }
 
     /// Evaluates the role's trust policy together with the caller's policies.
@@ -261,13 +268,13 @@ impl RoleCaller<'_> {
         };
         let decision = decide(&applicable_policies, &request);
         if !decision.is_allowed {
-            return Err(self.access_denied(action, role_arn, decision));
+            return Err(self.record_denial(action, role_arn, decision));
         }
         self.record_decision(action, role_arn, decision);
         Ok(())
     }
 
-    fn access_denied(&self, action: &str, role_arn: &str, decision: Decision) -> ApiError {
+    fn record_denial(&self, action: &str, role_arn: &str, decision: Decision) -> ApiError {
         self.record_decision(action, role_arn, decision);
         let Identity { principal, .. } = self.identity;
         let message = if principal.is_in_account() {
@@ -312,7 +319,7 @@ pub fn session_policies(config: &Config, parameters: &Parameters) -> Result<Vec<
     let mut policies: Vec<String> = params::parse_session_policy(parameters)?
         .into_iter()
         .collect();
-    for arn in params::policy_arns(parameters)? {
+    for arn in params::parse_policy_arns(parameters)? {
         let error_message = || format!("Policy {arn} does not exist or is not attachable.");
         policies.push(
             managed_policy_text(arn)

@@ -13,7 +13,8 @@ use tenfour_ops::sessions::{
 };
 use tenfour_ops::{Backend, OpError, now_ms};
 
-/// Maximum number of attempts to create the secret when identities are changed concurrently.
+/// Maximum number of attempts to create the cluster-wide secret. An attempt fails if it conflicts
+/// with a concurrent IAM change.
 const ATTEMPTS_MAX: usize = 8;
 const KEY_ALPHABET: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 const KEY_RANDOM_LENGTH: usize = 16;
@@ -21,7 +22,6 @@ const KEY_RANDOM_LENGTH: usize = 16;
 /// Parameters of the temporary credentials to issue.
 pub struct CredentialsRequest {
     pub subject: SessionSubject,
-    /// Lifetime of the credentials.
     pub lifetime_seconds: u64,
     /// Session policies.
     pub policies: Vec<String>,
@@ -37,7 +37,8 @@ pub struct IssuedCredentials {
     pub packed_size_percent: u64,
 }
 
-/// Returns the latest configuration and the session keyring, creating the keyring if there is none.
+/// Returns the latest configuration and the session keyring, which holds the cluster-wide secret.
+/// Creates the secret if it does not exist yet.
 pub async fn latest_config_and_keyring(
     backend: &dyn Backend,
 ) -> Result<(Arc<Config>, Arc<SessionKeyring>), ApiError> {
@@ -67,7 +68,7 @@ pub async fn latest_config_and_keyring(
     Err(ApiError::new(
         "ServiceUnavailable",
         503,
-        "Too many concurrent changes to users. Please try again.",
+        "Temporary credentials could not be issued because of too many concurrent changes to users. Please try again.",
     ))
 }
 
@@ -79,9 +80,9 @@ pub fn issue_credentials(
 ) -> Result<IssuedCredentials, ApiError> {
     let issued_at_s = now_ms() / 1000;
     let expires_at_s = issued_at_s + request.lifetime_seconds;
-    let mut context = request.context;
-    context.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
-    context.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
+    let mut condition_keys = request.context;
+    condition_keys.push(("aws:TokenIssueTime".to_owned(), format_date(issued_at_s)));
+    condition_keys.push(("aws:MultiFactorAuthPresent".to_owned(), "false".to_owned()));
     let access_key = format_access_key(rand::random());
     let CredentialsRequest {
         subject, policies, ..
@@ -90,7 +91,7 @@ pub fn issue_credentials(
         access_key,
         of: subject,
         policies,
-        context,
+        context: condition_keys,
         issued_s: issued_at_s,
         expires_s: expires_at_s,
     };
@@ -110,9 +111,9 @@ pub fn issue_credentials(
     })
 }
 
-/// Formats a time with second precision, as AWS STS does.
-fn format_date(seconds: u64) -> String {
-    iso_date(seconds * 1000).replace(".000Z", "Z")
+/// Formats a time in Unix seconds as ISO 8601 without fractional seconds, as AWS STS does.
+fn format_date(unix_time_s: u64) -> String {
+    iso_date(unix_time_s * 1000).replace(".000Z", "Z")
 }
 
 fn format_access_key(random_bytes: [u8; KEY_RANDOM_LENGTH]) -> String {

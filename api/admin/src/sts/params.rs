@@ -16,7 +16,7 @@ const TAGS_MAX: usize = 50;
 /// Prefix of the condition keys for session tags.
 pub const PRINCIPAL_TAG_PREFIX: &str = "aws:PrincipalTag/";
 /// Condition key for the source identity, which chained sessions always inherit.
-pub const SOURCE_IDENTITY: &str = "aws:SourceIdentity";
+pub const SOURCE_IDENTITY_KEY: &str = "aws:SourceIdentity";
 
 /// Builds a `ValidationError` in AWS's format.
 pub fn validation_error(name: &str, value: &str, constraint: &str) -> ApiError {
@@ -30,24 +30,24 @@ pub fn validation_error(name: &str, value: &str, constraint: &str) -> ApiError {
 /// Reads a required name that consists of letters, digits and `+=,.@-_`.
 pub fn parse_name<'a>(
     parameters: &'a Parameters,
-    parameter: &str,
-    length: RangeInclusive<usize>,
+    parameter_name: &str,
+    allowed_lengths: RangeInclusive<usize>,
 ) -> Result<&'a str, ApiError> {
-    let value = parameters.required(parameter)?;
+    let value = parameters.required(parameter_name)?;
     let is_allowed =
         |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
-    if !length.contains(&value.len()) {
+    if !allowed_lengths.contains(&value.len()) {
         let constraint = format!(
             "Member must have length between {} and {}",
-            length.start(),
-            length.end()
+            allowed_lengths.start(),
+            allowed_lengths.end()
         );
-        return Err(validation_error(parameter, value, &constraint));
+        return Err(validation_error(parameter_name, value, &constraint));
     }
     match value.chars().all(is_allowed) {
         true => Ok(value),
         false => Err(validation_error(
-            parameter,
+            parameter_name,
             value,
             "Member must satisfy regular expression pattern: [\\w+=,.@-]*",
         )),
@@ -93,8 +93,8 @@ pub fn parse_session_policy(parameters: &Parameters) -> Result<Option<String>, A
 }
 
 /// Returns the ARNs of the managed session policies.
-pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
-    let arns = parameters.struct_list("PolicyArns", ["arn"]);
+pub fn parse_policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
+    let arns = parameters.list_struct_members("PolicyArns", ["arn"]);
     if arns.len() > POLICY_ARNS_MAX {
         let constraint = format!("Member must have length less than or equal to {POLICY_ARNS_MAX}");
         return Err(validation_error("policyArns", "…", &constraint));
@@ -112,7 +112,7 @@ pub struct SessionTags {
 
 impl SessionTags {
     pub fn from_parameters(parameters: &Parameters) -> Result<Self, ApiError> {
-        let tag_params = parameters.struct_list("Tags", ["Key", "Value"]);
+        let tag_params = parameters.list_struct_members("Tags", ["Key", "Value"]);
         let pairs: Vec<(String, String)> = tag_params
             .into_iter()
             .map(|[key, value]| {
@@ -136,9 +136,10 @@ impl SessionTags {
 
     /// Checks the tags against AWS's limits.
     pub fn validated(self) -> Result<Self, ApiError> {
-        let reject = |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
+        let validation_failure =
+            |message: &str| Err(ApiError::new("ValidationError", 400, message.to_owned()));
         if self.pairs.len() > TAGS_MAX || self.transitive_keys.len() > TAGS_MAX {
-            return reject("A session can have at most 50 tags.");
+            return validation_failure("A session can have at most 50 tags.");
         }
         let is_valid_key = |key: &str| {
             (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:")
@@ -148,18 +149,18 @@ impl SessionTags {
             .iter()
             .any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256)
         {
-            return reject(
+            return validation_failure(
                 "A tag key must have 1 to 128 characters and must not begin with aws:. A tag \
                  value can have at most 256 characters.",
             );
         }
-        let mut keys: Vec<String> = self
+        let mut lowercase_keys: Vec<String> = self
             .pairs
             .iter()
             .map(|(key, _)| key.to_lowercase())
             .collect();
-        keys.sort_unstable();
-        if keys.windows(2).any(|pair| pair[0] == pair[1]) {
+        lowercase_keys.sort_unstable();
+        if lowercase_keys.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(ApiError::new(
                 "InvalidParameterValue",
                 400,
@@ -169,9 +170,9 @@ impl SessionTags {
         if self
             .transitive_keys
             .iter()
-            .any(|key| !keys.contains(&key.to_lowercase()))
+            .any(|key| !lowercase_keys.contains(&key.to_lowercase()))
         {
-            return reject(
+            return validation_failure(
                 "The specified transitive tag key must be included in the requested tags.",
             );
         }
@@ -189,15 +190,16 @@ impl SessionTags {
         }
     }
 
-    /// Returns the new session's condition keys: the requested tags plus the inherited keys. Fails
-    /// if a requested tag would override an inherited tag.
+    /// Returns the new session's condition keys: one for each requested tag, plus `inherited_keys`.
+    /// Fails if a requested tag would override an inherited tag.
     pub fn condition_keys(
         &self,
         inherited_keys: &[(String, String)],
     ) -> Result<Vec<(String, String)>, ApiError> {
-        let is_condition_key_for_tag = |name: &str, key: &str| {
-            name.strip_prefix(PRINCIPAL_TAG_PREFIX)
-                .is_some_and(|tag_key| tag_key.eq_ignore_ascii_case(key))
+        let is_condition_key_for_tag = |condition_key: &str, requested_tag_key: &str| {
+            condition_key
+                .strip_prefix(PRINCIPAL_TAG_PREFIX)
+                .is_some_and(|tag_key| tag_key.eq_ignore_ascii_case(requested_tag_key))
         };
         if self.pairs.iter().any(|(key, _)| {
             inherited_keys
@@ -227,23 +229,25 @@ impl SessionTags {
 
 /// Returns the condition keys that a chained session inherits: the source identity and the
 /// transitive tags.
-pub fn inherited_condition_keys(context: &[(String, String)]) -> Vec<(String, String)> {
-    let transitive_keys: Vec<&str> = context
+pub fn inherited_condition_keys(
+    session_condition_keys: &[(String, String)],
+) -> Vec<(String, String)> {
+    let transitive_keys: Vec<&str> = session_condition_keys
         .iter()
         .filter(|(name, _)| name == TRANSITIVE_TAG_KEYS)
         .map(|(_, key)| key.as_str())
         .collect();
     let is_inherited = |name: &str| {
-        let tag = name.strip_prefix(PRINCIPAL_TAG_PREFIX);
+        let tag_key = name.strip_prefix(PRINCIPAL_TAG_PREFIX);
         name == TRANSITIVE_TAG_KEYS
-            || name == SOURCE_IDENTITY
-            || tag.is_some_and(|tag| {
+            || name == SOURCE_IDENTITY_KEY
+            || tag_key.is_some_and(|tag| {
                 transitive_keys
                     .iter()
                     .any(|key| key.eq_ignore_ascii_case(tag))
             })
     };
-    context
+    session_condition_keys
         .iter()
         .filter(|(name, _)| is_inherited(name))
         .cloned()
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_match_aws() {
+    fn duration_and_name_limits_match_aws() {
         let parse_seconds = |text| {
             parse_duration_seconds(
                 &parameters_from(&[("DurationSeconds", text)]),
@@ -307,7 +311,7 @@ mod tests {
             ("TransitiveTagKeys.member.1", "team"),
         ]));
         let mut session_keys = tags.unwrap().condition_keys(&[]).unwrap();
-        session_keys.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
+        session_keys.push((SOURCE_IDENTITY_KEY.to_owned(), "me".to_owned()));
         let inherited_keys = inherited_condition_keys(&session_keys);
         let names: Vec<&str> = inherited_keys
             .iter()
@@ -318,7 +322,7 @@ mod tests {
             [
                 "aws:PrincipalTag/Team",
                 TRANSITIVE_TAG_KEYS,
-                SOURCE_IDENTITY
+                SOURCE_IDENTITY_KEY
             ]
         );
         let conflicting_tags = SessionTags {

@@ -1,5 +1,5 @@
-//! STS operations in which users query their own identity, or get temporary credentials derived
-//! from it.
+//! STS operations that return the caller's identity, or temporary credentials derived from that
+//! identity.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -8,7 +8,7 @@ use super::super::response::{ApiError, Xml};
 use super::assume::session_policies;
 use super::issue::{self, CredentialsRequest};
 use super::params::{self, SessionTags};
-use tenfour_access::session::{SessionSubject, UNAUTHORIZED_NAME};
+use tenfour_access::session::{SessionSubject, UNAUTHORIZED_NAME_KEY};
 use tenfour_access::{ACCOUNT, PrincipalKind};
 use tenfour_ops::OpError;
 use tenfour_ops::requester::directory;
@@ -37,7 +37,7 @@ pub fn get_access_key_info(call: &Call) -> Result<Xml, ApiError> {
 }
 
 /// Returns the requested session duration. Rejects callers that already use session credentials.
-fn session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
+fn parse_session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
     let (_, identity) = call.signer()?;
     if call.session.is_some() {
         let message = format!("Cannot call {} with session credentials", call.action);
@@ -60,7 +60,7 @@ fn session_duration_seconds(call: &Call) -> Result<u64, ApiError> {
 /// Handles `GetSessionToken`, which issues temporary credentials for the calling user.
 pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
-    let lifetime_seconds = session_duration_seconds(call)?;
+    let lifetime_seconds = parse_session_duration_seconds(call)?;
     if call.parameters.get("SerialNumber").is_some() || call.parameters.get("TokenCode").is_some() {
         let message = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, message));
@@ -83,35 +83,36 @@ pub async fn get_session_token(api: &Api, call: &Call) -> Result<Xml, ApiError> 
     ))
 }
 
-/// Handles `GetFederationToken`, which issues credentials for a federated user, limited to what
-/// both the caller's policies and the session policies allow.
+/// Handles `GetFederationToken`, which issues credentials for a federated user. The credentials
+/// allow only what both the caller's policies and the session policies allow.
 pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
-    let lifetime_seconds = session_duration_seconds(call)?;
-    let name = params::parse_name(&call.parameters, "Name", 2..=32)?;
+    let lifetime_seconds = parse_session_duration_seconds(call)?;
+    let federated_user_name = params::parse_name(&call.parameters, "Name", 2..=32)?;
     let tags = SessionTags::from_parameters(&call.parameters)?;
     let (config, keyring) = issue::latest_config_and_keyring(api.backend()).await?;
-    let (arn, id) = (
-        format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
-        format!("{ACCOUNT}:{name}"),
+    let (arn, federated_user_id) = (
+        format!("arn:aws:sts::{ACCOUNT}:federated-user/{federated_user_name}"),
+        format!("{ACCOUNT}:{federated_user_name}"),
     );
     let identity = requester.identity(&config).map_err(OpError::from)?;
     let mut condition_context =
         caller::condition_keys(call, &directory(&config), &identity.principal);
     tags.add_to_context(&mut condition_context);
-    let (policies, mut session_context) = (
+    let (policies, mut session_condition_keys) = (
         session_policies(&config, &call.parameters)?,
         tags.condition_keys(&[])?,
     );
     if let Err(denial) = caller::authorize(call, &identity, ACTION, &arn, &condition_context) {
-        // A user that can own buckets needs no policy to delegate a subset of its own permissions.
-        // The caller chooses the federated user's name freely, so in that case the name must not
-        // grant any extra access.
+        // A user that can own buckets may delegate a subset of its own permissions without an
+        // explicit allow. The caller chooses the federated user's name freely, however, and could
+        // pick a name that a policy grants access to. Mark the name as unauthorized, so that such
+        // grants do not apply.
         if policies.is_empty() || requester.authorize(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }
-        session_context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
+        session_condition_keys.push((UNAUTHORIZED_NAME_KEY.to_owned(), "true".to_owned()));
     }
     // Session tags override the user's own tags, so setting them always requires permission.
     if !tags.pairs.is_empty() {
@@ -121,7 +122,7 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
     let subject = SessionSubject::Federated {
         access_key: requester.access_key.clone(),
         secret_digest,
-        name: name.to_owned(),
+        name: federated_user_name.to_owned(),
     };
     let issued_credentials = issue::issue_credentials(
         &config,
@@ -130,14 +131,16 @@ pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiErro
             subject,
             lifetime_seconds,
             policies,
-            context: session_context,
+            context: session_condition_keys,
         },
     )?;
     Ok(Xml::default()
         .element("Credentials", issued_credentials.credentials)
         .element(
             "FederatedUser",
-            Xml::default().text("FederatedUserId", id).text("Arn", arn),
+            Xml::default()
+                .text("FederatedUserId", federated_user_id)
+                .text("Arn", arn),
         )
         .text(
             "PackedPolicySize",

@@ -1,5 +1,5 @@
-//! Assuming a role with an identity provider's token, for Kubernetes service accounts and single
-//! sign-on users.
+//! `AssumeRoleWithWebIdentity`: assumes a role with an identity provider's token. Used by
+//! Kubernetes service accounts and single sign-on users.
 
 use super::super::Api;
 use super::super::call::Call;
@@ -28,16 +28,16 @@ const TOKEN_METADATA_CLAIMS: [&str; 7] = ["iss", "exp", "iat", "nbf", "jti", "az
 pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     let mut request = SessionRequest::from_parameters(&call.parameters)?;
     let token = call.parameters.required("WebIdentityToken")?;
-    let issuer =
-        oidc::claimed_issuer(token).ok_or_else(|| invalid_token(oidc::INVALID_JWT_MESSAGE))?;
-    // Try the cached configuration first, so that unauthenticated calls do not each query the
-    // metadata service.
+    let issuer = oidc::claimed_issuer(token)
+        .ok_or_else(|| invalid_token_error(oidc::INVALID_JWT_MESSAGE))?;
+    // Check the cached configuration first, so that an unauthenticated call does not normally cause
+    // a query to the metadata service.
     let provider = match find_provider(&api.backend().config(), &issuer) {
         Some(provider) => Some(provider),
         None => find_provider(&*api.secret_keys.refresh_config().await?, &issuer),
     };
     let unknown_provider_error = || {
-        invalid_token(format!(
+        invalid_token_error(format!(
             "No OpenIDConnect provider found in your account for {issuer}"
         ))
     };
@@ -51,7 +51,7 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         return Err(unknown_provider_error());
     }
 
-    (request.tags, request.source_identity) = session_attributes(&claims)?;
+    (request.tags, request.source_identity) = parse_tags_and_source_identity(&claims)?;
     let (provider_name, provider_arn) = (trusted_provider.name.as_str(), trusted_provider.arn());
     let subject = claim_strings(claims.get("sub")).concat();
     let condition_keys = claims_to_condition_keys(provider_name, &claims);
@@ -69,12 +69,12 @@ pub async fn assume_role(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     // The session keeps these claims, so that the role's policies can use them in conditions and
     // policy variables.
     let session_claim_keys = SESSION_CLAIMS.map(|claim| format!("{provider_name}:{claim}"));
-    request.inherited_context = condition_keys
+    request.inherited_condition_keys = condition_keys
         .into_iter()
         .filter(|(key, _)| session_claim_keys.contains(key))
         .collect();
     request
-        .inherited_context
+        .inherited_condition_keys
         .push(("aws:FederatedProvider".to_owned(), provider_arn.clone()));
     let action = "sts:AssumeRoleWithWebIdentity";
     let role_caller = RoleCaller {
@@ -103,7 +103,7 @@ fn find_provider(config: &Config, issuer: &str) -> Option<OidcProvider> {
         .cloned()
 }
 
-fn invalid_token(message: impl Into<Cow<'static, str>>) -> ApiError {
+fn invalid_token_error(message: impl Into<Cow<'static, str>>) -> ApiError {
     ApiError::new("InvalidIdentityToken", 400, message)
 }
 
@@ -146,9 +146,11 @@ fn claims_to_condition_keys(provider_name: &str, claims: &Claims) -> Vec<(String
 }
 
 /// Extracts the session tags and source identity from a token's claims.
-fn session_attributes(claims: &Claims) -> Result<(SessionTags, Option<String>), ApiError> {
-    let tags = claims.get(TAGS_CLAIM);
-    let principal_tags = tags
+fn parse_tags_and_source_identity(
+    claims: &Claims,
+) -> Result<(SessionTags, Option<String>), ApiError> {
+    let tags_claim = claims.get(TAGS_CLAIM);
+    let principal_tags = tags_claim
         .and_then(|tags| tags.get("principal_tags"))
         .and_then(Value::as_object);
     let pairs = principal_tags
@@ -156,7 +158,8 @@ fn session_attributes(claims: &Claims) -> Result<(SessionTags, Option<String>), 
         .flatten()
         .map(|(key, value)| (key.clone(), claim_strings(Some(value)).concat()))
         .collect();
-    let transitive_keys = claim_strings(tags.and_then(|tags| tags.get("transitive_tag_keys")));
+    let transitive_keys =
+        claim_strings(tags_claim.and_then(|tags| tags.get("transitive_tag_keys")));
     let tags = SessionTags {
         pairs,
         transitive_keys: transitive_keys.into_iter().map(str::to_owned).collect(),

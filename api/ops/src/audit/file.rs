@@ -1,20 +1,21 @@
-//! An audit log file with size-based rotation. It is also reopened if another program, such as
-//! logrotate, moves it.
+//! An audit log file with size-based rotation. If another program, such as logrotate, moves the
+//! file, the next write creates a new one.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Group-readable, because log collectors rarely run as the gateway's user.
+/// The log file is group-readable, because log collectors rarely run as the gateway's user.
 const FILE_MODE: u32 = 0o640;
 
 /// Path and rotation settings of the audit log file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileTarget {
     pub path: PathBuf,
-    /// Size at which the file is renamed to `.1`, `.1` to `.2`, and so on; 0 disables rotation.
-    /// Symlinks and special files are never rotated.
+    /// Size at which the file is rotated: each older file `.N` is renamed to `.N+1`, and the
+    /// current file to `.1`. A value of 0 disables rotation. Symlinks and special files are never
+    /// rotated.
     pub rotate_bytes: u64,
     /// Number of rotated files to keep.
     pub max_rotated_files: u32,
@@ -27,7 +28,7 @@ pub(super) struct LogFile {
 
 struct OpenFile {
     file: File,
-    /// Length of the complete lines in the file.
+    /// Total size of the complete lines in the file, in bytes.
     len: u64,
     /// Device and inode.
     file_id: (u64, u64),
@@ -43,11 +44,11 @@ impl LogFile {
 
     /// Writes all of `lines` or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let is_current = |open_file: &OpenFile| {
+        let is_still_at_path = |open_file: &OpenFile| {
             std::fs::metadata(&self.target.path)
                 .is_ok_and(|metadata| file_id(&metadata) == open_file.file_id)
         };
-        let mut open_file = match self.open_file.take().filter(is_current) {
+        let mut open_file = match self.open_file.take().filter(is_still_at_path) {
             Some(open_file) => open_file,
             None => OpenFile::open(&self.target)?,
         };
@@ -57,7 +58,7 @@ impl LogFile {
         let write_result = open_file.file.write_all(lines);
         match write_result {
             Ok(()) => open_file.len += lines.len() as u64,
-            // Remove a partial line, which would corrupt the next one.
+            // Truncate away any partially written line, because it would corrupt the next line.
             Err(_) => open_file.file.set_len(open_file.len)?,
         }
         self.open_file = Some(open_file);
@@ -99,8 +100,8 @@ impl OpenFile {
             .mode(FILE_MODE)
             .open(path)?;
         let metadata = file.metadata()?;
-        // Rotate only regular files: a pipe has no size, and `/dev/stdout` links to a file that is
-        // not ours.
+        // Rotate only regular files. A pipe has no size, and a symlink such as `/dev/stdout` points
+        // to a file that the gateway does not own.
         let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
         let rotation_threshold = if is_regular_file && *rotate_bytes > 0 {
             *rotate_bytes
@@ -120,7 +121,8 @@ fn file_id(metadata: &std::fs::Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-/// Renames the file and its predecessors to the next number, discarding the oldest.
+/// Renames the file to `.1`, after renaming each older file `.N` to `.N+1`. The oldest file is
+/// discarded.
 fn rotate(path: &Path, max_rotated_files: u32) -> io::Result<()> {
     let rotated_path = |number: u32| {
         let mut name = path.as_os_str().to_owned();
@@ -153,7 +155,8 @@ mod tests {
             max_rotated_files: 2,
         };
         let mut file = LogFile::open(target.clone()).unwrap();
-        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
+        let read_file =
+            |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
         for lines in [
             "one\n",
             "two\n",
@@ -164,18 +167,21 @@ mod tests {
         ] {
             file.write(lines.as_bytes()).unwrap();
         }
-        let contents = ["audit.log", "audit.log.1", "audit.log.2", "audit.log.3"].map(read);
+        let contents = ["audit.log", "audit.log.1", "audit.log.2", "audit.log.3"].map(read_file);
         assert_eq!(contents, ["five\n", "a long one\n", "four\n", ""]);
         std::fs::rename(&path, dir.path().join("moved")).unwrap();
         file.write(b"six\n").unwrap();
-        assert_eq!([read("audit.log"), read("moved")], ["six\n", "five\n"]);
+        assert_eq!(
+            [read_file("audit.log"), read_file("moved")],
+            ["six\n", "five\n"]
+        );
         drop(file);
         LogFile::open(target).unwrap().write(b"x\n").unwrap();
-        assert_eq!(read("audit.log"), "six\nx\n");
+        assert_eq!(read_file("audit.log"), "six\nx\n");
     }
 
     #[test]
-    fn failed_rotation_keeps_appending() {
+    fn appending_continues_if_rotation_fails_or_path_is_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let (path, real_path) = (dir.path().join("audit.log"), dir.path().join("real"));
         let target = FileTarget {
@@ -203,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_directory_fails_until_restored() {
+    fn writes_fail_while_log_directory_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let log_dir = dir.path().join("logs");
         let target = FileTarget {

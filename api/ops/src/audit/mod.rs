@@ -2,9 +2,9 @@
 //! touches. A line records the principal, source address, action, decision and result.
 //!
 //! A request appends its line to an in-memory queue and does not wait for the write. A single task
-//! drains the queue to the audit target (a file, syslog or a webhook), retrying until the write
-//! succeeds. When the queue is full, lines are dropped and counted. Alternatively, the gateway can
-//! be configured to reject requests before the queue fills up.
+//! writes the queue to the audit target (a file, syslog or a webhook), and retries until the write
+//! succeeds. By default, lines are dropped and counted when the queue is full. With
+//! `OnFailure::Reject`, the gateway instead rejects requests before the queue fills up.
 //!
 //! Lines never contain secrets: no signatures, tokens or query strings.
 
@@ -69,7 +69,7 @@ pub enum AuditTarget {
 /// Behaviour while the audit log cannot be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnFailure {
-    /// Keep serving requests. When the queue is full, drop and count their lines.
+    /// Keep serving requests. When the queue is full, drop their log lines and count the drops.
     #[default]
     Drop,
     /// Reject requests with 503.
@@ -88,13 +88,14 @@ pub enum AuditError {
     Webhook(EventsConfigError),
 }
 
-/// A gateway's audit log, shared between clones. The default has no target.
+/// A gateway's audit log. Clones share the same log. The default value writes nowhere.
 #[derive(Clone, Default)]
 pub struct AuditLog {
     log: Option<Arc<ActiveLog>>,
     /// Recent requests, if they are kept for the console.
     recent_requests: Option<Arc<RecentRequests>>,
-    /// Lines dropped from bucket access logs, which work even without an audit target.
+    /// Number of lines dropped from bucket access logs. Those logs work even without an audit
+    /// target.
     bucket_lines_dropped: Arc<AtomicU64>,
 }
 
@@ -111,8 +112,8 @@ impl std::fmt::Debug for AuditLog {
 }
 
 impl AuditLog {
-    /// Starts writing to the configured target. A file must exist or be creatable; a remote target
-    /// may be unavailable at first.
+    /// Starts writing to the configured target. Fails if a file target cannot be opened or created.
+    /// A remote target need not be reachable yet.
     pub fn open(config: AuditConfig) -> Result<Self, AuditError> {
         let sink = Sink::open(config.target)?;
         let queue = Arc::new(Queue::new(config.on_failure == OnFailure::Reject));
@@ -128,7 +129,7 @@ impl AuditLog {
         })
     }
 
-    /// Also keeps recent requests in memory.
+    /// Returns a log that also keeps recent requests in memory, for the console.
     pub fn with_recent_requests(self) -> Self {
         Self {
             recent_requests: Some(Arc::default()),
@@ -148,28 +149,30 @@ impl AuditLog {
         self.log.is_some() || self.recent_requests.is_some()
     }
 
-    /// Whether new requests may be served. With `OnFailure::Reject`, returns false while their log
-    /// lines could be lost.
+    /// Whether new requests may be served. With `OnFailure::Reject`, returns `false` while writes
+    /// to the audit target are failing, or while the queue is too full to guarantee that new lines
+    /// are kept.
     pub fn accepts_requests(&self) -> bool {
         self.log
             .as_ref()
-            .is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_space())
+            .is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.can_admit_request())
     }
 
-    /// Logs a request with one line for each of its entries. Only the first line counts the bytes.
-    pub fn write_entries(&self, request: &Record<'_>, entries: &[Entry]) {
+    /// Logs a request, with one line for each object that it touched (each of `entries`). Only the
+    /// first line includes the byte counts.
+    pub fn write_entries(&self, request_record: &Record<'_>, entries: &[Entry]) {
         if entries.is_empty() {
-            self.write(request);
+            self.write(request_record);
         }
         for (index, entry) in entries.iter().enumerate() {
             let base_record = match index {
-                0 => *request,
+                0 => *request_record,
                 _ => Record {
                     entry_index: index,
                     version_id: None,
                     bytes_in: None,
                     bytes_out: 0,
-                    ..*request
+                    ..*request_record
                 },
             };
             self.write(&Record {
@@ -185,7 +188,8 @@ impl AuditLog {
     /// Logs one line.
     pub fn write(&self, record: &Record<'_>) {
         if let Some(log) = &self.log {
-            log.queue.push(&record.json_line(), record.is_shed);
+            log.queue
+                .push(&record.json_line(), record.is_rejected_for_audit);
         }
         if let Some(recent_requests) = &self.recent_requests {
             recent_requests.push(record);

@@ -1,4 +1,4 @@
-//! The queue of unwritten audit lines: a single buffer, which the writer takes as a whole.
+//! The queue of unwritten audit lines. It is a single buffer, which the writer takes all at once.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -7,15 +7,16 @@ use tokio::sync::Notify;
 
 /// Capacity of the queue; about 30,000 typical lines.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// With `OnFailure::Reject`, new requests are rejected above this size, which leaves space for the
-/// lines of those in flight.
+/// With `OnFailure::Reject`, new requests are rejected while the queue is above this size. The
+/// remaining capacity is for the lines of requests that are already in flight.
 const ADMISSION_BYTES_MAX: usize = QUEUE_BYTES_MAX / 2;
 
 #[derive(Default)]
 pub(super) struct Queue {
     pending: Mutex<PendingLines>,
-    /// If set, lines of admitted requests are never dropped, and the queue is bounded by rejecting
-    /// new requests instead. A single multi-object delete can produce 1,000 lines.
+    /// If set, the lines of admitted requests are never dropped, even if they exceed the queue's
+    /// capacity (one multi-object delete can produce 1,000 lines). Only the rejection of new
+    /// requests then bounds the queue.
     is_lossless: bool,
     /// Wakes the writer.
     writer_wakeup: Notify,
@@ -41,16 +42,16 @@ impl Queue {
         }
     }
 
-    /// Appends a newline-terminated line, or drops it if the queue is full. Low-priority lines are
-    /// accepted only below the admission limit.
+    /// Appends a newline-terminated line, or drops it if the queue is full. A low-priority line is
+    /// dropped as soon as the queue would exceed `ADMISSION_BYTES_MAX`.
     pub(super) fn push(&self, line: &str, is_low_priority: bool) {
-        let limit = match (is_low_priority, self.is_lossless) {
+        let max_bytes = match (is_low_priority, self.is_lossless) {
             (true, _) => ADMISSION_BYTES_MAX,
             (false, true) => usize::MAX,
             (false, false) => QUEUE_BYTES_MAX,
         };
         let mut pending = self.pending.lock();
-        if pending.is_closed || pending.text.len() + line.len() > limit {
+        if pending.is_closed || pending.text.len() + line.len() > max_bytes {
             self.lines_dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
@@ -62,8 +63,9 @@ impl Queue {
         }
     }
 
-    /// Whether a new request can be logged.
-    pub(super) fn has_space(&self) -> bool {
+    /// Whether a new request can be admitted: the last write succeeded, and the queue is below
+    /// `ADMISSION_BYTES_MAX`.
+    pub(super) fn can_admit_request(&self) -> bool {
         !self.is_failing.load(Ordering::Relaxed)
             && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
     }
@@ -98,14 +100,14 @@ mod tests {
     async fn dropped_lines_are_counted() {
         let queue = Queue::default();
         let line = "x".repeat(QUEUE_BYTES_MAX / 4);
-        assert!(queue.has_space());
+        assert!(queue.can_admit_request());
         for _ in 0..6 {
             queue.push(&line, false);
         }
-        assert!(!queue.has_space());
+        assert!(!queue.can_admit_request());
         assert_eq!(queue.lines_dropped.load(Ordering::Relaxed), 2);
         assert_eq!(queue.take().await.unwrap().len(), QUEUE_BYTES_MAX);
-        assert!(queue.has_space());
+        assert!(queue.can_admit_request());
         queue.push("last\n", false);
         queue.close();
         queue.push("late\n", false);
@@ -123,7 +125,7 @@ mod tests {
         }
         assert_eq!(
             (
-                queue.has_space(),
+                queue.can_admit_request(),
                 queue.lines_dropped.load(Ordering::Relaxed)
             ),
             (false, 0)
@@ -139,7 +141,7 @@ mod tests {
         }
         assert_eq!(
             (
-                queue.has_space(),
+                queue.can_admit_request(),
                 queue.lines_dropped.load(Ordering::Relaxed)
             ),
             (false, 2)

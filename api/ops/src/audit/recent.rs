@@ -37,11 +37,11 @@ struct OwnedRecord {
 }
 
 impl RecentRequests {
-    /// Adds a request, evicting the oldest if the buffer is full. Successful reads of the cluster's
-    /// status are skipped, because they would crowd out everything else.
+    /// Adds a request, evicting the oldest if the buffer is full. Successful admin API reads are
+    /// skipped, because the console's polling would crowd out all other requests.
     pub(super) fn push(&self, record: &Record<'_>) {
-        // With virtual-hosted buckets, a `/-/` path can name an object, in which case the action is
-        // an S3 action.
+        // A path that starts with `/-/` is either an admin API path or, in a virtual-hosted bucket,
+        // an object key. Tell the two apart by the action.
         let is_admin_request = record
             .verdict
             .is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
@@ -58,7 +58,7 @@ impl RecentRequests {
         }
         let owned_record = OwnedRecord::new(record);
         let mut records = self.0.lock();
-        let evicted = if records.len() >= RECENT_REQUESTS_MAX {
+        let evicted_record = if records.len() >= RECENT_REQUESTS_MAX {
             records.pop_front()
         } else {
             None
@@ -66,7 +66,7 @@ impl RecentRequests {
         records.push_back(owned_record);
         drop(records);
         // Free the memory outside the lock.
-        drop(evicted);
+        drop(evicted_record);
     }
 
     /// Returns the log lines of the `limit` most recent requests, newest first.
@@ -138,7 +138,7 @@ impl OwnedRecord {
             bytes_out: self.bytes_out,
             duration: self.duration,
             user_agent: self.user_agent.as_deref(),
-            is_shed: false,
+            is_rejected_for_audit: false,
         }
     }
 }
@@ -166,7 +166,7 @@ mod tests {
             bytes_out: 7,
             duration: Duration::from_millis(2),
             user_agent: None,
-            is_shed: false,
+            is_rejected_for_audit: false,
         }
     }
 
@@ -184,13 +184,13 @@ mod tests {
         );
         assert!(
             lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""),
-            "the oldest request is evicted"
+            "the oldest request must have been evicted"
         );
         assert_eq!(recent_requests.lines(2).len(), 2);
     }
 
     #[test]
-    fn status_reads_are_recorded_only_when_denied() {
+    fn admin_api_reads_are_recorded_only_when_denied() {
         let recent_requests = RecentRequests::default();
         recent_requests.push(&record("/-/admin/v1/cluster", 200));
         assert!(recent_requests.lines(9).is_empty());
@@ -202,7 +202,7 @@ mod tests {
             resource: "arn:aws:s3:::photos/-/a".to_owned(),
             decision: Decision {
                 is_allowed: true,
-                reason: "it is hers".into(),
+                reason: "alice owns the bucket".into(),
             },
         };
         recent_requests.push(&Record {
@@ -212,7 +212,7 @@ mod tests {
         assert_eq!(
             recent_requests.lines(9).len(),
             2,
-            "an object in a virtual-hosted bucket is recorded"
+            "a request for a `/-/` key in a virtual-hosted bucket must be recorded"
         );
     }
 }

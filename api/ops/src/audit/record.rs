@@ -8,12 +8,12 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-/// Maximum length of a field in bytes; enough for a percent-encoded 1,024-byte key. Many syslog
-/// servers truncate messages at 8 KiB.
+/// Maximum length of a field in bytes. The limit fits a percent-encoded 1,024-byte key, but keeps
+/// lines short, because many syslog servers truncate messages at 8 KiB.
 pub(super) const FIELD_BYTES_MAX: usize = 3200;
 /// Maximum length of user agents, version ids and reasons.
 pub(super) const SHORT_FIELD_BYTES_MAX: usize = 400;
-/// Maximum length of a method, since clients can send arbitrary ones.
+/// Maximum length of the HTTP method, since clients can send arbitrary method names.
 pub(super) const METHOD_BYTES_MAX: usize = 32;
 
 /// The audit record of one request.
@@ -23,11 +23,11 @@ pub struct Record<'a> {
     pub time_ms: u64,
     /// The request id returned to the client.
     pub request_id: &'a str,
-    /// Position among the lines of the request; the first is 0.
+    /// Zero-based position of this line among the request's lines.
     pub entry_index: usize,
     /// The client's address, if known.
     pub client_ip: Option<IpAddr>,
-    /// `http`, `http+verbs` if the body was transferred by RDMA, or `rdma`.
+    /// `http`, `http+verbs` (an HTTP request whose body was transferred by RDMA), or `rdma`.
     pub transport: &'a str,
     /// The access key that signed the request.
     pub access_key: Option<&'a str>,
@@ -50,12 +50,12 @@ pub struct Record<'a> {
     pub bytes_in: Option<u64>,
     /// Bytes of the response body that were sent.
     pub bytes_out: u64,
-    /// Time to the last byte of the response.
+    /// Time from the arrival of the request to the last byte of the response.
     pub duration: Duration,
     pub user_agent: Option<&'a str>,
     /// Whether the request was rejected because the audit log was unavailable. Such lines have
     /// lower priority than the lines of served requests.
-    pub is_shed: bool,
+    pub is_rejected_for_audit: bool,
 }
 
 /// The JSON form of a record, with the fields in output order.
@@ -188,7 +188,7 @@ mod tests {
             bytes_out: 243,
             duration: Duration::from_micros(1500),
             user_agent: Some("a\"b"),
-            is_shed: false,
+            is_rejected_for_audit: false,
         };
         let line = record.json_line();
         assert!(
@@ -232,9 +232,9 @@ mod tests {
 
     #[test]
     fn line_always_fits_in_a_datagram() {
-        const DATAGRAM_MAX: usize = 65_507;
+        const DATAGRAM_BYTES_MAX: usize = 65_507;
         // Control characters have the longest JSON escapes.
-        let long_text = "\u{1}".repeat(DATAGRAM_MAX);
+        let long_text = "\u{1}".repeat(DATAGRAM_BYTES_MAX);
         let verdict = Verdict {
             principal: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
@@ -262,10 +262,10 @@ mod tests {
             bytes_out: 0,
             duration: Duration::ZERO,
             user_agent: Some(&long_text),
-            is_shed: false,
+            is_rejected_for_audit: false,
         };
         assert!(
-            record.json_line().len() < DATAGRAM_MAX - 1000,
+            record.json_line().len() < DATAGRAM_BYTES_MAX - 1000,
             "{}",
             record.json_line().len()
         );

@@ -1,5 +1,5 @@
-//! Sends audit lines as syslog messages (RFC 5424), in datagrams or length-prefixed over TCP (RFC
-//! 6587).
+//! Sends audit lines as syslog messages (RFC 5424), either as datagrams or with a length prefix
+//! over TCP (RFC 6587).
 //!
 //! Syslog has no acknowledgements, so messages sent just before a connection breaks may be lost.
 
@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpStream, UdpSocket, UnixDatagram};
 
 /// Facility 13 (log audit), severity 6 (informational).
-const PRIORITY: u32 = 13 * 8 + 6;
+const SYSLOG_PRIORITY: u32 = 13 * 8 + 6;
 
 /// Address of a syslog server.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,8 +84,8 @@ impl Syslog {
         }
     }
 
-    /// Sends a line. Returns false if it is too long for a datagram. After an error, the next call
-    /// reconnects.
+    /// Sends a line. Returns `Ok(false)` if the line is too long for a datagram. After an error,
+    /// the next call reconnects.
     pub(super) async fn send(&mut self, line: &str) -> io::Result<bool> {
         let message = self.format_message(line);
         let mut connection = match self.connection.take().filter(Connection::is_open) {
@@ -103,7 +103,7 @@ impl Syslog {
     fn format_message(&self, line: &str) -> String {
         let (time, pid) = (iso_date(now_ms()), std::process::id());
         format!(
-            "<{PRIORITY}>1 {time} {} tenfour {pid} audit - {line}",
+            "<{SYSLOG_PRIORITY}>1 {time} {} tenfour {pid} audit - {line}",
             self.hostname
         )
     }
@@ -132,8 +132,8 @@ impl Syslog {
 }
 
 impl Connection {
-    /// Returns false if the server has closed the connection. Checked before sending, so that the
-    /// message is not lost.
+    /// Returns false if the server has closed the connection. Check this before sending, because a
+    /// message written to a closed connection would be lost without an error.
     fn is_open(&self) -> bool {
         let Self::Tcp(stream) = self else { return true };
         matches!(stream.try_read(&mut [0; 64]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
@@ -190,13 +190,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_message_per_datagram() {
+    async fn each_line_is_sent_as_one_datagram() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut syslog = Syslog::new(SyslogAddress::Unix(path.clone()));
         assert!(
             syslog.send("{}").await.is_err(),
-            "no server is listening yet"
+            "sending must fail while no server is listening"
         );
         let unix_socket = UnixDatagram::bind(&path).unwrap();
         let udp_socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -207,7 +207,7 @@ mod tests {
         let mut syslog = Syslog::new(SyslogAddress::Udp(udp_socket.local_addr().unwrap().into()));
         assert!(
             !syslog.send(&"x".repeat(70_000)).await.unwrap(),
-            "too long for a datagram"
+            "a line that is too long for a datagram must not be sent"
         );
         assert!(syslog.send("{}").await.unwrap());
         let len = udp_socket.recv(&mut buffer).await.unwrap();
@@ -223,11 +223,11 @@ mod tests {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = [0; 1000];
             let len = stream.read(&mut buffer).await.unwrap();
-            let (length, message) = std::str::from_utf8(&buffer[..len])
+            let (length_prefix, message) = std::str::from_utf8(&buffer[..len])
                 .unwrap()
                 .split_once(' ')
                 .unwrap();
-            assert_eq!(length.parse(), Ok(message.len()));
+            assert_eq!(length_prefix.parse(), Ok(message.len()));
             assert_message(message, line);
             drop(stream);
             let is_open = || syslog.connection.as_ref().is_some_and(Connection::is_open);

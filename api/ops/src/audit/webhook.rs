@@ -1,9 +1,10 @@
-//! Sends audit lines to a webhook in batches, each a POST with a JSON array.
+//! Sends audit lines to a webhook in batches. Each batch is a POST with a JSON array.
 //!
-//! A rejected batch is retried in smaller parts, since it may have been too large. If a single line
-//! is rejected, the sink probes with an empty array instead of interpreting the status. If the
-//! probe succeeds, the line is dropped. Otherwise the webhook is rejecting every request (for
-//! example, because of a wrong token), and all lines stay queued until it recovers.
+//! A rejected batch may have been too large, so it is retried in smaller parts. If the webhook
+//! rejects a single line, the status code does not reliably say why, so the sink posts an empty
+//! array as a probe. If the probe is accepted, the line is at fault and is dropped. Otherwise the
+//! webhook is rejecting every request (for example, because of a wrong token), and all lines stay
+//! queued until it recovers.
 
 use super::AuditError;
 use bytes::Bytes;
@@ -40,7 +41,7 @@ impl WebhookSink {
     pub(super) async fn send(&mut self, lines: &[u8]) -> Result<WriteOutcome, SendError> {
         loop {
             let batch = first_lines(lines, self.max_bytes);
-            let error = match self.webhook.send(json_array(batch)).await {
+            let error = match self.webhook.send(to_json_array(batch)).await {
                 Ok(()) => {
                     self.max_bytes = (self.max_bytes + self.max_bytes / 8 + 1).min(POST_BYTES_MAX);
                     return Ok(WriteOutcome::Written(batch.len()));
@@ -51,8 +52,8 @@ impl WebhookSink {
             if batch.iter().filter(|&&byte| byte == b'\n').count() > 1 {
                 self.max_bytes = batch.len() / 2;
             } else {
-                let accepts_empty = self.webhook.send(json_array(&[])).await.is_ok();
-                return if accepts_empty {
+                let accepts_empty_batch = self.webhook.send(to_json_array(&[])).await.is_ok();
+                return if accepts_empty_batch {
                     Ok(WriteOutcome::Rejected(batch.len()))
                 } else {
                     Err(error)
@@ -68,12 +69,12 @@ fn first_lines(lines: &[u8], max_bytes: usize) -> &[u8] {
         return lines;
     }
     let last_newline = lines[..max_bytes].iter().rposition(|&byte| byte == b'\n');
-    let end = last_newline.or_else(|| lines.iter().position(|&byte| byte == b'\n'));
-    &lines[..end.map_or(lines.len(), |end| end + 1)]
+    let newline_index = last_newline.or_else(|| lines.iter().position(|&byte| byte == b'\n'));
+    &lines[..newline_index.map_or(lines.len(), |newline_index| newline_index + 1)]
 }
 
-/// Joins lines into a JSON array. Newlines occur only as line terminators.
-fn json_array(lines: &[u8]) -> Bytes {
+/// Joins lines into a JSON array. This relies on newlines occurring only as line terminators.
+fn to_json_array(lines: &[u8]) -> Bytes {
     let mut json = Vec::with_capacity(lines.len() + 2);
     json.push(b'[');
     json.extend(
@@ -98,8 +99,8 @@ mod tests {
 
     type ReceivedBodies = Arc<Mutex<Vec<String>>>;
 
-    /// Starts a server that accepts bodies of up to `max_bytes`, or rejects everything if it is
-    /// `None`.
+    /// Starts a server that accepts bodies of up to `max_bytes`. If `max_bytes` is `None`, the
+    /// server rejects every request.
     async fn mock_server(max_bytes: Option<usize>) -> (WebhookSink, ReceivedBodies) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let sink =
@@ -135,14 +136,14 @@ mod tests {
                 continue;
             };
             let head = head.to_ascii_lowercase();
-            let length = head
+            let content_length = head
                 .split_once("content-length: ")
                 .unwrap()
                 .1
                 .lines()
                 .next()
                 .unwrap();
-            if body.len().to_string() == length {
+            if body.len().to_string() == content_length {
                 return body.to_owned();
             }
         }
@@ -153,16 +154,16 @@ mod tests {
         let (mut sink, received_bodies) = mock_server(Some(20)).await;
         let long_line = format!("\"{}\"\n", "x".repeat(30));
         let lines = ["1\n".repeat(20), long_line.clone(), "2\n".to_owned()].concat();
-        let (mut rest, mut rejected_lines) = (lines.as_bytes(), Vec::new());
-        while !rest.is_empty() {
-            let consumed_bytes = match sink.send(rest).await.unwrap() {
+        let (mut remaining_lines, mut rejected_lines) = (lines.as_bytes(), Vec::new());
+        while !remaining_lines.is_empty() {
+            let consumed_bytes = match sink.send(remaining_lines).await.unwrap() {
                 WriteOutcome::Written(bytes) => bytes,
                 WriteOutcome::Rejected(bytes) => {
-                    rejected_lines.extend_from_slice(&rest[..bytes]);
+                    rejected_lines.extend_from_slice(&remaining_lines[..bytes]);
                     bytes
                 }
             };
-            rest = &rest[consumed_bytes..];
+            remaining_lines = &remaining_lines[consumed_bytes..];
         }
         assert_eq!(rejected_lines, long_line.as_bytes());
         let received_text = received_bodies.lock().concat();
@@ -188,7 +189,7 @@ mod tests {
 
     #[test]
     fn batches_are_json_arrays_of_whole_lines() {
-        assert_eq!(json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
+        assert_eq!(to_json_array(b"{\"a\":1}\n{}\n"), "[{\"a\":1},{}]");
         let lines = b"{\"a\":1}\n".repeat(POST_BYTES_MAX / 4);
         let batch = first_lines(&lines, POST_BYTES_MAX);
         assert!(

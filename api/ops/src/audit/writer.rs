@@ -34,9 +34,9 @@ enum WriteError {
     Task(#[from] JoinError),
     #[error(transparent)]
     Webhook(#[from] SendError),
-    #[error("timed out sending to the syslog server")]
+    #[error("timed out sending the audit log to the syslog server")]
     SyslogTimeout,
-    #[error("timed out waiting for the webhook")]
+    #[error("timed out waiting for a response from the audit log webhook")]
     WebhookTimeout,
 }
 
@@ -103,8 +103,8 @@ impl Sink {
 pub(super) struct Writer {
     sink: Sink,
     queue: Arc<Queue>,
-    last_warning: Option<Instant>,
-    /// Value of the dropped counter at the last warning.
+    last_warning_at: Option<Instant>,
+    /// Value of `Queue::lines_dropped` at the time of the last warning.
     dropped_at_last_warning: u64,
 }
 
@@ -113,7 +113,7 @@ impl Writer {
         Self {
             sink,
             queue,
-            last_warning: None,
+            last_warning_at: None,
             dropped_at_last_warning: 0,
         }
     }
@@ -125,8 +125,12 @@ impl Writer {
                 match self.sink.write(&lines).await {
                     Ok(outcome) => {
                         let (consumed_bytes, counter) = match outcome {
-                            WriteOutcome::Written(bytes) => (bytes, &self.queue.lines_written),
-                            WriteOutcome::Rejected(bytes) => (bytes, &self.queue.lines_dropped),
+                            WriteOutcome::Written(byte_count) => {
+                                (byte_count, &self.queue.lines_written)
+                            }
+                            WriteOutcome::Rejected(byte_count) => {
+                                (byte_count, &self.queue.lines_dropped)
+                            }
                         };
                         let line_count = lines[..consumed_bytes]
                             .iter()
@@ -152,10 +156,10 @@ impl Writer {
 
     fn warn_rate_limited(&mut self, error: &str) {
         if self
-            .last_warning
+            .last_warning_at
             .is_none_or(|warned_at| warned_at.elapsed() >= WARN_INTERVAL)
         {
-            self.last_warning = Some(Instant::now());
+            self.last_warning_at = Some(Instant::now());
             tracing::warn!(
                 error,
                 "failed to write the audit log; buffering its lines and retrying"
@@ -171,7 +175,7 @@ impl Writer {
         if lines > 0 {
             tracing::warn!(
                 lines,
-                "dropped audit log lines: the target rejected them or was unavailable for too long"
+                "dropped audit log lines: the audit target rejected them or was unavailable for too long"
             );
         }
     }

@@ -8,8 +8,8 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// While the map is full, eviction is attempted once per this many misses, because it is too slow
-/// to run on every request.
+/// While the map is full, eviction is attempted only once per this many misses, because it is too
+/// slow to run on every request.
 const MISSES_PER_EVICTION_ATTEMPT: usize = 1000;
 
 type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
@@ -18,7 +18,7 @@ type CounterMap<T> = HashMap<Box<str>, Arc<T>>;
 #[derive(Debug)]
 pub struct NamedCounters<T> {
     counters: ArcSwap<CounterMap<T>>,
-    /// Serializes insertions.
+    /// Held during an insertion, so that insertions run one at a time.
     insert_lock: Mutex<()>,
     /// Misses on a full map since the last insertion.
     misses: AtomicUsize,
@@ -35,12 +35,13 @@ impl<T> Default for NamedCounters<T> {
 }
 
 impl<T: Default> NamedCounters<T> {
-    /// Returns the counter for `name`, creating it if necessary. If there are already `limit`
-    /// counters, evicts those that fail `should_keep`, and returns `None` if that frees no space.
+    /// Returns the counter for `name`, creating it if necessary. If the map already has
+    /// `max_counters` entries, tries to evict those for which `should_keep` is false. Returns
+    /// `None` if the map stays full.
     pub fn get_or_insert(
         &self,
         name: &str,
-        limit: usize,
+        max_counters: usize,
         should_keep: impl Fn(&str) -> bool,
     ) -> Option<Arc<T>> {
         {
@@ -48,7 +49,7 @@ impl<T: Default> NamedCounters<T> {
             if let Some(counter) = counters.get(name) {
                 return Some(counter.clone());
             }
-            let is_full = counters.len() >= limit;
+            let is_full = counters.len() >= max_counters;
             if is_full
                 && !self
                     .misses
@@ -63,10 +64,10 @@ impl<T: Default> NamedCounters<T> {
         if let Some(counter) = counters.get(name) {
             return Some(counter.clone());
         }
-        if counters.len() >= limit {
+        if counters.len() >= max_counters {
             counters.retain(|name, _| should_keep(name));
         }
-        if counters.len() >= limit {
+        if counters.len() >= max_counters {
             return None;
         }
         let new_counter = Arc::<T>::default();
@@ -90,26 +91,26 @@ mod tests {
     #[test]
     fn counter_count_never_exceeds_limit() {
         let counters = NamedCounters::<AtomicU64>::default();
-        let count = |name: &str, evictable_name: &str| {
+        let increment = |name: &str, evictable_name: &str| {
             let counter = counters.get_or_insert(name, 2, |name| name != evictable_name);
             counter.map(|counter| counter.fetch_add(1, Ordering::Relaxed) + 1)
         };
         assert_eq!(
-            (count("a", ""), count("b", ""), count("a", "")),
+            (increment("a", ""), increment("b", ""), increment("a", "")),
             (Some(1), Some(1), Some(2))
         );
-        assert_eq!((count("c", ""), count("a", "")), (None, Some(3)));
+        assert_eq!((increment("c", ""), increment("a", "")), (None, Some(3)));
         assert_eq!(
-            count("c", "b"),
+            increment("c", "b"),
             None,
-            "eviction is not attempted on every request"
+            "eviction must not be attempted on every request"
         );
         assert_eq!(
-            (1..MISSES_PER_EVICTION_ATTEMPT).find_map(|_| count("c", "b")),
+            (1..MISSES_PER_EVICTION_ATTEMPT).find_map(|_| increment("c", "b")),
             Some(1),
-            "b was evicted"
+            "b must eventually be evicted to make space for c"
         );
-        assert_eq!(count("b", ""), None);
+        assert_eq!(increment("b", ""), None);
         assert_eq!(counters.snapshot().len(), 2);
     }
 }

@@ -1,5 +1,5 @@
-//! The S3 operation names under which requests are counted. The set is small and fixed, so clients
-//! cannot increase the metrics' cardinality.
+//! The S3 operation names under which requests are counted. The set is small and fixed, so that
+//! clients cannot increase the cardinality of the metrics.
 
 use tenfour_types::native;
 
@@ -78,7 +78,7 @@ impl Operation {
         Self::Other,
     ];
 
-    /// Classifies an HTTP request. `is_copy` means that it names a copy source.
+    /// Classifies an HTTP request. `is_copy` is true if the request names a copy source.
     pub fn from_http(
         method: &str,
         resource: ResourceKind,
@@ -149,8 +149,8 @@ impl Operation {
 }
 
 /// Returns the operation that a query parameter selects in a bucket request.
-fn bucket_subresource_operation(method: &str, name: &str) -> Option<Operation> {
-    Some(match name {
+fn bucket_subresource_operation(method: &str, parameter_name: &str) -> Option<Operation> {
+    Some(match parameter_name {
         "uploads" => Operation::ListMultipartUploads,
         "versions" => Operation::ListObjectVersions,
         "delete" if method == "POST" => Operation::DeleteObjects,
@@ -182,8 +182,12 @@ fn bucket_subresource_operation(method: &str, name: &str) -> Option<Operation> {
 }
 
 /// Returns the operation that a query parameter selects in an object request.
-fn object_subresource_operation(method: &str, name: &str, is_copy: bool) -> Option<Operation> {
-    Some(match (name, method) {
+fn object_subresource_operation(
+    method: &str,
+    parameter_name: &str,
+    is_copy: bool,
+) -> Option<Operation> {
+    Some(match (parameter_name, method) {
         ("uploads", "POST") => Operation::CreateMultipartUpload,
         ("uploadId", "PUT") if is_copy => Operation::UploadPartCopy,
         ("uploadId", "PUT") => Operation::UploadPart,

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
-/// Maximum number of distinct error codes; more than S3 defines.
+/// Maximum number of distinct error codes to count. This exceeds the number that S3 defines.
 const ERROR_CODES_MAX: usize = 256;
 /// Status classes. `none` means that the client disconnected before the response.
 const STATUS_CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
@@ -30,7 +30,7 @@ pub enum RequestTransport {
     Rdma,
 }
 
-/// The same names as in the audit log.
+/// The name of each `RequestTransport`, as also used in the audit log.
 const TRANSPORT_NAMES: [&str; 3] = ["http", "http+verbs", "rdma"];
 
 /// Counts requests since the gateway's start.
@@ -42,9 +42,10 @@ pub struct RequestCounters {
     traffic: Box<[TrafficCounters]>,
     errors: NamedCounters<AtomicU64>,
     buckets: NamedCounters<BucketCounters>,
-    /// Maximum number of buckets with their own counters; 0 by default.
-    buckets_max: AtomicUsize,
-    slowest: SlowRequestLog,
+    /// Maximum number of buckets that get their own counters. The default, 0, disables per-bucket
+    /// counters.
+    max_buckets: AtomicUsize,
+    slow_requests: SlowRequestLog,
 }
 
 #[derive(Debug, Default)]
@@ -96,8 +97,8 @@ impl Default for RequestCounters {
                 .collect(),
             errors: NamedCounters::default(),
             buckets: NamedCounters::default(),
-            buckets_max: AtomicUsize::new(0),
-            slowest: SlowRequestLog::default(),
+            max_buckets: AtomicUsize::new(0),
+            slow_requests: SlowRequestLog::default(),
         }
     }
 }
@@ -105,40 +106,49 @@ impl Default for RequestCounters {
 impl RequestCounters {
     /// Enables per-bucket counters for the first `limit` buckets that receive requests.
     pub fn set_bucket_limit(&self, limit: usize) {
-        self.buckets_max.store(limit, Ordering::Relaxed);
+        self.max_buckets.store(limit, Ordering::Relaxed);
     }
 
     /// Whether per-bucket counters are enabled.
     pub fn has_bucket_counters(&self) -> bool {
-        self.buckets_max.load(Ordering::Relaxed) > 0
+        self.max_buckets.load(Ordering::Relaxed) > 0
     }
 
-    /// Returns the counters of an existing bucket. When the limit is reached, counters of deleted
-    /// buckets are evicted.
+    /// Returns the counters of an existing bucket, or `None` if the limit on per-bucket counters is
+    /// reached. To make space, evicts the counters of buckets for which `bucket_exists` is false.
     pub fn bucket_counters(
         &self,
         name: &str,
-        exists: impl Fn(&str) -> bool,
+        bucket_exists: impl Fn(&str) -> bool,
     ) -> Option<Arc<BucketCounters>> {
-        self.buckets
-            .get_or_insert(name, self.buckets_max.load(Ordering::Relaxed), exists)
+        self.buckets.get_or_insert(
+            name,
+            self.max_buckets.load(Ordering::Relaxed),
+            bucket_exists,
+        )
     }
 
-    /// Records a request. `describe` supplies further details, and is called only for slow
-    /// requests.
-    pub fn record(&self, request: &CompletedRequest<'_>, describe: impl FnOnce() -> SlowRequest) {
-        let (operation, transport) = (request.operation as usize, request.transport as usize);
+    /// Records a request. `describe_request` supplies further details, and is called only if the
+    /// request is among the slowest.
+    pub fn record(
+        &self,
+        request: &CompletedRequest<'_>,
+        describe_request: impl FnOnce() -> SlowRequest,
+    ) {
+        let (operation_index, transport_index) =
+            (request.operation as usize, request.transport as usize);
         let status_class = request.status.map_or(0, |status| {
             usize::from(status / 100).min(STATUS_CLASSES.len() - 1)
         });
         if let Some(histogram) = self.latencies.get(
-            (operation * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len() + transport,
+            (operation_index * STATUS_CLASSES.len() + status_class) * TRANSPORT_NAMES.len()
+                + transport_index,
         ) {
             histogram.record(request.duration);
         }
         if let Some(traffic) = self
             .traffic
-            .get(operation * TRANSPORT_NAMES.len() + transport)
+            .get(operation_index * TRANSPORT_NAMES.len() + transport_index)
         {
             request
                 .time_to_first_byte
@@ -150,7 +160,8 @@ impl RequestCounters {
         let is_error = request.status.is_some_and(|status| status >= 400);
         if is_error {
             let status_text = || request.status.unwrap_or_default().to_string();
-            // A response without a body, such as to a HEAD, has no error code, so use the status.
+            // A response without a body, such as the response to a HEAD, has no error code. Count
+            // it under its status instead.
             let code = request.error.map_or_else(status_text, str::to_owned);
             if let Some(count) = self.errors.get_or_insert(&code, ERROR_CODES_MAX, |_| true) {
                 add(&count, 1);
@@ -162,7 +173,7 @@ impl RequestCounters {
             add(&bucket.bytes_received, request.bytes_received);
             add(&bucket.bytes_sent, request.bytes_sent);
         }
-        self.slowest.record(request.duration, || SlowRequest {
+        self.slow_requests.record(request.duration, || SlowRequest {
             operation: request.operation.name(),
             status: request.status,
             first_byte_seconds: request
@@ -171,7 +182,7 @@ impl RequestCounters {
             seconds: request.duration.as_secs_f64(),
             received: request.bytes_received,
             sent: request.bytes_sent,
-            ..describe()
+            ..describe_request()
         });
     }
 
@@ -236,7 +247,7 @@ impl RequestCounters {
             };
             metrics.buckets.insert(name.to_string(), bucket);
         }
-        metrics.slowest = self.slowest.snapshot();
+        metrics.slowest = self.slow_requests.snapshot();
         metrics
     }
 }
@@ -250,9 +261,9 @@ fn add(counter: &AtomicU64, amount: u64) {
 /// A snapshot of a gateway's request metrics.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct RequestMetrics {
-    /// By operation, status and transport.
+    /// Latencies by operation, status class and transport.
     pub requests: Vec<RequestLatency>,
-    /// By operation and transport.
+    /// Traffic by operation and transport.
     pub flows: Vec<RequestTraffic>,
     /// Error counts by code.
     pub errors: BTreeMap<String, u64>,
@@ -357,9 +368,9 @@ mod tests {
 
     #[test]
     fn requests_are_counted_by_operation_status_and_transport() {
-        let requests = RequestCounters::default();
+        let counters = RequestCounters::default();
         let record =
-            |request: CompletedRequest<'_>| requests.record(&request, SlowRequest::default);
+            |request: CompletedRequest<'_>| counters.record(&request, SlowRequest::default);
         record(GET);
         record(GET);
         record(CompletedRequest {
@@ -384,7 +395,7 @@ mod tests {
             status: Some(999),
             ..GET
         });
-        let metrics = requests.metrics();
+        let metrics = counters.metrics();
         let actual = metrics.requests.iter().map(|latency| {
             (
                 latency.operation.as_str(),
@@ -431,13 +442,13 @@ mod tests {
 
     #[test]
     fn per_bucket_counters_respect_limit() {
-        let requests = RequestCounters::default();
+        let counters = RequestCounters::default();
         assert!(
-            !requests.has_bucket_counters() && requests.bucket_counters("a", |_| true).is_none()
+            !counters.has_bucket_counters() && counters.bucket_counters("a", |_| true).is_none()
         );
-        requests.set_bucket_limit(1);
-        let bucket = requests.bucket_counters("a\"b", |_| true).unwrap();
-        requests.record(
+        counters.set_bucket_limit(1);
+        let bucket = counters.bucket_counters("a\"b", |_| true).unwrap();
+        counters.record(
             &CompletedRequest {
                 bucket: Some(&bucket),
                 status: Some(500),
@@ -445,8 +456,8 @@ mod tests {
             },
             SlowRequest::default,
         );
-        assert!(requests.bucket_counters("c", |_| true).is_none());
-        let metrics = requests.metrics();
+        assert!(counters.bucket_counters("c", |_| true).is_none());
+        let metrics = counters.metrics();
         let bucket_metrics = &metrics.buckets["a\"b"];
         assert_eq!(
             (

@@ -15,7 +15,7 @@ const MINUTE_MS: u64 = 60_000;
 /// Paths are truncated to this many bytes.
 const PATH_BYTES_MAX: usize = 300;
 
-static START: LazyLock<Instant> = LazyLock::new(Instant::now);
+static CLOCK_START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct SlowRequest {
@@ -42,7 +42,7 @@ pub struct SlowRequest {
 pub struct SlowRequestLog {
     /// Requests that take no longer than this are not recorded.
     threshold_micros: AtomicU64,
-    /// End of the current one-minute window, relative to [`START`].
+    /// End of the current one-minute window, in milliseconds since [`CLOCK_START`].
     window_end_ms: AtomicU64,
     windows: Mutex<[Vec<SlowRequest>; 2]>,
 }
@@ -50,12 +50,12 @@ pub struct SlowRequestLog {
 impl SlowRequestLog {
     /// Records a request if it is among the slowest of the current window.
     pub fn record(&self, duration: Duration, describe_request: impl FnOnce() -> SlowRequest) {
-        self.record_at(START.elapsed(), duration, describe_request);
+        self.record_at(CLOCK_START.elapsed(), duration, describe_request);
     }
 
     /// Returns the requests of the current and the previous window, slowest first.
     pub fn snapshot(&self) -> Vec<SlowRequest> {
-        self.snapshot_at(START.elapsed())
+        self.snapshot_at(CLOCK_START.elapsed())
     }
 
     fn record_at(
@@ -120,21 +120,21 @@ mod tests {
 
     #[test]
     fn slow_requests_expire_after_two_windows() {
-        let slowest = SlowRequestLog::default();
+        let log = SlowRequestLog::default();
         let record = |now_secs: u64, duration_ms: u64| {
             let (now, duration) = (
                 Duration::from_secs(now_secs),
                 Duration::from_millis(duration_ms),
             );
             let path = format!("/b/{}", "é".repeat(duration_ms as usize));
-            slowest.record_at(now, duration, || SlowRequest {
+            log.record_at(now, duration, || SlowRequest {
                 seconds: duration.as_secs_f64(),
                 path,
                 ..SlowRequest::default()
             });
         };
         let durations_ms_at = |now_secs: u64| {
-            let requests = slowest.snapshot_at(Duration::from_secs(now_secs));
+            let requests = log.snapshot_at(Duration::from_secs(now_secs));
             requests
                 .iter()
                 .map(|request| (request.seconds * 1e3).round() as u64)
@@ -146,12 +146,12 @@ mod tests {
             durations_ms_at(2),
             [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]
         );
-        assert!(slowest.snapshot_at(Duration::from_secs(2))[0].path.len() <= PATH_BYTES_MAX);
+        assert!(log.snapshot_at(Duration::from_secs(2))[0].path.len() <= PATH_BYTES_MAX);
         record(70, 5);
         assert_eq!(
             (durations_ms_at(70).len(), durations_ms_at(70)[10]),
             (11, 5),
-            "a new window accepts any request"
+            "a new window must record even a fast request"
         );
         assert_eq!(durations_ms_at(135), [5]);
         assert!(durations_ms_at(300).is_empty());

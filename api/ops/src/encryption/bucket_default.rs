@@ -6,17 +6,17 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::{BucketName, Level};
 
-/// Name of the rule among a bucket's documents.
+/// Key under which the default encryption rule is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "encryption";
 
-/// From this cluster feature level on, every gateway enforces [`Rule::blocks_customer_keys`].
-pub const BLOCKED_TYPES_LEVEL: Level = Level(4);
+/// The cluster feature level from which every gateway enforces [`Rule::blocks_customer_keys`].
+pub const BLOCKED_ENCRYPTION_TYPES_LEVEL: Level = Level(4);
 
 /// A bucket's default encryption rule. The default value means SSE-S3.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rule {
-    /// SSE-KMS instead of SSE-S3.
+    /// Whether the default is SSE-KMS rather than SSE-S3.
     pub is_kms: bool,
     /// The SSE-KMS key; `None` for the default key.
     pub key_id: Option<String>,
@@ -40,7 +40,7 @@ impl Rule {
         settings.memo.get_or_init(parse).0.clone()
     }
 
-    /// Like `from_settings`, by bucket name.
+    /// Like `from_settings`, but looks up the bucket by name.
     pub fn for_bucket(config: &Config, bucket: &BucketName) -> Option<Self> {
         Self::from_settings(&config.bucket_settings(config.buckets.get(bucket)?.id))
     }
@@ -59,7 +59,7 @@ impl Rule {
             } => EncryptionRequest::Kms {
                 key_id,
                 context: None,
-                bucket_key,
+                is_bucket_key_enabled: bucket_key,
             },
         }
     }

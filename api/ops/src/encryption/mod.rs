@@ -1,14 +1,14 @@
 //! Server-side encryption with the cluster's key (SSE-S3), a key that the client names (SSE-KMS),
 //! or a key that the client sends with each request (SSE-C).
 //!
-//! [`WriteEncryption`] holds a write's data key, which encrypts the data before erasure coding, and
-//! the wrapped key, which is stored in the object's headers. All parts of an upload share one data
-//! key.
+//! [`WriteEncryption`] holds a write's data key in two forms. The plaintext key encrypts the data
+//! before erasure coding, and the wrapped key is stored in the object's headers. All parts of a
+//! multipart upload share one data key.
 //!
 //! Invariant: an object's encryption parameters are revealed only to requesters that may read the
-//! object, and SSE-C data only to requesters that supply its key. Checksums leak information about
-//! the data, so with SSE-KMS, reading checksums requires the same key permission as reading the
-//! data.
+//! object, and SSE-C data only to requesters that supply the key. With SSE-KMS, reading the
+//! checksums requires the same key permission as reading the data, because checksums leak
+//! information about the data.
 
 pub mod bucket_default;
 mod permission;
@@ -28,7 +28,7 @@ use permission::KeyAuthorization;
 use sealed::{EncryptionGuard, KeyedSource};
 use tenfour_encryption::DataKey;
 use tenfour_kms::{CustomerKey, EncryptionRequest, KeyError};
-use tenfour_types::level::OBJECT_VERSIONING;
+use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::{BucketName, Encryption, EncryptionKind, Headers};
 
 /// A gateway's encryption settings, apart from its keys.
@@ -40,34 +40,40 @@ pub struct EncryptionSettings {
     pub allow_sse_c_over_http: bool,
 }
 
-/// The encryption of one write. The default value means plaintext.
+/// How one write is encrypted. The default value means no encryption.
 #[derive(Default)]
 pub struct WriteEncryption {
     data_key: Option<(DataKey, Encryption)>,
     customer_key: Option<CustomerKey>,
-    /// The SSE-KMS key as the client named it. The object stores the resolved id.
+    /// The SSE-KMS key name exactly as the client specified it. The object stores the resolved key
+    /// id instead.
     key_name: Option<String>,
-    /// The bucket default that this write depends on: `Some(None)` if the bucket had no rule, and
-    /// `None` if the default is irrelevant. The write fails if the default changes.
-    applied_default: Option<Option<Rule>>,
+    /// The bucket's default encryption rule when the write started. The write fails if that rule
+    /// changes before the commit. `Some(None)` if the bucket had no rule; `None` if the write does
+    /// not depend on the rule.
+    bucket_rule_at_start: Option<Option<Rule>>,
     /// The requester's authorization to use the key; `None` for the gateway's own writes.
     key_authorization: Option<KeyAuthorization>,
 }
 
 impl WriteEncryption {
-    /// Prepares the encryption of a new object or upload, as specified by the request or else by
-    /// the bucket.
+    /// Prepares the encryption of a new object or upload. Uses `encryption_request` if there is
+    /// one, and otherwise the bucket's default.
     pub async fn new(
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         encryption_request: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
         let mut write_encryption =
-            Self::generate(backend, access.bucket(), encryption_request).await?;
+            Self::generate(backend, access_request.bucket(), encryption_request).await?;
         if let Some((_, encryption)) = &write_encryption.data_key {
-            let key_authorization =
-                KeyAuthorization::authorize(backend, access, encryption, permission::WRITE_ACTIONS)
-                    .await?;
+            let key_authorization = KeyAuthorization::authorize(
+                backend,
+                access_request,
+                encryption,
+                permission::WRITE_ACTIONS,
+            )
+            .await?;
             write_encryption.key_authorization = Some(key_authorization);
         }
         Ok(write_encryption)
@@ -88,7 +94,7 @@ impl WriteEncryption {
         encryption_request: Option<EncryptionRequest>,
     ) -> Result<Self, OpError> {
         let config = backend.config();
-        let (encryption_request, applied_default) = match encryption_request {
+        let (encryption_request, bucket_rule_at_start) = match encryption_request {
             Some(encryption_request @ EncryptionRequest::Customer(_)) => (
                 encryption_request,
                 Some(check_sse_c_allowed(backend, bucket).await?),
@@ -100,7 +106,7 @@ impl WriteEncryption {
                     Some(default_rule) => (default_rule.to_request(), Some(rule)),
                     None => {
                         return Ok(Self {
-                            applied_default: Some(None),
+                            bucket_rule_at_start: Some(None),
                             ..Self::default()
                         });
                     }
@@ -120,7 +126,7 @@ impl WriteEncryption {
             data_key: Some(data_key),
             customer_key,
             key_name,
-            applied_default,
+            bucket_rule_at_start,
             key_authorization: None,
         })
     }
@@ -129,23 +135,23 @@ impl WriteEncryption {
     /// created with.
     pub async fn for_part(
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         upload_headers: &Headers,
         customer_key: Option<CustomerKey>,
     ) -> Result<Self, Rejection> {
-        let invalid_request =
+        let invalid_request_error =
             |message: &'static str| Err(Rejection::new("InvalidRequest", message));
         let Some(encryption) = attributes::encryption(upload_headers) else {
             return match customer_key {
                 None => Ok(Self::default()),
-                Some(_) => invalid_request(
+                Some(_) => invalid_request_error(
                     "The multipart upload initiate did not request encryption. Please resend the \
                      request without sending encryption parameters.",
                 ),
             };
         };
         if encryption.kind == EncryptionKind::Customer {
-            check_sse_c_allowed(backend, access.bucket()).await?;
+            check_sse_c_allowed(backend, access_request.bucket()).await?;
         }
         const MISMATCH_MESSAGE: &str =
             "The provided encryption parameters did not match the ones used originally.";
@@ -155,10 +161,10 @@ impl WriteEncryption {
             .await
         {
             _ if customer_key.is_some() && encryption.kind != EncryptionKind::Customer => {
-                invalid_request(MISMATCH_MESSAGE)
+                invalid_request_error(MISMATCH_MESSAGE)
             }
-            Err(KeyError::WrongCustomerKey) => invalid_request(MISMATCH_MESSAGE),
-            Err(KeyError::CustomerKeyNeeded) => invalid_request(
+            Err(KeyError::WrongCustomerKey) => invalid_request_error(MISMATCH_MESSAGE),
+            Err(KeyError::CustomerKeyNeeded) => invalid_request_error(
                 "The multipart upload initiate requested encryption. Subsequent part requests \
                  must include the appropriate encryption parameters.",
             ),
@@ -167,7 +173,7 @@ impl WriteEncryption {
                 let key_authorization = Some(
                     KeyAuthorization::authorize(
                         backend,
-                        access,
+                        access_request,
                         &encryption,
                         permission::MULTIPART_ACTIONS,
                     )
@@ -189,12 +195,12 @@ impl WriteEncryption {
         }
     }
 
-    /// Prepares the completion of an upload with this encryption. Applies the same checks as for a
-    /// part, since the object would be unreadable if the key were unusable. SSE-C is not checked,
-    /// because the request carries no key.
+    /// Prepares to complete a multipart upload that uses `encryption`. Runs the same key checks as
+    /// `for_part`, because the object would be unreadable if the key were unusable. An SSE-C key is
+    /// not checked, because a completion request does not carry one.
     pub async fn for_completion(
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         encryption: Option<&Encryption>,
     ) -> Result<Self, OpError> {
         let Some(encryption) =
@@ -207,8 +213,13 @@ impl WriteEncryption {
             .unwrap_data_key(&backend.config(), encryption, None)
             .await?;
         let key_authorization = Some(
-            KeyAuthorization::authorize(backend, access, encryption, permission::MULTIPART_ACTIONS)
-                .await?,
+            KeyAuthorization::authorize(
+                backend,
+                access_request,
+                encryption,
+                permission::MULTIPART_ACTIONS,
+            )
+            .await?,
         );
         Ok(Self {
             data_key: Some((data_key, encryption.clone())),
@@ -237,23 +248,24 @@ impl WriteEncryption {
             .collect()
     }
 
-    /// Wraps `authorizer`, so that the write also requires an unchanged bucket default and a usable
-    /// key.
+    /// Wraps `authorizer` with two more checks: the bucket's default encryption must be unchanged,
+    /// and the key must still be usable.
     pub fn guard<'a>(&'a self, authorizer: &'a dyn Authorize) -> EncryptionGuard<'a> {
         let encryption = self.data_key.as_ref().map(|(_, encryption)| encryption);
         EncryptionGuard::new(
             authorizer,
-            self.applied_default.as_ref(),
+            self.bucket_rule_at_start.as_ref(),
             self.key_authorization.as_ref().zip(encryption),
         )
     }
 
-    /// The wrapped data key; `None` for plaintext.
+    /// Returns the encryption parameters, including the wrapped data key, or `None` for an
+    /// unencrypted write.
     pub fn encryption(&self) -> Option<&Encryption> {
         self.data_key.as_ref().map(|(_, encryption)| encryption)
     }
 
-    /// Attaches the data key to a source, so that the PUT pipeline encrypts it.
+    /// Attaches the data key to `source`, so that the PUT pipeline encrypts the source's data.
     pub fn attach_key<'a>(&'a self, source: &'a mut dyn Source) -> KeyedSource<'a> {
         KeyedSource {
             source,
@@ -277,7 +289,7 @@ impl WriteEncryption {
             .put(&authorizer, destination, &mut self.attach_key(source))
             .await;
         result.map_err(|error| {
-            if authorizer.has_changed() {
+            if authorizer.has_encryption_changed() {
                 WriteError::EncryptionChanged
             } else {
                 error
@@ -286,8 +298,8 @@ impl WriteEncryption {
     }
 }
 
-/// Denies an SSE-C write if the bucket blocks SSE-C. Otherwise returns the bucket rule that was
-/// checked.
+/// Fails if the bucket blocks SSE-C writes. Otherwise, returns the bucket's default encryption rule
+/// that was checked.
 async fn check_sse_c_allowed(
     backend: &dyn Backend,
     bucket: &BucketName,
@@ -307,16 +319,16 @@ async fn check_sse_c_allowed(
     }
 }
 
-/// Returns the gateway's default rule, if it is enabled and the cluster feature level supports
-/// encryption.
+/// Returns the rule for buckets that have none: SSE-S3 if `encrypt_by_default` is set and the
+/// cluster's feature level supports encryption, and otherwise `None`.
 pub fn cluster_default(backend: &dyn Backend) -> Option<Rule> {
     (backend.encryption_settings().encrypt_by_default
-        && backend.feature_level() >= OBJECT_VERSIONING)
+        && backend.feature_level() >= OBJECT_VERSIONING_LEVEL)
         .then(Rule::default)
 }
 
-/// Checks that objects can be stored under `rule`, by generating a data key.
-pub async fn validate_default(backend: &dyn Backend, rule: &Rule) -> Result<(), OpError> {
+/// Checks that objects can be stored under `rule`, by generating a trial data key.
+pub async fn validate_default_rule(backend: &dyn Backend, rule: &Rule) -> Result<(), OpError> {
     Ok(backend
         .keys()
         .generate_data_key(&backend.config(), &rule.to_request())
@@ -335,11 +347,11 @@ pub enum ReadScope {
     Bytes,
 }
 
-/// Checks the key permissions and SSE-C key that `scope` requires. For `ReadScope::Bytes`, also
-/// passes the data key to the body stream.
+/// Checks that the requester has the key permissions and the SSE-C key that `scope` requires. For
+/// `ReadScope::Bytes`, also unwraps the data key and passes it to the object's body stream.
 pub async fn unlock(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     object: &mut OpenObject,
     customer_key: Option<&CustomerKey>,
     scope: ReadScope,
@@ -357,7 +369,7 @@ pub async fn unlock(
         ReadScope::Bytes => {
             permission::authorize_key_actions(
                 backend,
-                access,
+                access_request,
                 encryption,
                 permission::READ_ACTIONS,
             )
@@ -374,22 +386,27 @@ pub async fn unlock(
                 .unwrap_data_key(&backend.config(), encryption, customer_key)
                 .await?,
         ),
-        ReadScope::Checksums => check_checksum_access(backend, access, encryption).await?,
+        ReadScope::Checksums => check_checksum_access(backend, access_request, encryption).await?,
         ReadScope::Metadata => {}
     }
     Ok(())
 }
 
-/// Checks that the requester may see the checksums of an encrypted object, with the same errors as
-/// a read. Does not ask a key service to unwrap the key.
+/// Checks that the requester may see the checksums of an encrypted object. Fails with the same
+/// errors as a read of the data, but does not ask a key service to unwrap the key.
 pub async fn check_checksum_access(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     encryption: &Encryption,
 ) -> Result<(), OpError> {
     if encryption.kind == EncryptionKind::Kms {
-        permission::authorize_key_actions(backend, access, encryption, permission::READ_ACTIONS)
-            .await?;
+        permission::authorize_key_actions(
+            backend,
+            access_request,
+            encryption,
+            permission::READ_ACTIONS,
+        )
+        .await?;
         backend
             .keys()
             .check_key_usable(&backend.config(), encryption)
@@ -402,16 +419,20 @@ pub async fn check_checksum_access(
 /// state.
 pub fn may_reveal_checksums(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     encryption: Option<&Encryption>,
 ) -> bool {
     encryption
         .filter(|encryption| encryption.kind == EncryptionKind::Kms)
         .is_none_or(|encryption| {
-            permission::is_allowed(backend, access, encryption, permission::READ_ACTIONS)
-                && backend
-                    .keys()
-                    .check_cached(&backend.config(), encryption)
-                    .is_ok()
+            permission::is_allowed(
+                backend,
+                access_request,
+                encryption,
+                permission::READ_ACTIONS,
+            ) && backend
+                .keys()
+                .check_key_usable_cached(&backend.config(), encryption)
+                .is_ok()
         })
 }

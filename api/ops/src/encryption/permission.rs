@@ -1,5 +1,5 @@
-//! Authorization for restricted keys of the keyring. As with Amazon's KMS, using them requires KMS
-//! permissions in addition to the S3 ones.
+//! Authorizes the use of keys that the keyring marks as restricted. As with AWS KMS, using such a
+//! key requires KMS permissions in addition to the S3 permissions.
 
 use crate::requester::{AccessRequest, Requester};
 use crate::transfer::AccessError;
@@ -13,36 +13,39 @@ use tenfour_types::Encryption;
 pub(super) const WRITE_ACTIONS: &[&str] = &["kms:GenerateDataKey"];
 /// Actions required to read objects.
 pub(super) const READ_ACTIONS: &[&str] = &["kms:Decrypt"];
-/// Actions required to upload parts and complete an upload. They reuse the data key generated when
-/// the upload was created.
+/// Actions required to upload parts and to complete an upload. These operations reuse the data key
+/// that was generated when the upload was created.
 pub(super) const MULTIPART_ACTIONS: &[&str] = &["kms:GenerateDataKey", "kms:Decrypt"];
 
-/// Authorizes `actions` on the object's key against the cached configuration, and retries a denial
-/// against the latest one.
+/// Authorizes `actions` on the object's encryption key against the cached configuration. If that
+/// denies access, tries again with the latest configuration.
 pub(super) async fn authorize_key_actions(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     encryption: &Encryption,
     actions: &[&str],
 ) -> Result<(), OpError> {
-    let (keys, requester) = (backend.keys(), access.requester());
-    let decide_with = |config: &Config| decide(&keys, requester, config, encryption, actions);
-    match decide_with(&backend.config()) {
-        Err(_) if !requester.is_anonymous() => Ok(decide_with(&*backend.refresh_config().await?)?),
+    let (keys, requester) = (backend.keys(), access_request.requester());
+    let check_with_config = |config: &Config| decide(&keys, requester, config, encryption, actions);
+    match check_with_config(&backend.config()) {
+        Err(_) if !requester.is_anonymous() => {
+            Ok(check_with_config(&*backend.refresh_config().await?)?)
+        }
         result => Ok(result?),
     }
 }
 
-/// Whether the cached configuration allows `actions` on the key. The check is not audited.
+/// Whether the cached configuration allows `actions` on the key. This check is not recorded in the
+/// audit log.
 pub(super) fn is_allowed(
     backend: &dyn Backend,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     encryption: &Encryption,
     actions: &[&str],
 ) -> bool {
     decide(
         &backend.keys(),
-        &access.requester().unaudited(),
+        &access_request.requester().unaudited(),
         &backend.config(),
         encryption,
         actions,
@@ -51,13 +54,13 @@ pub(super) fn is_allowed(
 }
 
 fn decide(
-    keys: &KeyManager,
+    key_manager: &KeyManager,
     requester: &Requester,
     config: &Config,
     encryption: &Encryption,
     actions: &[&str],
 ) -> Result<(), AccessError> {
-    match keys.restricted_key_arn(config, encryption) {
+    match key_manager.restricted_key_arn(config, encryption) {
         Some(key_arn) => actions
             .iter()
             .try_for_each(|action| requester.authorize_key_use(config, action, &key_arn)),
@@ -74,17 +77,17 @@ pub(super) struct KeyAuthorization {
 }
 
 impl KeyAuthorization {
-    /// Authorizes `actions` on the key, and keeps what is needed to recheck them later.
+    /// Authorizes `actions` on the key, and returns what is needed to check them again later.
     pub(super) async fn authorize(
         backend: &dyn Backend,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         encryption: &Encryption,
         actions: &'static [&'static str],
     ) -> Result<Self, OpError> {
-        authorize_key_actions(backend, access, encryption, actions).await?;
+        authorize_key_actions(backend, access_request, encryption, actions).await?;
         Ok(Self {
             keys: backend.keys(),
-            requester: access.requester().clone(),
+            requester: access_request.requester().clone(),
             actions,
         })
     }

@@ -17,26 +17,26 @@ pub const KEY_ID_HEADER: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 pub const CONTEXT_HEADER: &str = "x-amz-server-side-encryption-context";
 /// Whether SSE-KMS should use a bucket key.
 pub const BUCKET_KEY_HEADER: &str = "x-amz-server-side-encryption-bucket-key-enabled";
-/// The method of SSE-S3 and SSE-C.
+/// The encryption algorithm name for SSE-S3 and SSE-C.
 pub const AES256: &str = "AES256";
-/// The method of SSE-KMS.
-pub const KMS: &str = "aws:kms";
-const KMS_DSSE: &str = "aws:kms:dsse";
-/// Maximum size of the context's JSON in bytes. It is stored with each object.
+/// The encryption algorithm name for SSE-KMS.
+pub const AWS_KMS: &str = "aws:kms";
+const AWS_KMS_DSSE: &str = "aws:kms:dsse";
+/// Maximum size of the encryption context's JSON in bytes. The context is stored with each object.
 const CONTEXT_BYTES_MAX: usize = 4 << 10;
 
 /// Names of the three headers that carry an SSE-C key.
 #[derive(Clone, Copy)]
 pub struct CustomerKeyHeaders {
-    /// Always [`AES256`].
+    /// Header for the algorithm, which must be [`AES256`].
     pub algorithm: &'static str,
-    /// 32 bytes in base64.
+    /// Header for the key: 32 bytes in base64.
     pub key: &'static str,
-    /// The key's MD5 in base64.
+    /// Header for the key's MD5, in base64.
     pub md5: &'static str,
 }
 
-/// The SSE-C headers for the request's own object.
+/// The SSE-C headers for the object that the request reads or writes.
 pub const OBJECT_KEY_HEADERS: CustomerKeyHeaders = CustomerKeyHeaders {
     algorithm: "x-amz-server-side-encryption-customer-algorithm",
     key: "x-amz-server-side-encryption-customer-key",
@@ -54,59 +54,61 @@ pub fn is_encryption_header(name: &str) -> bool {
     name.contains("-server-side-encryption")
 }
 
-fn invalid_argument(message: impl Into<String>) -> Rejection {
+fn invalid_argument_error(message: impl Into<String>) -> Rejection {
     Rejection::new("InvalidArgument", message.into())
 }
 
 /// Returns the error for combining SSE-C with another encryption method.
 pub fn conflicting_modes_error() -> Rejection {
-    invalid_argument(
+    invalid_argument_error(
         "Server Side Encryption with Customer provided key is incompatible with the encryption \
          method specified",
     )
 }
 
-/// Parses the encryption requested for a new object; `None` if unspecified. `is_secure` says
-/// whether the connection may carry an SSE-C key.
+/// Parses the encryption that a request specifies for a new object. Returns `None` if it specifies
+/// none. `is_secure` is true if the connection is allowed to carry an SSE-C key.
 pub fn parse_for_write<T: AsRef<str>>(
-    header: impl Fn(&str) -> Option<T>,
+    get_header: impl Fn(&str) -> Option<T>,
     is_secure: bool,
 ) -> Result<Option<EncryptionRequest>, Rejection> {
-    let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
+    let header_value = |name: &str| get_header(name).map(|value| value.as_ref().to_owned());
     let (method, key_id, context) = (
-        header(METHOD_HEADER),
-        header(KEY_ID_HEADER),
-        header(CONTEXT_HEADER),
+        header_value(METHOD_HEADER),
+        header_value(KEY_ID_HEADER),
+        header_value(CONTEXT_HEADER),
     );
-    if let Some(key) = parse_customer_key(header, OBJECT_KEY_HEADERS, is_secure)? {
+    if let Some(key) = parse_customer_key(header_value, OBJECT_KEY_HEADERS, is_secure)? {
         if method.is_some() || key_id.is_some() {
             return Err(conflicting_modes_error());
         }
         return Ok(Some(EncryptionRequest::Customer(key)));
     }
     match method.as_deref() {
-        Some(KMS) => {
-            let bucket_key =
-                header(BUCKET_KEY_HEADER).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        Some(AWS_KMS) => {
+            let bucket_key = header_value(BUCKET_KEY_HEADER)
+                .is_some_and(|value| value.eq_ignore_ascii_case("true"));
             let context = context.as_deref().map(parse_context).transpose()?;
             Ok(Some(EncryptionRequest::Kms {
                 key_id: key_id.filter(|id| !id.is_empty()),
                 context,
-                bucket_key,
+                is_bucket_key_enabled: bucket_key,
             }))
         }
-        Some(KMS_DSSE) => {
+        Some(AWS_KMS_DSSE) => {
             let message = "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is \
                  AES-256-GCM.";
             Err(Rejection::new("NotImplemented", message))
         }
-        None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid_argument(
-            "Server Side Encryption with AWS KMS managed key requires HTTP header \
+        None | Some(AES256) if key_id.is_some() || context.is_some() => {
+            Err(invalid_argument_error(
+                "Server Side Encryption with AWS KMS managed key requires HTTP header \
              x-amz-server-side-encryption : aws:kms",
-        )),
+            ))
+        }
         Some(AES256) => Ok(Some(EncryptionRequest::S3)),
         None => Ok(None),
-        Some(_) => Err(invalid_argument(
+        Some(_) => Err(invalid_argument_error(
             "The encryption method specified is not supported: use AES256 or aws:kms.",
         )),
     }
@@ -114,20 +116,20 @@ pub fn parse_for_write<T: AsRef<str>>(
 
 /// Parses and validates the SSE-C key, if the request has one.
 pub fn parse_customer_key<T: AsRef<str>>(
-    header: impl Fn(&str) -> Option<T>,
-    names: CustomerKeyHeaders,
+    get_header: impl Fn(&str) -> Option<T>,
+    header_names: CustomerKeyHeaders,
     is_secure: bool,
 ) -> Result<Option<CustomerKey>, Rejection> {
     let (algorithm, key, md5) = (
-        header(names.algorithm),
-        header(names.key),
-        header(names.md5),
+        get_header(header_names.algorithm),
+        get_header(header_names.key),
+        get_header(header_names.md5),
     );
     if algorithm.is_none() && key.is_none() && md5.is_none() {
         return Ok(None);
     }
     let requirement_error = |requirement: &str| {
-        invalid_argument(format!(
+        invalid_argument_error(format!(
             "Requests specifying Server Side Encryption with Customer provided keys must \
              {requirement}."
         ))
@@ -149,23 +151,23 @@ pub fn parse_customer_key<T: AsRef<str>>(
     }
     let md5 = md5
         .ok_or_else(|| requirement_error("provide the client calculated MD5 of the secret key"))?;
-    let bytes = BASE64
+    let key_bytes = BASE64
         .decode(key.as_ref())
         .ok()
         .and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    let bytes = bytes.ok_or_else(|| {
-        invalid_argument("The secret key was invalid for the specified algorithm.")
+    let key_bytes = key_bytes.ok_or_else(|| {
+        invalid_argument_error("The secret key was invalid for the specified algorithm.")
     })?;
-    let key = CustomerKey(DataKey::new(bytes));
+    let key = CustomerKey(DataKey::new(key_bytes));
     if key_md5(&key) != md5.as_ref() {
-        return Err(invalid_argument(
+        return Err(invalid_argument_error(
             "The calculated MD5 hash of the key did not match the hash that was provided.",
         ));
     }
     Ok(Some(key))
 }
 
-/// Returns the key's base64 MD5, by which clients identify it.
+/// Returns the key's MD5 in base64, which clients use to identify the key.
 pub fn key_md5(key: &CustomerKey) -> String {
     let mut md5 = Md5::new();
     md5.update(key.0.bytes());
@@ -180,13 +182,13 @@ fn parse_context(text: &str) -> Result<String, Rejection> {
     let valid_json =
         json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
     let json = valid_json.ok_or_else(|| {
-        invalid_argument(format!(
+        invalid_argument_error(format!(
             "{CONTEXT_HEADER} must be a base64-encoded JSON object with string values, such as \
              {{\"project\":\"a\"}}."
         ))
     })?;
     if json.len() > CONTEXT_BYTES_MAX {
-        return Err(invalid_argument(format!(
+        return Err(invalid_argument_error(format!(
             "{CONTEXT_HEADER} is longer than {CONTEXT_BYTES_MAX} bytes."
         )));
     }
@@ -201,13 +203,13 @@ mod tests {
     const MD5: &str = "cLyPS3KoaSFGi/joRB3OUQ==";
 
     fn parse(pairs: &[(&str, &str)]) -> Result<Option<EncryptionRequest>, String> {
-        let header = |name: &str| {
+        let get_header = |name: &str| {
             pairs
                 .iter()
                 .find(|(header_name, _)| *header_name == name)
                 .map(|(_, value)| *value)
         };
-        parse_for_write(header, true)
+        parse_for_write(get_header, true)
             .map_err(|error| format!("{}: {}", error.code(), error.message()))
     }
 
@@ -228,7 +230,7 @@ mod tests {
         ));
         let context = BASE64.encode("{\"a\":\"b\"}");
         let kms_result = parse(&[
-            (METHOD_HEADER, KMS),
+            (METHOD_HEADER, AWS_KMS),
             (KEY_ID_HEADER, "k"),
             (CONTEXT_HEADER, &context),
             (BUCKET_KEY_HEADER, "True"),
@@ -236,7 +238,7 @@ mod tests {
         let Ok(Some(EncryptionRequest::Kms {
             key_id,
             context,
-            bucket_key: true,
+            is_bucket_key_enabled: true,
         })) = kms_result
         else {
             panic!("{kms_result:?}")
@@ -263,7 +265,11 @@ mod tests {
             "InvalidArgument",
             "not supported",
         );
-        assert_rejected(&[(METHOD_HEADER, KMS_DSSE)], "NotImplemented", "aws:kms");
+        assert_rejected(
+            &[(METHOD_HEADER, AWS_KMS_DSSE)],
+            "NotImplemented",
+            "aws:kms",
+        );
         assert_rejected(
             &[(METHOD_HEADER, AES256), (KEY_ID_HEADER, "k")],
             "InvalidArgument",
@@ -276,7 +282,10 @@ mod tests {
         );
         for malformed_context in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
             assert_rejected(
-                &[(METHOD_HEADER, KMS), (CONTEXT_HEADER, malformed_context)],
+                &[
+                    (METHOD_HEADER, AWS_KMS),
+                    (CONTEXT_HEADER, malformed_context),
+                ],
                 "InvalidArgument",
                 "JSON",
             );
@@ -284,7 +293,7 @@ mod tests {
         let long_context =
             BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
         assert_rejected(
-            &[(METHOD_HEADER, KMS), (CONTEXT_HEADER, &long_context)],
+            &[(METHOD_HEADER, AWS_KMS), (CONTEXT_HEADER, &long_context)],
             "InvalidArgument",
             "longer",
         );
@@ -324,8 +333,8 @@ mod tests {
             "InvalidArgument",
             "did not match",
         );
-        let header = |name: &str| (name == OBJECT_KEY_HEADERS.key).then_some(KEY);
-        let error = parse_for_write(header, false).unwrap_err();
+        let get_header = |name: &str| (name == OBJECT_KEY_HEADERS.key).then_some(KEY);
+        let error = parse_for_write(get_header, false).unwrap_err();
         assert!(error.code() == "InvalidRequest" && error.message().contains("secure connection"));
     }
 }

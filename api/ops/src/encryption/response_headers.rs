@@ -1,7 +1,7 @@
 //! Response headers that describe an object's encryption.
 
 use super::request_headers::{
-    AES256, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, KMS, METHOD_HEADER,
+    AES256, AWS_KMS, BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, METHOD_HEADER,
     OBJECT_KEY_HEADERS, key_md5,
 };
 use base64::Engine as _;
@@ -12,7 +12,8 @@ use tenfour_types::{Encryption, EncryptionKind};
 /// A header and its value.
 pub type Header = (&'static str, String);
 
-/// Returns the headers common to all responses. For SSE-C, the key's MD5 comes from the request.
+/// Returns the encryption headers that every response about an object includes. For SSE-C, the
+/// key's MD5 is computed from the key in the request.
 pub fn for_object(
     encryption: Option<&Encryption>,
     customer_key: Option<&CustomerKey>,
@@ -27,7 +28,7 @@ pub fn for_object(
                 .bucket_key
                 .then(|| (BUCKET_KEY_HEADER, "true".to_owned()));
             let kms_headers = [
-                (METHOD_HEADER, KMS.to_owned()),
+                (METHOD_HEADER, AWS_KMS.to_owned()),
                 (KEY_ID_HEADER, encryption.key_id.clone()),
             ];
             kms_headers.into_iter().chain(bucket_key_header).collect()
@@ -42,7 +43,7 @@ pub fn for_object(
     }
 }
 
-/// Returns the context header, which only responses to writes include.
+/// Returns the encryption context header. Only responses to writes include it.
 pub fn context_header(encryption: &Encryption) -> Option<Header> {
     encryption
         .context

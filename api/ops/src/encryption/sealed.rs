@@ -46,8 +46,8 @@ impl Source for KeyedSource<'_> {
         self.data_key.map(|(key, _)| key)
     }
 
-    /// True except with SSE-S3, because a plaintext MD5 would let a reader without the key confirm
-    /// a guess of the contents.
+    /// True for SSE-KMS and SSE-C, because the plaintext's MD5 would let someone without the key
+    /// confirm a guess of the contents.
     fn hides_md5(&self) -> bool {
         self.data_key
             .is_some_and(|(_, kind)| kind != EncryptionKind::S3)
@@ -58,49 +58,53 @@ impl Source for KeyedSource<'_> {
     }
 }
 
-/// Authorizes a write only while the bucket's default encryption is unchanged since the write
-/// started. Otherwise a gateway with a stale configuration could store plaintext after a new
-/// default was acknowledged. Also rechecks that the key is usable and that the writer may use it.
+/// Wraps a write's authorizer, and rejects the write if the bucket's default encryption has changed
+/// since the write started. Without this check, a gateway with a stale configuration could store
+/// plaintext after a new default was acknowledged. Also checks again that the key is usable and
+/// that the requester may use it.
 pub struct EncryptionGuard<'a> {
     inner: &'a dyn Authorize,
-    applied_default: Option<&'a Option<Rule>>,
+    bucket_rule_at_start: Option<&'a Option<Rule>>,
     key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
-    has_changed: AtomicBool,
+    has_encryption_changed: AtomicBool,
 }
 
 impl<'a> EncryptionGuard<'a> {
     pub(super) fn new(
         inner: &'a dyn Authorize,
-        applied_default: Option<&'a Option<Rule>>,
+        bucket_rule_at_start: Option<&'a Option<Rule>>,
         key_authorization: Option<(&'a KeyAuthorization, &'a Encryption)>,
     ) -> Self {
         Self {
             inner,
-            applied_default,
+            bucket_rule_at_start,
             key_authorization,
-            has_changed: AtomicBool::new(false),
+            has_encryption_changed: AtomicBool::new(false),
         }
     }
 
-    /// Whether the last check failed because the default changed or the key became unusable.
-    pub(crate) fn has_changed(&self) -> bool {
-        self.has_changed.load(Ordering::Relaxed)
+    /// Whether the last check failed because the bucket's default encryption changed or the key
+    /// became unusable.
+    pub(crate) fn has_encryption_changed(&self) -> bool {
+        self.has_encryption_changed.load(Ordering::Relaxed)
     }
 }
 
 impl Authorize for EncryptionGuard<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        self.has_changed.store(false, Ordering::Relaxed);
+        self.has_encryption_changed.store(false, Ordering::Relaxed);
         let bucket = self.inner.check(config)?;
-        let mut has_changed = self.applied_default.is_some_and(|applied_default| {
-            Rule::from_settings(&config.bucket_settings(bucket.id)) != *applied_default
-        });
+        let mut has_changed = self
+            .bucket_rule_at_start
+            .is_some_and(|bucket_rule_at_start| {
+                Rule::from_settings(&config.bucket_settings(bucket.id)) != *bucket_rule_at_start
+            });
         if let Some((key_authorization, encryption)) = self.key_authorization {
             key_authorization.check(config, encryption)?;
             has_changed |= key_authorization.is_key_unusable(config, encryption);
         }
         if has_changed {
-            self.has_changed.store(true, Ordering::Relaxed);
+            self.has_encryption_changed.store(true, Ordering::Relaxed);
             return Err(AccessError::Denied);
         }
         Ok(bucket)
@@ -150,7 +154,7 @@ mod tests {
         let mut config = Config::default();
         let (no_default, sse_s3_default) = (None, Some(Rule::default()));
         let guard = EncryptionGuard::new(&AllowAll, Some(&no_default), None);
-        assert!(guard.check(&config).is_ok() && !guard.has_changed());
+        assert!(guard.check(&config).is_ok() && !guard.has_encryption_changed());
         let documents = [(DOCUMENT_NAME.to_owned(), Rule::default().to_text())]
             .into_iter()
             .collect();
@@ -161,7 +165,7 @@ mod tests {
                 ..Default::default()
             }),
         );
-        assert!(guard.check(&config).is_err() && guard.has_changed());
+        assert!(guard.check(&config).is_err() && guard.has_encryption_changed());
         assert!(
             EncryptionGuard::new(&AllowAll, Some(&sse_s3_default), None)
                 .check(&config)
@@ -210,13 +214,13 @@ mod tests {
             let guard =
                 EncryptionGuard::new(&AllowAll, None, Some((&key_authorization, &encryption)));
             assert_eq!(
-                (guard.check(&config).is_ok(), guard.has_changed()),
+                (guard.check(&config).is_ok(), guard.has_encryption_changed()),
                 (is_allowed, has_changed),
                 "{key_json}"
             );
             assert!(
-                guard.check(&Config::default()).is_ok() && !guard.has_changed(),
-                "only the last check counts"
+                guard.check(&Config::default()).is_ok() && !guard.has_encryption_changed(),
+                "a successful check must clear the flag set by an earlier check"
             );
         }
     }

@@ -18,10 +18,14 @@ type CacheEntry = (Arc<BucketSettings>, Arc<Lifecycle>);
 
 impl RulesCache {
     /// Returns the bucket's rules, or `None` if it has none or they are unparsable.
-    pub fn get(&self, bucket: BucketId, settings: &Arc<BucketSettings>) -> Option<Arc<Lifecycle>> {
+    pub fn get(
+        &self,
+        bucket_id: BucketId,
+        settings: &Arc<BucketSettings>,
+    ) -> Option<Arc<Lifecycle>> {
         let text = settings.documents.get(DOCUMENT_NAME)?;
         let mut cache = self.0.lock();
-        if let Some((cached_settings, rules)) = cache.get_mut(&bucket)
+        if let Some((cached_settings, rules)) = cache.get_mut(&bucket_id)
             && (Arc::ptr_eq(cached_settings, settings)
                 || cached_settings.documents.get(DOCUMENT_NAME) == Some(text))
         {
@@ -30,15 +34,15 @@ impl RulesCache {
         }
         let Some(rules) = Lifecycle::from_text(text).map(Arc::new) else {
             tracing::error!(
-                %bucket,
-                "failed to parse the bucket's lifecycle rules; nothing in it will expire"
+                bucket = %bucket_id,
+                "failed to parse the bucket's lifecycle rules; no objects in the bucket will expire"
             );
             return None;
         };
         if cache.len() >= CACHED_BUCKETS_MAX {
             cache.clear();
         }
-        cache.insert(bucket, (Arc::clone(settings), Arc::clone(&rules)));
+        cache.insert(bucket_id, (Arc::clone(settings), Arc::clone(&rules)));
         Some(rules)
     }
 }
@@ -50,7 +54,7 @@ mod tests {
 
     #[test]
     fn rules_are_reparsed_only_after_a_change() {
-        let settings_with = |id: &str| {
+        let settings_with_rule_id = |id: &str| {
             let rules = vec![Rule {
                 id: id.into(),
                 ..Rule::default()
@@ -67,11 +71,19 @@ mod tests {
             })
         };
         let (cache, bucket) = (RulesCache::default(), BucketId(1));
-        let first = cache.get(bucket, &settings_with("a")).expect("rules");
-        let second = cache.get(bucket, &settings_with("a")).expect("rules");
+        let first = cache
+            .get(bucket, &settings_with_rule_id("a"))
+            .expect("rules");
+        let second = cache
+            .get(bucket, &settings_with_rule_id("a"))
+            .expect("rules");
         assert!(Arc::ptr_eq(&first, &second));
         assert_eq!(
-            cache.get(bucket, &settings_with("b")).expect("rules").rules[0].id,
+            cache
+                .get(bucket, &settings_with_rule_id("b"))
+                .expect("rules")
+                .rules[0]
+                .id,
             "b"
         );
         assert!(cache.get(bucket, &Arc::default()).is_none());

@@ -8,7 +8,7 @@ use tenfour_types::Attributes;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Expiry<'a> {
     /// Milliseconds since the Unix epoch.
-    pub at_ms: u64,
+    pub expires_at_ms: u64,
     pub rule_id: &'a str,
 }
 
@@ -47,7 +47,7 @@ impl Filter {
 
 /// Returns the first midnight that is at least `days` days after `time_ms`.
 fn midnight_after(time_ms: u64, days: u32, day_length: Duration) -> u64 {
-    let day_length_ms = day_ms(day_length);
+    let day_length_ms = day_length_in_ms(day_length);
     time_ms
         .saturating_add(day_length_ms.saturating_mul(days.into()))
         .div_ceil(day_length_ms)
@@ -56,27 +56,30 @@ fn midnight_after(time_ms: u64, days: u32, day_length: Duration) -> u64 {
 
 /// Rounds down to midnight.
 pub fn midnight_before(time_ms: u64, day_length: Duration) -> u64 {
-    time_ms - time_ms % day_ms(day_length)
+    time_ms - time_ms % day_length_in_ms(day_length)
 }
 
-fn day_ms(day_length: Duration) -> u64 {
+fn day_length_in_ms(day_length: Duration) -> u64 {
     u64::try_from(day_length.as_millis())
         .unwrap_or(u64::MAX)
         .max(1)
 }
 
-/// Returns the earliest expiry. Ties go to the earlier rule.
-fn earliest<'a>(candidates: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
+/// Returns the earliest expiry. In a tie, the rule that comes first wins.
+fn earliest_expiry<'a>(candidates: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
     candidates
         .min_by_key(|(at_ms, _)| *at_ms)
         .map(|(at_ms, rule)| Expiry {
-            at_ms,
+            expires_at_ms: at_ms,
             rule_id: &rule.id,
         })
 }
 
 impl Lifecycle {
-    fn rules_for<'a>(&'a self, object: &LifecycleObject<'_>) -> impl Iterator<Item = &'a Rule> {
+    fn matching_rules<'a>(
+        &'a self,
+        object: &LifecycleObject<'_>,
+    ) -> impl Iterator<Item = &'a Rule> {
         self.rules
             .iter()
             .filter(move |rule| rule.is_enabled && rule.filter.matches(object))
@@ -88,7 +91,7 @@ impl Lifecycle {
         object: &LifecycleObject<'_>,
         day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        earliest(self.rules_for(object).filter_map(|rule| {
+        earliest_expiry(self.matching_rules(object).filter_map(|rule| {
             let expiration = rule.expiration.as_ref()?;
             let expiry_by_age_ms = expiration
                 .days
@@ -97,40 +100,40 @@ impl Lifecycle {
         }))
     }
 
-    /// Returns the expiry of a delete marker that is its key's only version: immediate under
-    /// `ExpiredObjectDeleteMarker`, and otherwise as for an object.
+    /// Returns the expiry of a delete marker that is its key's only version. The marker expires
+    /// immediately if a rule sets `ExpiredObjectDeleteMarker`, and otherwise like an object.
     pub fn marker_expiry(
         &self,
         object: &LifecycleObject<'_>,
         day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        let mut marker_rules = self.rules_for(object).filter(|rule| {
+        let mut marker_rules = self.matching_rules(object).filter(|rule| {
             rule.expiration
                 .as_ref()
                 .is_some_and(|expiration| expiration.marker == Some(true))
         });
         let immediate_expiry = marker_rules.next().map(|rule| Expiry {
-            at_ms: object.modified_ms,
+            expires_at_ms: object.modified_ms,
             rule_id: &rule.id,
         });
         immediate_expiry.or_else(|| self.object_expiry(object, day_length))
     }
 
-    /// Returns the expiry of a version that became noncurrent at `replaced_ms`, given the number of
-    /// newer noncurrent versions.
+    /// Returns the expiry of a version that became noncurrent at `replaced_ms`.
+    /// `newer_version_count` is the number of noncurrent versions that are newer than this one.
     pub fn noncurrent_expiry(
         &self,
         object: &LifecycleObject<'_>,
-        (replaced_ms, newer_count): (u64, u32),
+        (replaced_ms, newer_version_count): (u64, u32),
         day_length: Duration,
     ) -> Option<Expiry<'_>> {
-        earliest(self.rules_for(object).filter_map(|rule| {
-            let noncurrent = rule
+        earliest_expiry(self.matching_rules(object).filter_map(|rule| {
+            let noncurrent_expiration = rule
                 .noncurrent
                 .as_ref()
-                .filter(|noncurrent| newer_count >= noncurrent.newer.unwrap_or(0))?;
+                .filter(|noncurrent| newer_version_count >= noncurrent.newer.unwrap_or(0))?;
             Some((
-                midnight_after(replaced_ms, noncurrent.days, day_length),
+                midnight_after(replaced_ms, noncurrent_expiration.days, day_length),
                 rule,
             ))
         }))
@@ -149,7 +152,7 @@ impl Lifecycle {
             tags: &[],
             modified_ms: created_ms,
         };
-        earliest(self.rules_for(&object).filter_map(|rule| {
+        earliest_expiry(self.matching_rules(&object).filter_map(|rule| {
             Some((
                 midnight_after(created_ms, rule.abort_days?, day_length),
                 rule,
@@ -160,7 +163,7 @@ impl Lifecycle {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{DEFAULT_DAY_LENGTH, Expiration, Noncurrent};
+    use super::super::{DEFAULT_DAY_LENGTH, Expiration, NoncurrentExpiration};
     use super::*;
 
     const DAY_MS: u64 = 86_400_000;
@@ -228,12 +231,12 @@ mod tests {
         assert_eq!(
             midnight_after(25_000, 1, Duration::from_secs(10)),
             40_000,
-            "with a shortened day"
+            "rounding must use the configured day length"
         );
         assert_eq!(
             midnight_after(u64::MAX, u32::MAX, DEFAULT_DAY_LENGTH) / DAY_MS,
             u64::MAX / DAY_MS,
-            "an overflow saturates, so the object never expires"
+            "an overflow must saturate, so that the object never expires"
         );
         assert_eq!(
             (
@@ -371,7 +374,7 @@ mod tests {
             let lifecycle = lifecycle_with(&rules);
             let expiry = lifecycle.object_expiry(&test_object("k", 1, &[]), DEFAULT_DAY_LENGTH);
             assert_eq!(
-                expiry.map(|expiry| (expiry.at_ms / DAY_MS, expiry.rule_id)),
+                expiry.map(|expiry| (expiry.expires_at_ms / DAY_MS, expiry.rule_id)),
                 expected,
                 "{rules:?}"
             );
@@ -394,7 +397,7 @@ mod tests {
         let expiry_ms = |lifecycle: &Lifecycle| {
             lifecycle
                 .marker_expiry(&test_object("k", 0, &[]), DEFAULT_DAY_LENGTH)
-                .map(|expiry| expiry.at_ms)
+                .map(|expiry| expiry.expires_at_ms)
         };
         assert_eq!(expiry_ms(&marker_lifecycle), Some(NOON_MS));
         assert_eq!(
@@ -414,10 +417,10 @@ mod tests {
     }
 
     #[test]
-    fn versions_expire_by_age_and_newer_count() {
+    fn noncurrent_versions_expire_by_age_and_number_of_newer_versions() {
         let noncurrent_lifecycle = |days, newer_count| {
             lifecycle_with(&[Rule {
-                noncurrent: Some(Noncurrent {
+                noncurrent: Some(NoncurrentExpiration {
                     days,
                     newer: newer_count,
                 }),
@@ -437,7 +440,7 @@ mod tests {
             let expiry =
                 lifecycle.noncurrent_expiry(&object, (NOON_MS, newer_count), DEFAULT_DAY_LENGTH);
             assert_eq!(
-                expiry.map(|expiry| expiry.at_ms / DAY_MS),
+                expiry.map(|expiry| expiry.expires_at_ms / DAY_MS),
                 expected_day,
                 "{lifecycle:?} {newer_count}"
             );
@@ -445,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn uploads_are_aborted_by_prefix() {
+    fn only_uploads_matching_the_prefix_are_aborted() {
         let lifecycle = lifecycle_with(&[Rule {
             abort_days: Some(7),
             ..rule("a", "big/")
@@ -453,7 +456,7 @@ mod tests {
         assert_eq!(
             lifecycle.upload_expiry("big/1", NOON_MS, DEFAULT_DAY_LENGTH),
             Some(Expiry {
-                at_ms: 18 * DAY_MS,
+                expires_at_ms: 18 * DAY_MS,
                 rule_id: "a"
             })
         );

@@ -13,7 +13,7 @@ pub use walk::{ExpiredEntry, ExpiryScan};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The name of the document among a bucket's settings.
+/// Key under which the lifecycle configuration is stored in a bucket's settings.
 pub const DOCUMENT_NAME: &str = "lifecycle";
 /// The default length of a day in lifecycle rules.
 pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
@@ -21,9 +21,10 @@ pub const DEFAULT_DAY_LENGTH: Duration = Duration::from_hours(24);
 /// A bucket's lifecycle configuration.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Lifecycle {
-    /// In the order of the configuration.
+    /// The rules, in the order in which the configuration lists them.
     pub rules: Vec<Rule>,
-    /// The client's minimum object size setting for transitions. It is only echoed back.
+    /// The minimum object size for transitions, as set by the client. It has no effect, and is only
+    /// returned to the client.
     #[serde(default)]
     pub transition_minimum: Option<String>,
 }
@@ -40,8 +41,8 @@ pub struct Rule {
     pub expiration: Option<Expiration>,
     /// Expiration of noncurrent versions.
     #[serde(default)]
-    pub noncurrent: Option<Noncurrent>,
-    /// Days after initiation at which an incomplete upload is aborted.
+    pub noncurrent: Option<NoncurrentExpiration>,
+    /// Number of days after its initiation at which an incomplete multipart upload is aborted.
     #[serde(default)]
     pub abort_days: Option<u32>,
 }
@@ -49,7 +50,8 @@ pub struct Rule {
 /// Selects the objects that a rule applies to. All conditions must hold.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Filter {
-    /// The original syntax, kept so that the configuration is returned as it was written.
+    /// The XML form in which the client wrote the filter. Kept so that the configuration is
+    /// returned as it was written.
     #[serde(default)]
     pub form: FilterForm,
     #[serde(default)]
@@ -83,20 +85,22 @@ pub struct Expiration {
     /// Days after the object was stored.
     #[serde(default)]
     pub days: Option<u32>,
-    /// A fixed midnight, in milliseconds since the Unix epoch.
+    /// A fixed expiry date (a midnight), in milliseconds since the Unix epoch.
     #[serde(default)]
     pub date_ms: Option<u64>,
-    /// Remove a delete marker that is the only version of its key.
+    /// `ExpiredObjectDeleteMarker`: whether to remove a delete marker that is the only version of
+    /// its key.
     #[serde(default)]
     pub marker: Option<bool>,
 }
 
 /// When noncurrent versions expire.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Noncurrent {
+pub struct NoncurrentExpiration {
     /// Days after the version became noncurrent.
     pub days: u32,
-    /// Number of newest noncurrent versions to retain regardless of age.
+    /// `NewerNoncurrentVersions`: how many of the newest noncurrent versions to retain regardless
+    /// of age.
     #[serde(default)]
     pub newer: Option<u32>,
 }
@@ -120,8 +124,8 @@ impl Lifecycle {
             .any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
     }
 
-    /// Returns sorted, non-overlapping prefixes that cover all enabled rules that satisfy
-    /// `predicate`.
+    /// Returns the key prefixes to scan for the enabled rules that satisfy `predicate`. The
+    /// prefixes are sorted and do not overlap.
     pub fn prefixes(&self, predicate: impl Fn(&Rule) -> bool) -> Vec<String> {
         let rules = self
             .rules
@@ -163,7 +167,7 @@ mod tests {
                 tags: vec![("k".into(), "v".into())],
                 ..Filter::default()
             },
-            noncurrent: Some(Noncurrent {
+            noncurrent: Some(NoncurrentExpiration {
                 days: 3,
                 newer: Some(2),
             }),

@@ -1,4 +1,4 @@
-//! Finds expired versions in one pass over a metadata group's listing of a bucket.
+//! Finds a bucket's expired versions in one pass over a listing from one metadata group.
 
 use super::{Lifecycle, LifecycleObject};
 use std::time::Duration;
@@ -15,16 +15,17 @@ pub enum ExpiredEntry {
     Marker(VersionEntry),
 }
 
-/// Scan state for the current key.
+/// State of a scan over a version listing, which is sorted by key and then from newest to oldest.
 #[derive(Default)]
 pub struct ExpiryScan {
     key: String,
-    /// Modification time of the previous (newer) version, which is when the next one became
-    /// noncurrent.
+    /// Modification time of the last version processed. The next (older) version of the same key
+    /// became noncurrent at this time.
     successor_modified_ms: u64,
     /// Number of noncurrent versions of the key seen so far.
     noncurrent_count: u32,
-    /// A pending delete marker, which expires if no other version of the key follows.
+    /// The current key's latest version, if it is a delete marker that is due to expire. The marker
+    /// expires only if the key has no other version.
     pending_marker: Option<VersionEntry>,
 }
 
@@ -41,10 +42,11 @@ impl ExpiryScan {
         let previous_marker = if is_new_key { self.finish() } else { None };
         let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
         let object = LifecycleObject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
-        let is_due =
-            |expiry: Option<super::Expiry<'_>>| expiry.is_some_and(|expiry| expiry.at_ms <= now_ms);
+        let is_due = |expiry: Option<super::Expiry<'_>>| {
+            expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
+        };
         let expired_entry = if is_new_key {
-            let is_due = is_due(if is_marker {
+            let has_expired = is_due(if is_marker {
                 rules.marker_expiry(&object, day_length)
             } else {
                 rules.object_expiry(&object, day_length)
@@ -52,32 +54,33 @@ impl ExpiryScan {
             self.noncurrent_count = 0;
             self.key.clone_from(&entry.key);
             if is_marker {
-                self.pending_marker = is_due.then_some(entry);
+                self.pending_marker = has_expired.then_some(entry);
                 None
             } else {
-                is_due.then_some(ExpiredEntry::Object(entry))
+                has_expired.then_some(ExpiredEntry::Object(entry))
             }
         } else {
             self.pending_marker = None;
-            // `replaced_ms` is not recorded for markers, or for versions whose successor was
-            // deleted.
+            // Fall back to the successor's modification time where `replaced_ms` is not recorded:
+            // for delete markers, and for versions whose successor was deleted.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|time_ms| *time_ms > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.successor_modified_ms);
-            let is_due = is_due(rules.noncurrent_expiry(
+            let has_expired = is_due(rules.noncurrent_expiry(
                 &object,
                 (replaced_ms, self.noncurrent_count),
                 day_length,
             ));
             self.noncurrent_count += 1;
             // Locked versions are left for a later scan.
-            (is_due && entry.attributes.is_deletable(now_ms, false))
+            (has_expired && entry.attributes.is_deletable(now_ms, false))
                 .then_some(ExpiredEntry::Version(entry))
         };
         self.successor_modified_ms = modified_ms;
         [previous_marker, expired_entry]
     }
 
-    /// Ends the current key, and returns its pending marker, if any.
+    /// Finishes the current key. Returns the key's delete marker if the marker has expired and is
+    /// the key's only version.
     pub fn finish(&mut self) -> Option<ExpiredEntry> {
         self.pending_marker.take().map(ExpiredEntry::Marker)
     }
@@ -85,19 +88,19 @@ impl ExpiryScan {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Expiration, Noncurrent, Rule};
+    use super::super::{Expiration, NoncurrentExpiration, Rule};
     use super::*;
     use tenfour_types::{Attributes, CommandId, ETag, LeaseId, VersionId};
 
     const DAY: Duration = Duration::from_millis(10);
 
-    /// `k1` is a version of key `k` stored at time 1, `k1-` a delete marker, and `k1!` a version
-    /// under legal hold.
+    /// Parses a list of versions. `k1` is a version of key `k` stored at time 1, `k1-` a delete
+    /// marker, and `k1!` a version under legal hold.
     fn parse_entries(text: &str) -> Vec<VersionEntry> {
         let mut previous_key = String::new();
-        let parse_entry = |word: &str| {
-            let (is_marker, legal_hold) = (word.ends_with('-'), word.ends_with('!'));
-            let (key, time) = word.trim_end_matches(['-', '!']).split_at(1);
+        let parse_entry = |entry_text: &str| {
+            let (is_marker, legal_hold) = (entry_text.ends_with('-'), entry_text.ends_with('!'));
+            let (key, time) = entry_text.trim_end_matches(['-', '!']).split_at(1);
             let modified_ms = time.parse().expect("a timestamp");
             VersionEntry {
                 is_latest: std::mem::replace(&mut previous_key, key.to_owned()) != key,
@@ -138,14 +141,17 @@ mod tests {
             .flat_map(|entry| scan.process_entry(entry, &rules, (now_ms, DAY)))
             .collect();
         results.push(scan.finish());
-        let label = |(kind, entry): (&str, VersionEntry)| {
+        let format_label = |(kind, entry): (&str, VersionEntry)| {
             format!("{kind}:{}{}", entry.key, entry.modified_ms)
         };
-        let labels = results.into_iter().flatten().map(|expired| match expired {
-            ExpiredEntry::Object(entry) => label(("object", entry)),
-            ExpiredEntry::Version(entry) => label(("version", entry)),
-            ExpiredEntry::Marker(entry) => label(("marker", entry)),
-        });
+        let labels = results
+            .into_iter()
+            .flatten()
+            .map(|expired_entry| match expired_entry {
+                ExpiredEntry::Object(entry) => format_label(("object", entry)),
+                ExpiredEntry::Version(entry) => format_label(("version", entry)),
+                ExpiredEntry::Marker(entry) => format_label(("marker", entry)),
+            });
         labels.collect::<Vec<_>>().join(" ")
     }
 
@@ -173,14 +179,14 @@ mod tests {
         );
         let age_rule = rule(
             None,
-            Some(Noncurrent {
+            Some(NoncurrentExpiration {
                 days: 1,
                 newer: None,
             }),
         );
         let keep_one_rule = rule(
             None,
-            Some(Noncurrent {
+            Some(NoncurrentExpiration {
                 days: 1,
                 newer: Some(1),
             }),

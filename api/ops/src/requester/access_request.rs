@@ -1,6 +1,6 @@
 //! Authorizes requests for a bucket and its objects.
 
-use super::bucket_policies::{BucketPolicies, PublicAccess, uses_object_tags};
+use super::bucket_policies::{BucketPolicies, PublicAccessBlock, uses_object_tags};
 use super::{AccessQuery, RequestContext, Requester, identity_policies, overwrite_condition_keys};
 use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
 use crate::condition_keys::ConditionValue;
@@ -19,10 +19,10 @@ use tenfour_metadata_client::api::index::EventKind;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{Attributes, BucketName};
 
-/// A request for a bucket, or for an object in it.
+/// A request to be authorized, for a bucket or for an object in it.
 ///
-/// A request without actions is allowed only for the bucket's owner and root, so that unmapped
-/// operations fail closed.
+/// A request without actions is allowed only for the bucket's owner and root, so that an operation
+/// with no IAM action mapping fails closed.
 #[derive(Clone)]
 pub struct AccessRequest {
     requester: Requester,
@@ -93,7 +93,8 @@ impl AccessRequest {
         }
     }
 
-    /// Returns a copy for another object of the request, which gets its own line in the audit log.
+    /// Returns a copy that gets its own line in the audit log. Used for each additional object that
+    /// the request accesses.
     pub fn with_separate_audit_entry(&self, version_id: Option<&str>) -> Self {
         let mut request = self.clone();
         if let Some(request_context) = &mut request.requester.request_context {
@@ -110,7 +111,7 @@ impl AccessRequest {
         }
     }
 
-    /// Returns a request for `actions` on the object `key`, or on the bucket.
+    /// Returns a request for `actions` on the object `key`, or on the bucket if `key` is `None`.
     pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
         let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
         let resource = self.resource_arn(key.as_deref());
@@ -148,8 +149,8 @@ impl AccessRequest {
     }
 
     /// Like [`Self::with_condition_keys`], but first drops the existing keys that start with one of
-    /// the lower-case `ignored_prefixes`. This keeps headers that the operation ignores from
-    /// satisfying a condition.
+    /// the lower-case `ignored_prefixes`. This prevents a header that the operation ignores from
+    /// satisfying a policy condition.
     pub fn replacing_condition_keys(
         &self,
         ignored_prefixes: &'static [&'static str],
@@ -167,7 +168,7 @@ impl AccessRequest {
         })
     }
 
-    /// Requires that another request is allowed too, whenever this one is authorized.
+    /// Adds a request that must also be allowed each time this one is authorized.
     pub fn with_prerequisite(&self, prerequisite: Self) -> Self {
         self.with_details(AccessDetails {
             prerequisite: Some(prerequisite),
@@ -198,7 +199,7 @@ impl AccessRequest {
         }
     }
 
-    /// Returns the target object's attributes, if it was looked up and exists.
+    /// Returns the requested object's attributes, if the object was looked up and exists.
     pub fn object_attributes(&self) -> Option<&Attributes> {
         match &self.details.object {
             ObjectState::Present(attributes) => Some(attributes),
@@ -211,8 +212,8 @@ impl AccessRequest {
         matches!(self.details.object, ObjectState::Absent)
     }
 
-    /// Returns whether the decision assumed other attributes than `attributes`, or assumed that the
-    /// object was absent.
+    /// Returns whether the object state that the request was authorized against differs from
+    /// `attributes`.
     pub fn is_stale_for(&self, attributes: &Attributes) -> bool {
         match &self.details.object {
             ObjectState::Unknown => false,
@@ -228,9 +229,9 @@ impl AccessRequest {
         }
     }
 
-    /// Authorizes against the cached configuration, and retries with a fresh one on failure.
-    /// Anonymous requests are not retried, because the configuration was already refreshed for
-    /// them.
+    /// Authorizes the request against the cached configuration, and returns the bucket. On failure,
+    /// refreshes the configuration and retries. Anonymous requests are not retried, because the
+    /// configuration was already refreshed for them.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
             Err(_) if !self.requester.is_anonymous() => {
@@ -240,8 +241,8 @@ impl AccessRequest {
         }
     }
 
-    /// Returns whether the decision depends on the object, which must then be [looked
-    /// up](AccessRequest::with_object) first.
+    /// Returns whether authorization needs the object's attributes. If so, the caller must look
+    /// them up and attach them with [`AccessRequest::with_object`].
     pub fn depends_on_object(&self, config: &Config) -> bool {
         let settings = config
             .buckets
@@ -251,10 +252,10 @@ impl AccessRequest {
     }
 
     fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
-        let is_unknown =
+        let is_object_state_unknown =
             matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
         // Tags or an ACL in a PUT apply to the new object, not to the existing one.
-        is_unknown
+        is_object_state_unknown
             && !self.details.actions.contains(&PUT_OBJECT)
             && self
                 .details
@@ -294,14 +295,14 @@ impl AccessRequest {
         .is_ok()
     }
 
-    /// The attributes that a GET or HEAD may report. Tags, retention and legal hold each need a
-    /// permission of their own.
+    /// Returns the attributes that a GET or HEAD may report. Tags, retention and legal hold each
+    /// need a permission of their own.
     pub fn visible_attributes<'a>(
         &self,
         config: &Config,
         attributes: &'a Attributes,
     ) -> Cow<'a, Attributes> {
-        let denies = |operation| {
+        let is_denied = |operation| {
             let has_version_id = self.details.main_action == "s3:GetObjectVersion";
             let request = self.with_object(Some(attributes.clone()));
             !actions::for_operation(operation, has_version_id)
@@ -310,13 +311,13 @@ impl AccessRequest {
                 .all(|action| request.also_allows(config, action))
         };
         let mut visible_attributes = Cow::Borrowed(attributes);
-        if !attributes.tags.is_empty() && denies("GetObjectTagging") {
+        if !attributes.tags.is_empty() && is_denied("GetObjectTagging") {
             visible_attributes.to_mut().tags.clear();
         }
-        if attributes.retention.is_some() && denies("GetObjectRetention") {
+        if attributes.retention.is_some() && is_denied("GetObjectRetention") {
             visible_attributes.to_mut().retention = None;
         }
-        if (attributes.legal_hold || attributes.hold_was_set) && denies("GetObjectLegalHold") {
+        if (attributes.legal_hold || attributes.hold_was_set) && is_denied("GetObjectLegalHold") {
             let visible_attributes = visible_attributes.to_mut();
             (
                 visible_attributes.legal_hold,
@@ -333,9 +334,10 @@ impl AccessRequest {
             .buckets
             .get(&self.bucket)
             .ok_or(AccessError::NoSuchBucket)?;
-        // Current clients send the account id; clients of release 0.1 send the access key.
-        let is_expected = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
-        if self.expected_owner.as_ref().is_none_or(is_expected) {
+        // Current clients send the account id as the expected owner. Clients of release 0.1 send
+        // the owner's access key.
+        let is_expected_owner = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
+        if self.expected_owner.as_ref().is_none_or(is_expected_owner) {
             Ok((identity, bucket.clone()))
         } else {
             Err(AccessError::Denied)
@@ -350,7 +352,7 @@ impl AccessRequest {
             is_allowed: false,
             reason: reason.to_owned(),
         };
-        let query = |action| AccessQuery {
+        let query_for_action = |action| AccessQuery {
             action,
             resource: &self.details.resource,
         };
@@ -361,15 +363,16 @@ impl AccessRequest {
             return is_allowed
                 || self.requester.record_decision(
                     identity,
-                    query(""),
-                    denial("only the bucket owner and root may do this"),
+                    query_for_action(""),
+                    denial("only the bucket owner and root may perform this operation"),
                 );
         }
         if !is_root && self.needs_object_state(config, settings) {
-            let decision = denial("policies depend on the object's tags, which were not read");
+            let decision =
+                denial("the policies depend on the object's tags, which were not looked up");
             return self
                 .requester
-                .record_decision(identity, query(""), decision);
+                .record_decision(identity, query_for_action(""), decision);
         }
         let policies =
             settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
@@ -379,7 +382,7 @@ impl AccessRequest {
         {
             return self.requester.record_decision(
                 identity,
-                query(""),
+                query_for_action(""),
                 denial("the bucket's policy cannot be parsed"),
             );
         }
@@ -394,17 +397,19 @@ impl AccessRequest {
                 resource: policies
                     .as_ref()
                     .and_then(|policies| policies.policy.as_ref()),
-                restricts_public: policies
+                restrict_public_buckets: policies
                     .as_ref()
-                    .is_some_and(|policies| policies.restricts_public),
+                    .is_some_and(|policies| policies.restrict_public_buckets),
                 is_owner,
                 acl_grant: grant.as_deref(),
                 ..identity_policies(identity)
             };
-            self.requester
-                .decide(&applicable_policies, identity, query(action), || {
-                    self.condition_context(config, identity)
-                })
+            self.requester.decide(
+                &applicable_policies,
+                identity,
+                query_for_action(action),
+                || self.condition_context(config, identity),
+            )
         })
     }
 
@@ -417,9 +422,14 @@ impl AccessRequest {
         action: &str,
     ) -> Option<String> {
         // Permission to put an object includes setting its ACL in the same request.
-        let is_put = action == "s3:PutObjectAcl" && self.details.actions.contains(&PUT_OBJECT);
-        let action = if is_put { PUT_OBJECT } else { action };
-        let ignores_public = || PublicAccess::from_settings(settings).ignores_acls;
+        let is_acl_in_put_request =
+            action == "s3:PutObjectAcl" && self.details.actions.contains(&PUT_OBJECT);
+        let action = if is_acl_in_put_request {
+            PUT_OBJECT
+        } else {
+            action
+        };
+        let ignores_public = || PublicAccessBlock::from_settings(settings).ignore_public_acls;
         stored_acls::find_grant(
             (bucket, settings),
             self.object_attributes(),
@@ -483,7 +493,7 @@ fn identity_policies_use_tags(config: &Config) -> bool {
     struct TagPolicyCount(usize);
     let count_if_uses_tags =
         |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
-    let update = |previous: &Arc<TagPolicyCount>, previous_config: &Config| {
+    let update_count = |previous: &Arc<TagPolicyCount>, previous_config: &Config| {
         let changes = previous_config
             .identities
             .documents
@@ -495,7 +505,7 @@ fn identity_policies_use_tags(config: &Config) -> bool {
             },
         )))
     };
-    config.derive(update).0 > 0
+    config.derive(update_count).0 > 0
 }
 
 impl Authorize for AccessRequest {
@@ -557,11 +567,11 @@ impl Authorize for AccessRequest {
     }
 }
 
-/// Authorizes only the object lookup that an access decision needs. The lookup's result must not
-/// reach the client before the request itself is authorized.
-pub struct LookupAccess<'a>(pub &'a AccessRequest);
+/// Authorizes only the internal object lookup that precedes an access decision. The lookup's result
+/// must not reach the client before the request itself is authorized.
+pub struct LookupAuthorizer<'a>(pub &'a AccessRequest);
 
-impl LookupAccess<'_> {
+impl LookupAuthorizer<'_> {
     /// Fails for an unknown requester or a missing bucket.
     pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
         match self.check(&backend.config()) {
@@ -573,7 +583,7 @@ impl LookupAccess<'_> {
     }
 }
 
-impl Authorize for LookupAccess<'_> {
+impl Authorize for LookupAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         self.0.resolve(config).map(|(_, bucket)| bucket)
     }

@@ -15,19 +15,20 @@ pub const PUBLIC_ACCESS_DOCUMENT: &str = "publicAccessBlock";
 
 /// A bucket's public access block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct PublicAccess {
+pub struct PublicAccessBlock {
     /// Reject new public ACLs.
-    pub blocks_acls: bool,
+    pub block_public_acls: bool,
     /// Ignore existing public ACLs.
-    pub ignores_acls: bool,
+    pub ignore_public_acls: bool,
     /// Reject new public policies.
-    pub blocks_policy: bool,
-    /// A public policy grants no access to principals outside the account.
-    pub restricts_public: bool,
+    pub block_public_policy: bool,
+    /// If set, a public policy grants no access to principals outside the account.
+    pub restrict_public_buckets: bool,
 }
 
-impl PublicAccess {
-    /// A new bucket has all four settings on; deleting its block turns them all off.
+impl PublicAccessBlock {
+    /// Reads the public access block from a bucket's settings. A new bucket has all four flags on;
+    /// deleting the block turns them all off.
     pub fn from_settings(settings: &BucketSettings) -> Self {
         let document = settings.documents.get(PUBLIC_ACCESS_DOCUMENT);
         // A substring match suffices, since the gateway writes this document in a fixed format.
@@ -35,10 +36,10 @@ impl PublicAccess {
             document.is_none_or(|text| text.contains(&format!("<{name}>true</{name}>")))
         };
         Self {
-            blocks_acls: is_enabled("BlockPublicAcls"),
-            ignores_acls: is_enabled("IgnorePublicAcls"),
-            blocks_policy: is_enabled("BlockPublicPolicy"),
-            restricts_public: is_enabled("RestrictPublicBuckets"),
+            block_public_acls: is_enabled("BlockPublicAcls"),
+            ignore_public_acls: is_enabled("IgnorePublicAcls"),
+            block_public_policy: is_enabled("BlockPublicPolicy"),
+            restrict_public_buckets: is_enabled("RestrictPublicBuckets"),
         }
     }
 }
@@ -49,7 +50,7 @@ pub(super) struct BucketPolicies {
     pub(super) policy: Option<NamedPolicy>,
     /// Whether the policy's conditions may depend on object tags.
     pub(super) uses_object_tags: bool,
-    pub(super) restricts_public: bool,
+    pub(super) restrict_public_buckets: bool,
 }
 
 impl BucketPolicies {
@@ -58,17 +59,17 @@ impl BucketPolicies {
         static FIRST_POLICY_SEEN: Mutex<BTreeMap<BucketName, Arc<BucketPolicies>>> =
             Mutex::new(BTreeMap::new());
         let text = settings.documents.get(POLICY_DOCUMENT)?;
-        let policies = settings.memo.get_or_init(|| Self::parse(text, settings));
+        let parsed_policy = settings.memo.get_or_init(|| Self::parse(text, settings));
         if is_planted(Bug::StalePolicy) {
             return Some(
                 FIRST_POLICY_SEEN
                     .lock()
                     .entry(bucket.clone())
-                    .or_insert(policies)
+                    .or_insert(parsed_policy)
                     .clone(),
             );
         }
-        Some(policies)
+        Some(parsed_policy)
     }
 
     fn parse(text: &str, settings: &BucketSettings) -> Self {
@@ -80,13 +81,14 @@ impl BucketPolicies {
                 policy,
             }),
             uses_object_tags: uses_object_tags(text),
-            restricts_public: PublicAccess::from_settings(settings).restricts_public,
+            restrict_public_buckets: PublicAccessBlock::from_settings(settings)
+                .restrict_public_buckets,
         }
     }
 }
 
-/// Returns whether a policy may have conditions on an object's existing tags. Conservatively true
-/// for text with Unicode escapes.
+/// Returns whether a policy may have conditions on an object's existing tags. Also true if the text
+/// has Unicode escapes, which could hide the condition key's name.
 pub(super) fn uses_object_tags(text: &str) -> bool {
     text.contains("\\u") || text.to_ascii_lowercase().contains("s3:existingobjecttag")
 }
@@ -102,31 +104,31 @@ mod tests {
                 .map(|text| (PUBLIC_ACCESS_DOCUMENT.to_owned(), text.to_owned()))
                 .into_iter()
                 .collect();
-            PublicAccess::from_settings(&BucketSettings {
+            PublicAccessBlock::from_settings(&BucketSettings {
                 documents,
                 ..BucketSettings::default()
             })
         };
-        let all_blocked = PublicAccess {
-            blocks_acls: true,
-            ignores_acls: true,
-            blocks_policy: true,
-            restricts_public: true,
+        let all_blocked = PublicAccessBlock {
+            block_public_acls: true,
+            ignore_public_acls: true,
+            block_public_policy: true,
+            restrict_public_buckets: true,
         };
         assert_eq!(parse(None), all_blocked);
-        let none_blocked = PublicAccess {
-            blocks_acls: false,
-            ignores_acls: false,
-            blocks_policy: false,
-            restricts_public: false,
+        let none_blocked = PublicAccessBlock {
+            block_public_acls: false,
+            ignore_public_acls: false,
+            block_public_policy: false,
+            restrict_public_buckets: false,
         };
         assert_eq!(parse(Some("")), none_blocked);
         let text =
             "<BlockPublicAcls>false</BlockPublicAcls><BlockPublicPolicy>true</BlockPublicPolicy>";
         assert_eq!(
             parse(Some(text)),
-            PublicAccess {
-                blocks_policy: true,
+            PublicAccessBlock {
+                block_public_policy: true,
                 ..none_blocked
             }
         );

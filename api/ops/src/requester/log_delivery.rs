@@ -12,7 +12,7 @@ use tenfour_types::{BucketName, ObjectKey};
 
 /// Whether a bucket accepts a log object from the service `logging.s3.amazonaws.com`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum LogDelivery {
+pub enum LogDeliveryDecision {
     /// The bucket's policy or ACL allows the write.
     Granted,
     /// The bucket's policy denies the write, or cannot be parsed.
@@ -21,24 +21,25 @@ pub enum LogDelivery {
     Unspecified,
 }
 
-impl LogDelivery {
-    /// Evaluates writing the logs of `source` to `key` in `target`.
+impl LogDeliveryDecision {
+    /// Decides whether the access logs of `source_bucket` may be written to `key` in
+    /// `target_bucket`.
     pub fn evaluate(
         config: &Config,
-        source: &BucketName,
-        target: &Bucket,
+        source_bucket: &BucketName,
+        target_bucket: &Bucket,
         key: &ObjectKey,
     ) -> Self {
-        let settings = config.bucket_settings(target.id);
-        let policies = BucketPolicies::for_bucket(&target.name, &settings);
-        if policies
+        let settings = config.bucket_settings(target_bucket.id);
+        let parsed_policy = BucketPolicies::for_bucket(&target_bucket.name, &settings);
+        if parsed_policy
             .as_ref()
             .is_some_and(|policies| policies.policy.is_none())
         {
             return Self::Denied;
         }
         let mut context = base_context();
-        context.add("aws:SourceArn", format!("arn:aws:s3:::{source}"));
+        context.add("aws:SourceArn", format!("arn:aws:s3:::{source_bucket}"));
         context.add("aws:SourceAccount", ACCOUNT);
         context.add("aws:SecureTransport", "true");
         context.add("s3:x-amz-acl", "bucket-owner-full-control");
@@ -46,7 +47,7 @@ impl LogDelivery {
             context.add(&name, value);
         }
         let principal = Principal::log_delivery();
-        let resource = format!("arn:aws:s3:::{}/{}", target.name, key.as_str());
+        let resource = format!("arn:aws:s3:::{}/{}", target_bucket.name, key.as_str());
         let request = Request {
             principal: &principal,
             action: PUT_OBJECT,
@@ -54,12 +55,12 @@ impl LogDelivery {
             context: &context,
         };
         let statements = matching_statements(
-            policies
+            parsed_policy
                 .as_ref()
                 .and_then(|policies| policies.policy.as_ref()),
             &request,
         );
-        let grant = stored_acls::bucket_acl(target, &settings).allow_reason(
+        let grant = stored_acls::bucket_acl(target_bucket, &settings).allow_reason(
             AclResource::Bucket,
             (&principal, None),
             PUT_OBJECT,

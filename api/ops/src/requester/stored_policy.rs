@@ -1,8 +1,8 @@
-//! The stored form of a bucket policy: its text, then a NUL and a JSON object with the ids of its
-//! principals.
+//! The stored form of a bucket policy: its text, then a NUL and a JSON object with the unique ids
+//! of its principals.
 //!
-//! Both are in one document so that they change atomically. A NUL cannot occur in the text, which
-//! is JSON.
+//! Text and ids share one document so that they change atomically. A NUL cannot occur in the text,
+//! which is JSON.
 
 use tenfour_access::policy::PrincipalIds;
 use tenfour_access::{Policy, PolicyError};
@@ -12,10 +12,11 @@ use tenfour_types::Level;
 /// Name of the settings document with the bucket's policy.
 pub const POLICY_DOCUMENT: &str = "policy";
 
-/// Gateways below this cluster feature level cannot parse a policy with ids.
+/// Minimum cluster feature level for storing principal ids. Older gateways cannot parse a policy
+/// that has them.
 const PRINCIPAL_IDS_LEVEL: Level = Level(4);
 
-/// A bucket policy and the ids that it is bound to.
+/// A bucket policy, and the unique ids of the principals that it names.
 pub struct StoredPolicy<'a> {
     /// The policy text, as the client sent it.
     pub text: &'a str,
@@ -31,8 +32,8 @@ impl<'a> StoredPolicy<'a> {
         let text_and_ids = document
             .split_once('\0')
             .and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
-        // Ids that cannot be parsed stay in the text, so that the whole policy fails to parse and
-        // denies access.
+        // If the ids cannot be parsed, leave them in the text. The whole policy then fails to
+        // parse, which denies access.
         let (text, ids) = text_and_ids.unwrap_or((document.as_str(), PrincipalIds::new()));
         Some(Self { text, ids })
     }
@@ -45,8 +46,8 @@ impl<'a> StoredPolicy<'a> {
         format!("{}\0{}", self.text, serde_json::json!(self.ids))
     }
 
-    /// Parses the policy without the checks that apply to new policies, since another release may
-    /// have stored it.
+    /// Parses the policy. Skips the validation that new policies get, because another release, with
+    /// different rules, may have stored this policy.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
         Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.ids))
     }

@@ -7,7 +7,7 @@ use tenfour_access::Decision;
 /// One authorization decision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Verdict {
-    /// The requester, as policies name it.
+    /// The requester's ARN.
     pub principal: String,
     /// The action, such as `s3:GetObject`.
     pub action: String,
@@ -25,7 +25,8 @@ pub struct Entry {
     pub verdict: Verdict,
     /// The version that the request named for this resource.
     pub version_id: Option<String>,
-    /// The error code, if this resource failed independently of the response.
+    /// The S3 error code, if the operation failed for this resource alone, as in a multi-object
+    /// delete.
     pub error: Option<String>,
     /// The arguments of an operator's command, without secrets.
     pub arguments: Option<String>,
@@ -38,8 +39,7 @@ pub struct AuditTrail(Mutex<TrailState>);
 
 #[derive(Default)]
 struct TrailState {
-    /// The latest verdict for each action and resource, in the order in which they were first
-    /// decided.
+    /// The latest verdict for each action and resource, in order of first evaluation.
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
     error: Option<String>,
@@ -48,23 +48,24 @@ struct TrailState {
 }
 
 impl AuditTrail {
-    /// Records a decision. It replaces an earlier one for the same action and resource, which was
-    /// made with an older configuration.
+    /// Records a decision. Replaces any earlier decision for the same action and resource, since
+    /// that one was made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
-        // A verdict without an action is a denial that was made before any action was evaluated.
+        // Drop verdicts without an action. These are denials from an earlier attempt that failed
+        // before it evaluated any action.
         verdicts.retain(|recorded_verdict| !recorded_verdict.action.is_empty());
-        let is_same = |recorded_verdict: &&mut Verdict| {
+        let has_same_action_and_resource = |recorded_verdict: &&mut Verdict| {
             recorded_verdict.action == verdict.action
                 && recorded_verdict.resource == verdict.resource
         };
-        match verdicts.iter_mut().find(is_same) {
+        match verdicts.iter_mut().find(has_same_action_and_resource) {
             Some(recorded_verdict) => *recorded_verdict = verdict,
             None => verdicts.push(verdict),
         }
     }
 
-    /// Whether recording this decision would change nothing.
+    /// Whether this decision is already recorded, so that `record` would change nothing.
     pub(super) fn contains(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         let verdicts = &self.0.lock().verdicts;
         verdicts
@@ -77,8 +78,8 @@ impl AuditTrail {
             })
     }
 
-    /// Starts the trail of another object: the source of a copy, or one key of a multi-object
-    /// delete.
+    /// Starts a separate trail for another object that the request accesses: the source of a copy,
+    /// or one key of a multi-object delete.
     pub(super) fn branch(&self, version_id: Option<&str>) -> Arc<Self> {
         let state = TrailState {
             version_id: version_id.map(str::to_owned),
@@ -99,7 +100,7 @@ impl AuditTrail {
         self.0.lock().arguments = Some(arguments);
     }
 
-    /// The first of [`AuditTrail::entries`].
+    /// Returns the first of [`AuditTrail::entries`].
     pub fn first(&self) -> Option<Entry> {
         let state = self.0.lock();
         state

@@ -46,7 +46,7 @@ pub enum TracingError {
     InvalidSampleRate(String),
 }
 
-/// Traces requests. The default is disabled, and clones share their state.
+/// Traces requests. The default tracer is disabled. Clones share their state.
 #[derive(Clone, Default)]
 pub struct Tracer(Option<Arc<Shared>>);
 
@@ -82,11 +82,11 @@ impl Tracer {
             exported_spans: AtomicU64::new(0),
             dropped_spans: AtomicU64::new(0),
         });
-        let weak_shared = Arc::downgrade(&shared);
+        let weak_state = Arc::downgrade(&shared);
         tokio::spawn(async move {
-            while let Some(shared) = weak_shared.upgrade() {
-                let _ = timeout(EXPORT_INTERVAL, shared.batch_ready.notified()).await;
-                shared.export_queued(&collector).await;
+            while let Some(state) = weak_state.upgrade() {
+                let _ = timeout(EXPORT_INTERVAL, state.batch_ready.notified()).await;
+                state.export_queued(&collector).await;
             }
         });
         Ok(Self(Some(shared)))
@@ -158,15 +158,15 @@ impl Shared {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out".to_owned(),
             };
-            let previously_dropped = self
+            let previous_drop_count = self
                 .dropped_spans
                 .fetch_add(batch.len() as u64, Ordering::Relaxed);
-            if previously_dropped == 0 {
+            if previous_drop_count == 0 {
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(
                     endpoint,
                     why = reason,
-                    "failed to export traces to the collector; they are dropped and counted"
+                    "failed to export traces to the collector; the spans are dropped and counted in trace_spans_dropped"
                 );
             }
         }

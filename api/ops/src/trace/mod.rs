@@ -11,15 +11,16 @@ mod parent;
 
 pub use export::{Tracer, TracingConfig, TracingError};
 pub use otlp::FinishedRequest;
-pub use parent::{TRACEPARENT, TraceParent};
+pub use parent::{TRACEPARENT_HEADER, TraceParent};
 
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_types::{DiskId, NodeId, ShardIndex};
 
-/// Span error for a disk that responded too slowly, so that the request stopped waiting for it.
-pub const HEDGED_MESSAGE: &str = "late: hedged with other disks";
+/// The error recorded in a span when a disk responded so slowly that the request used other disks
+/// instead.
+pub const HEDGED_MESSAGE: &str = "slow response: hedged with other disks";
 /// Maximum number of child spans per trace. Requests for large objects can reach it.
 const SPANS_MAX: usize = 1000;
 
@@ -104,7 +105,7 @@ pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
     }
 }
 
-/// Records a span for `work`, if it completes.
+/// Awaits `work` and records a span for it. A cancelled future leaves no span.
 pub async fn with_span<F: Future>(name: &'static str, work: F) -> F::Output {
     let Some(trace) = current() else {
         return work.await;
@@ -145,13 +146,15 @@ mod tests {
 
     #[tokio::test]
     async fn spans_are_recorded_across_tasks_only_within_a_trace() {
-        with_span("nobody's", async {}).await;
+        with_span("untraced", async {}).await;
         assert!(current().is_none());
         let trace = Trace::new(None);
         let work = async {
             with_span("first", async {}).await;
             let describe = || {
-                let index = ShardIndex::all().next().expect("the first");
+                let index = ShardIndex::all()
+                    .next()
+                    .expect("a stripe has at least one shard");
                 (
                     ShardLocation {
                         node: Some(NodeId(7)),

@@ -10,8 +10,8 @@ const SPAN_KIND_SERVER: u8 = 2;
 const SPAN_KIND_CLIENT: u8 = 3;
 /// OTLP status code of a failed span.
 const STATUS_CODE_ERROR: u8 = 2;
-/// Paths are truncated to this many bytes, since clients can send long ones, and many spans may
-/// queue for a slow collector.
+/// Paths are truncated to this many bytes to bound memory: clients can send long paths, and many
+/// spans may be queued if the collector is slow.
 const PATH_BYTES_MAX: usize = 1000;
 
 /// The result of a traced request.
@@ -29,7 +29,6 @@ pub struct FinishedRequest {
     pub duration: Duration,
 }
 
-/// Builds a string attribute.
 fn string_attribute(name: &str, value: &str) -> Value {
     json!({"key": name, "value": {"stringValue": value}})
 }
@@ -89,7 +88,7 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
     let child_spans = children.iter().map(|child_span| {
         let ChildSpan {
             name,
-            started_at: started,
+            started_at,
             duration,
             shard,
             error,
@@ -99,7 +98,7 @@ pub(super) fn encode_spans(trace: &Trace, finished_request: &FinishedRequest) ->
         } else {
             SPAN_KIND_INTERNAL
         };
-        let offset = started.saturating_duration_since(trace.started_at);
+        let offset = started_at.saturating_duration_since(trace.started_at);
         let mut child_json = encode_span(
             (rand::random(), Some(trace.root_span_id)),
             name,
@@ -163,7 +162,7 @@ mod tests {
             started_at: Instant::now(),
             duration: Duration::from_millis(200),
             shard: Some(shard),
-            error: Some("nobody waited for it any longer".to_owned()),
+            error: Some("the write was abandoned".to_owned()),
         });
         let finished_request = FinishedRequest {
             operation: "PutObject".to_owned(),

@@ -2,7 +2,7 @@
 
 use std::str;
 
-pub const TRACEPARENT: &str = "traceparent";
+pub const TRACEPARENT_HEADER: &str = "traceparent";
 
 /// The client's trace context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,8 +21,8 @@ impl TraceParent {
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');
-        let mut next_hex_field = |digits: usize| {
-            let part = parts.next().filter(|part| part.len() == digits)?;
+        let mut next_hex_field = |digit_count: usize| {
+            let part = parts.next().filter(|part| part.len() == digit_count)?;
             let is_digit = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
             part.bytes()
                 .all(is_digit)

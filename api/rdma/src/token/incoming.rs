@@ -5,7 +5,7 @@
 //! digest and checksum from the client is correct.
 
 use super::super::body::{ReceivedChunk, copy_chunk};
-use super::super::memory::Permit;
+use super::super::memory::MemoryPermit;
 use super::TransferError;
 use super::sessions::ConnectionGuard;
 use std::collections::VecDeque;
@@ -25,7 +25,7 @@ pub struct ExpectedChecksums {
     /// The client's checksum, if any.
     pub checksum: Option<Checksum>,
     /// The client's checksum, if its algorithm is verified but not stored.
-    pub transient: Option<TransientChecksum>,
+    pub transient_checksum: Option<TransientChecksum>,
     /// Additional algorithms to compute for storage.
     pub stored_kinds: Vec<ChecksumKind>,
 }
@@ -42,26 +42,26 @@ pub struct TokenSource {
 }
 
 enum Transfer {
-    Pull(Pull),
+    Pull(PullTransfer),
     Staged(Option<ReceivedChunk>),
 }
 
 /// Reads a client's memory with a bounded number of concurrent READs.
-pub(super) struct Pull {
+pub(super) struct PullTransfer {
     connection: ConnectionGuard,
     remote: RemoteAddress,
     remaining_bytes: u64,
     requested_bytes: u64,
-    pending_reads: VecDeque<(ForeignCompletion<Buffer>, usize, Permit)>,
+    pending_reads: VecDeque<(ForeignCompletion<Buffer>, usize, MemoryPermit)>,
     current_chunk: Option<ReceivedChunk>,
 }
 
-impl Pull {
-    pub(super) fn new(connection: ConnectionGuard, remote: RemoteAddress, bytes: u64) -> Self {
+impl PullTransfer {
+    pub(super) fn new(connection: ConnectionGuard, remote: RemoteAddress, body_len: u64) -> Self {
         Self {
             connection,
             remote,
-            remaining_bytes: bytes,
+            remaining_bytes: body_len,
             requested_bytes: 0,
             pending_reads: VecDeque::new(),
             current_chunk: None,
@@ -87,7 +87,9 @@ impl Pull {
             };
             let source = self.remote.offset_by(self.requested_bytes);
             let source = source.ok_or_else(|| {
-                TransferError::Failed("the range exceeds the address space".to_owned())
+                TransferError::Failed(
+                    "the client's buffer extends past the end of its address space".to_owned(),
+                )
             })?;
             let post_result = self
                 .connection
@@ -111,27 +113,27 @@ impl Pull {
         };
         // Leave the READ queued until it completes, since this future may be dropped meanwhile.
         let read_result = pending_read.wait().await;
-        let Some((_, bytes, permit)) = self.pending_reads.pop_front() else {
+        let Some((_, chunk_len, permit)) = self.pending_reads.pop_front() else {
             return Ok(None);
         };
         let buffer = read_result.map_err(|error| TransferError::Failed(error.to_string()))?;
         Ok(Some(ReceivedChunk {
             buffer,
             permit,
-            remaining: 0..bytes,
+            remaining: 0..chunk_len,
         }))
     }
 }
 
 impl TokenSource {
-    pub(super) fn pull(pull: Pull, size: u64, expected: ExpectedChecksums) -> Self {
+    pub(super) fn from_pull(pull: PullTransfer, size: u64, expected: ExpectedChecksums) -> Self {
         Self::new(Transfer::Pull(pull), size, expected)
     }
 
     /// Reads from a staging buffer that the client can no longer access.
-    pub(super) fn staged(
+    pub(super) fn from_staging_buffer(
         buffer: Buffer,
-        permit: Permit,
+        permit: MemoryPermit,
         size: u64,
         expected: ExpectedChecksums,
     ) -> Self {
@@ -157,21 +159,24 @@ impl TokenSource {
         );
         kinds.sort_unstable();
         kinds.dedup();
-        let transient = expected.transient.clone().map(TransientVerifier::new);
+        let transient_verifier = expected
+            .transient_checksum
+            .clone()
+            .map(TransientVerifier::new);
         Self {
             size,
             bytes_read: 0,
             transfer,
             expected,
             hashers: Some(Hashers::new(kinds)),
-            transient_verifier: transient,
+            transient_verifier,
             failure: None,
         }
     }
 
-    /// After a failed write, waits for outstanding READs. The client revokes its memory when it
-    /// receives the error, and a READ of revoked memory would break the connection and all its
-    /// other transfers.
+    /// Waits for the outstanding READs of a failed PUT. Call this before sending the error, because
+    /// the client then revokes access to its memory. A READ of that memory would break the
+    /// connection and all its other transfers.
     pub async fn drain(&mut self) {
         let Transfer::Pull(pull) = &mut self.transfer else {
             return;
@@ -181,8 +186,8 @@ impl TokenSource {
         }
     }
 
-    /// Converts a write error to a rejection, preferring the transfer failure that caused it, if
-    /// any.
+    /// Converts a write error to a rejection. If an RDMA transfer failure caused the error, reports
+    /// that failure instead.
     pub fn map_error(&mut self, error: WriteError) -> Rejection {
         match self.failure.take() {
             Some(failure) => failure.into(),
@@ -216,8 +221,8 @@ impl Source for TokenSource {
                 &mut pull.current_chunk
             }
         };
-        let bytes = copy_chunk(current_chunk, output);
-        let data = output.get(..bytes).unwrap_or_default();
+        let copied_bytes = copy_chunk(current_chunk, output);
+        let data = output.get(..copied_bytes).unwrap_or_default();
         if data.is_empty() {
             return Err(SourceError::Truncated);
         }

@@ -11,7 +11,7 @@ pub struct TokenMemory {
     pub(super) route: Route,
 }
 
-/// How the memory is reached.
+/// How the gateway reaches the client's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Route {
     /// Over an established connection.

@@ -1,16 +1,22 @@
-//! S3 over RDMA controlled by HTTP headers: connects to the queue pairs of third-party clients, and
-//! transfers bodies over them. The HTTP side is in the S3 crate (`api/s3`); the header formats are
-//! in `tenfour_types::rdma_token`.
+//! S3 over RDMA controlled by HTTP headers. This module connects to the queue pairs of third-party
+//! clients, and transfers request and response bodies over them. A request describes the client's
+//! memory with an RDMA token, also called a descriptor. The HTTP side is in the S3 crate
+//! (`api/s3`); the header formats are in `tenfour_types::rdma_token`.
 //!
-//! There are three modes. A *connection* (`/.s3rdma-rc/connect`) carries many transfers; each names
-//! client memory, which the gateway reads or writes, and the client can access no gateway memory. A
-//! *target* (cuObject) works the same way without a connection: its descriptor has everything that
-//! a suitable device needs. A *transfer* (`/.hipobj-rc/…`) is negotiated individually; for a PUT,
-//! the client writes into a buffer that is exposed only to its queue pair, is exactly as long as
-//! the object, and is revoked before any data is used.
+//! There are three modes.
 //!
-//! The device is opened, and memory registered, when the first client connects. Both are separate
-//! from those of the cluster and of the native protocol.
+//! A *connection* (`/.s3rdma-rc/connect`) carries many transfers. Each request names client memory,
+//! which the gateway reads or writes. The client can access no gateway memory.
+//!
+//! A *dynamically connected (DC) target* (cuObject) works the same way, but needs no connection:
+//! the descriptor has all the addressing that a DC-capable device needs.
+//!
+//! A *negotiated transfer* (`/.hipobj-rc/…`) is set up for a single request. For a PUT, the client
+//! writes into a gateway buffer that is exposed only to the client's queue pair and is exactly as
+//! long as the object. The client's access is revoked before any data is used.
+//!
+//! The device is opened, and memory is registered, when the first client connects. Neither is
+//! shared with the cluster's internal traffic or with the native protocol.
 //!
 //! Invariants: data is hashed and stored only from memory that the client cannot change. A transfer
 //! that cannot be served is rejected, never treated as an empty body.
@@ -29,14 +35,14 @@ pub use outgoing::DeliverError;
 
 use crate::memory::{ClientAllocator, user_share_units};
 use crate::users::{ConnectedUsers, UserConnection};
-use incoming::Pull;
+use incoming::PullTransfer;
 use memory::Route;
 use parking_lot::Mutex;
 use sessions::{Connection, ConnectionGuard, Sessions};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_ops::counters::TokenCounters;
+use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::BodyStream;
 use tenfour_rdma::{
@@ -55,7 +61,7 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between checks that an open device still exists.
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// cuObject's default DC access key (its `rdma_dc_key` option).
-const DC_KEY: u64 = 0xffee_ddcc;
+const DEFAULT_DC_KEY: u64 = 0xffee_ddcc;
 
 /// Configuration of header-controlled RDMA transfers.
 #[derive(Debug, Clone)]
@@ -66,19 +72,20 @@ pub struct TokenConfig {
     /// The address at which clients reach the RDMA device; by default, the first usable device and
     /// address.
     pub address: Option<IpAddr>,
-    /// The access key of DC targets, which descriptors do not include; cuObject's by default.
+    /// The access key of DC targets, which descriptors do not include. Defaults to cuObject's key.
     pub dc_key: u64,
     /// Idle connections are closed after this long; 5 minutes by default.
     pub idle_timeout: Duration,
     /// A prepared transfer expires unless it starts within this time; 10 s by default.
     pub ready_timeout: Duration,
-    /// Maximum wait for a client's WRITE; 30 s by default.
+    /// How long to wait for a client's RDMA WRITE; 30 s by default.
     pub write_timeout: Duration,
-    /// Maximum number of connections and transfers; 1,024 by default. One user may have 256.
-    pub sessions_max: usize,
+    /// Maximum number of connections and prepared transfers; 1,024 by default. One user may have at
+    /// most 256.
+    pub max_sessions: usize,
     /// Timeouts and other settings of the device.
     pub tunables: Tunables,
-    pub counters: Arc<TokenCounters>,
+    pub counters: Arc<RdmaTokenCounters>,
 }
 
 impl Default for TokenConfig {
@@ -86,11 +93,11 @@ impl Default for TokenConfig {
         Self {
             memory_bytes: 0,
             address: None,
-            dc_key: DC_KEY,
+            dc_key: DEFAULT_DC_KEY,
             idle_timeout: Duration::from_secs(300),
             ready_timeout: Duration::from_secs(10),
             write_timeout: Duration::from_secs(30),
-            sessions_max: 1024,
+            max_sessions: 1024,
             tunables: Tunables::default(),
             counters: Arc::default(),
         }
@@ -109,20 +116,22 @@ pub enum TransferError {
     /// The device reported that the transfer failed.
     #[error("The RDMA transfer failed: {0}. Nothing was stored.")]
     Failed(String),
-    /// No registered memory, or too many connections.
+    /// The gateway is out of registered memory or connections.
     #[error("{0}")]
     Exhausted(&'static str),
     /// The body exceeds the size limit of this kind of transfer.
     #[error(
-        "A transfer of this kind is limited to {max_bytes} bytes. Send the object in parts, or \
+        "A negotiated RDMA transfer is limited to {max_bytes} bytes. Send the object in parts, or \
          raise rdma_token_memory."
     )]
     TooLarge { max_bytes: u64 },
     /// The transfer was never prepared, has already run, or was cancelled.
-    #[error("No such prepared transfer. It may have already run, or expired.")]
+    #[error("No such prepared RDMA transfer. It may have already run, or expired.")]
     NoSuchTransfer,
     /// The cookie does not match the prepared transfer.
-    #[error("The cookie does not match the prepared transfer, which has been cancelled.")]
+    #[error(
+        "The cookie does not match that of the prepared RDMA transfer. The transfer has been cancelled."
+    )]
     WrongCookie,
 }
 
@@ -167,7 +176,7 @@ impl From<ForeignError> for TransferError {
     }
 }
 
-/// Serves RDMA descriptors; one per gateway.
+/// Runs the RDMA transfers that HTTP requests describe. Each gateway has one.
 pub struct TokenService {
     config: TokenConfig,
     device_state: tokio::sync::Mutex<DeviceState>,
@@ -192,7 +201,7 @@ struct OpenDevice {
 impl TokenService {
     /// Creates the service without opening the device.
     pub fn new(config: TokenConfig) -> Self {
-        let sessions = Sessions::new(config.sessions_max, config.idle_timeout.scaled());
+        let sessions = Sessions::new(config.max_sessions, config.idle_timeout.scaled());
         Self {
             config,
             device_state: tokio::sync::Mutex::new(DeviceState::Closed),
@@ -201,7 +210,7 @@ impl TokenService {
         }
     }
 
-    pub fn counters(&self) -> &TokenCounters {
+    pub fn counters(&self) -> &RdmaTokenCounters {
         &self.config.counters
     }
 
@@ -218,7 +227,7 @@ impl TokenService {
             .map_or(0, |pool| pool.capacity_bytes() - pool.free_bytes())
     }
 
-    /// Returns the reason if this gateway can serve no descriptors at all.
+    /// Returns why this gateway cannot serve RDMA transfers at all, or `None` if it can.
     pub fn unavailable_reason(&self) -> Option<String> {
         if self.config.memory_bytes == 0 {
             let message = "RDMA transfers are disabled on this gateway (see rdma_listen and \
@@ -227,7 +236,7 @@ impl TokenService {
         }
         let reason = Provider::Verbs.check_available().err()?;
         Some(format!(
-            "This gateway cannot transfer bodies over RDMA, {reason}: send the body over HTTP."
+            "This gateway cannot transfer bodies over RDMA: {reason}. Send the body over HTTP."
         ))
     }
 
@@ -237,7 +246,8 @@ impl TokenService {
             return Err(TransferError::NotSupported(reason));
         }
         let mut device_state = self.device_state.lock().await;
-        // When a NIC recovers from a fault, its device is removed and a new one appears.
+        // When a NIC recovers from a fault, the kernel removes its device and creates a new one, so
+        // check that the open device still exists.
         if let DeviceState::Open(open_device, checked_at) = &mut *device_state
             && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
@@ -260,7 +270,7 @@ impl TokenService {
             address: self.config.address,
             tunables: self.config.tunables.clone(),
         };
-        // Registering memory is slow.
+        // Registering memory is slow, so keep it off the async runtime.
         let open_task = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
         let open_result = open_task.await.map_err(|error| error.to_string());
         match open_result.and_then(|open_result| open_result.map_err(|error| error.to_string())) {
@@ -286,7 +296,8 @@ impl TokenService {
         }
     }
 
-    /// Connects to a client's queue pair, for any number of this user's transfers.
+    /// Connects to a client's queue pair. The user `owner` may run any number of transfers over the
+    /// connection.
     pub async fn connect(
         &self,
         owner: &str,
@@ -326,16 +337,16 @@ impl TokenService {
     }
 
     /// Closes a connection, if it exists and belongs to this user.
-    pub fn disconnect(&self, owner: &str, session: SessionId) {
-        self.sessions.disconnect(owner, session);
+    pub fn disconnect(&self, owner: &str, session_id: SessionId) {
+        self.sessions.disconnect(owner, session_id);
     }
 
-    async fn connection_for(
+    async fn get_or_open_connection(
         &self,
         owner: &str,
         memory: &TokenMemory,
     ) -> Result<ConnectionGuard, TransferError> {
-        let (number, gid, lid) = match memory.route {
+        let (dc_target_number, gid, lid) = match memory.route {
             Route::Connection(session) => {
                 return self
                     .sessions
@@ -361,7 +372,7 @@ impl TokenService {
             self.sessions.acquire_permit()?,
         );
         let target = DynamicTarget {
-            number,
+            number: dc_target_number,
             key: self.config.dc_key,
             gid,
             lid,
@@ -384,42 +395,46 @@ impl TokenService {
         )))
     }
 
-    /// Returns a source that reads a body from the client's memory. Nothing is read until it is
-    /// first polled.
-    pub async fn pull(
+    /// Returns a source that reads a body from the client's memory. No RDMA READ is posted until
+    /// the source is first read.
+    pub async fn open_pull_source(
         &self,
         owner: &str,
         memory: &TokenMemory,
-        expected: ExpectedChecksums,
+        expected_checksums: ExpectedChecksums,
     ) -> Result<TokenSource, TransferError> {
-        let pull = Pull::new(
-            self.connection_for(owner, memory).await?,
+        let pull = PullTransfer::new(
+            self.get_or_open_connection(owner, memory).await?,
             memory.remote,
             memory.bytes,
         );
-        Ok(TokenSource::pull(pull, memory.bytes, expected))
+        Ok(TokenSource::from_pull(
+            pull,
+            memory.bytes,
+            expected_checksums,
+        ))
     }
 
-    /// Writes `bytes` of an object into the client's memory. If the descriptor is not supported,
-    /// nothing is consumed from the object's stream.
-    pub async fn deliver(
+    /// Writes `body`, which is `body_len` bytes long, into the client's memory. If the descriptor
+    /// is not supported, nothing is consumed from `body`.
+    pub async fn write_to_client(
         &self,
         owner: &str,
         memory: &TokenMemory,
         body: &mut dyn BodyStream,
-        bytes: u64,
+        body_len: u64,
     ) -> Result<(), DeliverError> {
-        let connection = self.connection_for(owner, memory).await?;
-        if bytes > memory.bytes {
+        let connection = self.get_or_open_connection(owner, memory).await?;
+        if body_len > memory.bytes {
             let message = format!(
-                "The range has {bytes} bytes, but the descriptor's buffer has {}.",
+                "The requested range has {body_len} bytes, but the descriptor's buffer holds only {}.",
                 memory.bytes
             );
             return Err(TransferError::Invalid(message).into());
         }
-        outgoing::deliver(
+        outgoing::write_to_client(
             body,
-            bytes,
+            body_len,
             (connection.queue_pair(), memory.remote),
             connection.allocator(),
             None,

@@ -1,6 +1,6 @@
 //! A transfer that was negotiated with a client, and runs once.
 
-use super::super::memory::{ClientAllocator, Permit};
+use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::super::users::UserConnection;
 use std::time::{Duration, Instant};
 use tenfour_rdma::{Buffer, ExposedMemory, ForeignPair, RemoteAddress};
@@ -17,9 +17,9 @@ pub(super) struct PendingTransfer {
 /// The resources of a negotiated transfer.
 pub struct NegotiatedTransfer {
     pub(super) params: Prepare,
-    /// Declared before the queue pair to which the buffer is exposed, so that the buffer is dropped
-    /// first.
-    pub(super) staging: Option<(ExposedMemory<Buffer>, Permit)>,
+    /// The buffer that receives a PUT's data. Declared before `queue_pair`, to which it is exposed,
+    /// so that the buffer is dropped first.
+    pub(super) staging: Option<(ExposedMemory<Buffer>, MemoryPermit)>,
     pub(super) queue_pair: ForeignPair,
     pub(super) allocator: ClientAllocator,
     pub(super) client_buffer: RemoteAddress,

@@ -1,12 +1,12 @@
-//! Writes a GET's data into a client's memory: copied once into registered memory, and written in
-//! order.
+//! Writes a GET's data into a client's memory. The data is copied once into registered memory, and
+//! written in order.
 //!
 //! Success is reported only after the device has completed the last WRITE.
 //!
-//! Invariant: once the transfer has ended, however it ended, no more WRITEs arrive, so the client
-//! may reuse its memory.
+//! Invariant: no WRITE arrives after the transfer has succeeded, failed or been cancelled, so the
+//! client may then reuse its memory.
 
-use super::super::memory::{ClientAllocator, Permit};
+use super::super::memory::{ClientAllocator, MemoryPermit};
 use super::TransferError;
 use std::collections::VecDeque;
 use tenfour_ops::rejection::Rejection;
@@ -35,31 +35,31 @@ impl From<DeliverError> for Rejection {
     }
 }
 
-/// Writes the object's stream, which must be exactly `bytes` long. The last WRITE carries
-/// `immediate`, if given.
-pub(super) async fn deliver(
+/// Writes `body`, which must be exactly `body_len` bytes long, into the client's memory. The last
+/// WRITE carries `immediate_data`, if given.
+pub(super) async fn write_to_client(
     body: &mut dyn BodyStream,
-    bytes: u64,
+    body_len: u64,
     (queue_pair, destination): (&ForeignPair, RemoteAddress),
     allocator: &ClientAllocator,
-    immediate: Option<u32>,
+    immediate_data: Option<u32>,
 ) -> Result<(), DeliverError> {
-    if bytes == 0 {
+    if body_len == 0 {
         return Ok(());
     }
     let mut writer = ClientMemoryWriter {
         queue_pair,
         destination,
         allocator,
-        total_bytes: bytes,
+        total_bytes: body_len,
         copied_bytes: 0,
         chunk: None,
         pending_writes: VecDeque::new(),
-        immediate,
+        immediate_data,
     };
     let write_result = writer.write(body).await;
     if write_result.is_err() {
-        while !matches!(writer.wait_oldest().await, Ok(false)) {}
+        while !matches!(writer.wait_for_oldest_write().await, Ok(false)) {}
     }
     write_result
 }
@@ -73,13 +73,13 @@ struct ClientMemoryWriter<'a> {
     copied_bytes: u64,
     chunk: Option<Chunk>,
     /// Posted WRITEs, oldest first.
-    pending_writes: VecDeque<(ForeignCompletion<()>, Permit)>,
-    immediate: Option<u32>,
+    pending_writes: VecDeque<(ForeignCompletion<()>, MemoryPermit)>,
+    immediate_data: Option<u32>,
 }
 
 struct Chunk {
     buffer: Buffer,
-    permit: Permit,
+    permit: MemoryPermit,
     filled_bytes: usize,
     offset: u64,
 }
@@ -93,7 +93,7 @@ impl ClientMemoryWriter<'_> {
             let message = "the object has fewer bytes than expected".to_owned();
             return Err(ReadError::Unavailable(message).into());
         }
-        while self.wait_oldest().await? {}
+        while self.wait_for_oldest_write().await? {}
         Ok(())
     }
 
@@ -111,12 +111,12 @@ impl ClientMemoryWriter<'_> {
                 .buffer
                 .get_mut(chunk.filled_bytes..)
                 .unwrap_or_default();
-            let (head, rest) = data.split_at(data.len().min(free_space.len()));
-            if let Some(space) = free_space.get_mut(..head.len()) {
-                space.copy_from_slice(head);
+            let (fitting_data, rest) = data.split_at(data.len().min(free_space.len()));
+            if let Some(space) = free_space.get_mut(..fitting_data.len()) {
+                space.copy_from_slice(fitting_data);
             }
-            chunk.filled_bytes += head.len();
-            self.copied_bytes += head.len() as u64;
+            chunk.filled_bytes += fitting_data.len();
+            self.copied_bytes += fitting_data.len() as u64;
             data = rest;
             if chunk.filled_bytes < chunk.buffer.len() {
                 self.chunk = Some(chunk);
@@ -127,8 +127,9 @@ impl ClientMemoryWriter<'_> {
         Ok(())
     }
 
-    /// Leases the next chunk. Waits for other clients to free memory only if none of this
-    /// transfer's own WRITEs is in flight.
+    /// Leases a buffer for the next chunk. If no buffer is free, waits for this transfer's own
+    /// WRITEs to complete. Waits for other requests to free memory only when this transfer has no
+    /// WRITE in flight.
     async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
         let chunk_len = usize::try_from(self.total_bytes - self.copied_bytes)
             .unwrap_or(usize::MAX)
@@ -145,7 +146,7 @@ impl ClientMemoryWriter<'_> {
                     offset,
                 });
             }
-            if !self.wait_oldest().await? {
+            if !self.wait_for_oldest_write().await? {
                 let lease_result = self.allocator.lease(chunk_len).await;
                 let (buffer, permit) = lease_result
                     .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
@@ -163,33 +164,34 @@ impl ClientMemoryWriter<'_> {
         let destination = self
             .destination
             .offset_by(chunk.offset)
-            .ok_or_else(|| transfer_failed(OperationError::LocalProtection))?;
-        let immediate = self
-            .immediate
+            .ok_or_else(|| transfer_failed_error(OperationError::LocalProtection))?;
+        let immediate_data = self
+            .immediate_data
             .filter(|_| self.copied_bytes == self.total_bytes);
         let completion = self
             .queue_pair
-            .post_write(chunk.buffer.freeze(), destination, immediate)
+            .post_write(chunk.buffer.freeze(), destination, immediate_data)
             .await;
         self.pending_writes
-            .push_back((completion.map_err(transfer_failed)?, chunk.permit));
+            .push_back((completion.map_err(transfer_failed_error)?, chunk.permit));
         Ok(())
     }
 
     /// Waits for the oldest WRITE; returns false if there is none.
-    async fn wait_oldest(&mut self) -> Result<bool, TransferError> {
+    async fn wait_for_oldest_write(&mut self) -> Result<bool, TransferError> {
         let Some((completion, _)) = self.pending_writes.front_mut() else {
             return Ok(false);
         };
         let result = completion.wait().await;
         self.pending_writes.pop_front();
-        result.map(|()| true).map_err(transfer_failed)
+        result.map(|()| true).map_err(transfer_failed_error)
     }
 }
 
 impl Drop for ClientMemoryWriter<'_> {
     /// If the request was cancelled, closes the queue pair to stop the outstanding WRITEs. A WRITE
-    /// that was cancelled while being posted has already closed the queue pair.
+    /// that was cancelled while it was being posted is not in `pending_writes`, but that
+    /// cancellation has already closed the queue pair.
     fn drop(&mut self) {
         if !self.pending_writes.is_empty() {
             self.queue_pair.close();
@@ -197,6 +199,6 @@ impl Drop for ClientMemoryWriter<'_> {
     }
 }
 
-fn transfer_failed(error: OperationError) -> TransferError {
+fn transfer_failed_error(error: OperationError) -> TransferError {
     TransferError::Failed(error.to_string())
 }

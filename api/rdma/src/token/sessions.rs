@@ -1,7 +1,7 @@
-//! The table of connections and prepared transfers, with their owners and expiry.
+//! The table of sessions (connections and prepared transfers), with their owners and expiry.
 //!
-//! Invariants: a session can be looked up only by its owner, and ends with its queue pair. A
-//! session with a transfer in progress never expires as idle.
+//! Invariants: a session can be looked up only by its owner, and ends when its queue pair breaks or
+//! is closed. A session with a transfer in progress never expires as idle.
 
 use super::super::memory::ClientAllocator;
 use super::super::users::UserConnection;
@@ -36,7 +36,7 @@ struct SessionTable {
 /// A local queue pair connected to a client's queue pair.
 pub(super) struct Connection {
     owner: String,
-    /// Declared before the permits, so that it is dropped first.
+    /// Declared before the permits, so that the queue pair is dropped before they are released.
     queue_pair: ForeignPair,
     allocator: ClientAllocator,
     usage: Mutex<Usage>,
@@ -75,12 +75,12 @@ impl Connection {
 /// A connection in use by a request.
 pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
-    /// The connection's id and table, unless it is single-use.
+    /// The connection's id and the table that holds it. `None` for a single-use connection.
     registration: Option<(SessionId, Weak<Sessions>)>,
 }
 
 impl ConnectionGuard {
-    /// A connection that ends with the request.
+    /// Wraps a connection that is closed when the request ends.
     pub(super) fn single_use(connection: Connection) -> Self {
         connection.usage.lock().active_requests += 1;
         Self {
@@ -129,7 +129,11 @@ impl Sessions {
     /// Reserves capacity for one session.
     pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, TransferError> {
         let permit = self.permits.clone().try_acquire_owned();
-        permit.map_err(|_| TransferError::Exhausted("too many connections"))
+        permit.map_err(|_| {
+            TransferError::Exhausted(
+                "the gateway has too many RDMA connections and prepared transfers",
+            )
+        })
     }
 
     pub(super) fn count(&self) -> usize {

@@ -1,9 +1,10 @@
 //! Individually negotiated transfers (`hipobj-rc-v2`): each is prepared, then run once or
 //! cancelled.
 //!
-//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared, and revoked
-//! when the immediate data of the client's WRITE signals completion. The buffer is exactly as long
-//! as the object, so a WRITE of that length has overwritten every byte of it.
+//! A PUT's buffer is exposed to the client's queue pair when the transfer is prepared. Access is
+//! revoked when the immediate data of the client's WRITE signals completion. The buffer is exactly
+//! as long as the object, so a WRITE of that length overwrites all of the buffer's previous
+//! contents.
 //!
 //! Invariant: a transfer runs only once, and only for the user who prepared it.
 
@@ -19,16 +20,20 @@ use tenfour_types::rdma_token::control::{Connected, Op, Prepare, Ready};
 use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use tokio::time::{sleep, timeout};
 
-/// A queue pair is kept this long after its transfer, so that it can acknowledge the client's WRITE
+/// How long a queue pair is kept after its transfer, so that it can acknowledge the client's WRITE
 /// again if the first acknowledgement was lost.
 const LINGER_TIME: Duration = Duration::from_secs(2);
 
 impl TokenService {
     /// Prepares a transfer for a user who has already been authorized.
-    pub async fn params(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
+    pub async fn prepare_transfer(
+        &self,
+        owner: &str,
+        prepare_request: Prepare,
+    ) -> Result<Connected, TransferError> {
         let device = self.open_device().await?;
         let max_bytes = user_share_bytes(device.domain.pool()) as u64;
-        if prepare.op == Op::Put && prepare.bytes > max_bytes {
+        if prepare_request.op == Op::Put && prepare_request.bytes > max_bytes {
             return Err(TransferError::TooLarge { max_bytes });
         }
         let (user_connection, session_permit) = (
@@ -36,34 +41,34 @@ impl TokenService {
             self.sessions.acquire_permit()?,
         );
         let allocator = device.allocator(&user_connection);
-        let remote_access = if prepare.op == Op::Put {
+        let remote_access = if prepare_request.op == Op::Put {
             PeerAccess::WriteOnly
         } else {
             PeerAccess::None
         };
         let queue_pair = device
             .domain
-            .create_queue_pair(remote_access, Some(&prepare.queue_pair.gid))?;
+            .create_queue_pair(remote_access, Some(&prepare_request.queue_pair.gid))?;
         let (local_address, mut staging) = (queue_pair.local_address(), None);
         let mut token = queue_pair_token(&local_address);
-        if prepare.op == Op::Put {
-            let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
-            let lease_result = allocator.lease(bytes).await;
+        if prepare_request.op == Op::Put {
+            let buffer_len = usize::try_from(prepare_request.bytes).unwrap_or(usize::MAX);
+            let lease_result = allocator.lease(buffer_len).await;
             let (buffer, permit) = lease_result
                 .map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
-            queue_pair.post_receive().map_err(transfer_failed)?;
+            queue_pair.post_receive().map_err(transfer_failed_error)?;
             let exposed_buffer = queue_pair.expose_for_write(buffer)?;
             let RemoteAddress { address, key } = exposed_buffer.remote_address();
             token = QueuePairToken {
                 key,
                 address,
-                bytes: prepare.bytes,
+                bytes: prepare_request.bytes,
                 ..token
             };
             staging = Some((exposed_buffer, permit));
         }
         let negotiated_transfer = NegotiatedTransfer {
-            params: prepare,
+            params: prepare_request,
             staging,
             queue_pair,
             allocator,
@@ -75,30 +80,30 @@ impl TokenService {
             },
         };
         let expires_at = Instant::now() + self.config.ready_timeout.scaled();
-        let session = self.sessions.add_transfer(PendingTransfer {
+        let session_id = self.sessions.add_transfer(PendingTransfer {
             owner: owner.to_owned(),
             transfer: negotiated_transfer,
             expires_at,
         });
         Ok(Connected {
-            session,
+            session: session_id,
             queue_pair: token,
             psn: Psn::new(local_address.psn),
         })
     }
 
-    /// Connects the local queue pair once the client's queue pair is ready. Removes the transfer
-    /// from the table, whatever the result.
+    /// Connects the local queue pair, after the client has reported that its own queue pair is
+    /// ready. Removes the transfer from the session table, even on failure.
     pub async fn mark_ready(
         &self,
         owner: &str,
         ready_request: &Ready,
     ) -> Result<NegotiatedTransfer, TransferError> {
-        let transfer = self
+        let pending_transfer = self
             .sessions
             .take_transfer(owner, ready_request.session)
             .ok_or(TransferError::NoSuchTransfer)?;
-        let mut negotiated_transfer = transfer.transfer;
+        let mut negotiated_transfer = pending_transfer.transfer;
         if negotiated_transfer.params.cookie != ready_request.cookie {
             return Err(TransferError::WrongCookie);
         }
@@ -120,8 +125,8 @@ impl TokenService {
     }
 
     /// Cancels a transfer, if it exists and belongs to this user.
-    pub fn cancel(&self, owner: &str, session: SessionId) {
-        drop(self.sessions.take_transfer(owner, session));
+    pub fn cancel(&self, owner: &str, session_id: SessionId) {
+        drop(self.sessions.take_transfer(owner, session_id));
     }
 }
 
@@ -131,21 +136,21 @@ impl NegotiatedTransfer {
         &self.params
     }
 
-    /// Waits for the client's WRITE, then revokes its access, so that the data can no longer
-    /// change.
+    /// Waits for the client's WRITE, then revokes the client's access to the buffer, so that the
+    /// data can no longer change.
     pub async fn receive(
         &mut self,
-        expected: ExpectedChecksums,
+        expected_checksums: ExpectedChecksums,
     ) -> Result<TokenSource, TransferError> {
         let arrival_result = timeout(self.write_timeout, self.queue_pair.next_arrival()).await;
         let arrival_result = arrival_result.map_err(|_| {
-            TransferError::Failed("timed out waiting for the client's write".to_owned())
+            TransferError::Failed("timed out waiting for the client's RDMA WRITE".to_owned())
         })?;
-        let arrival = arrival_result.map_err(transfer_failed)?;
+        let arrival = arrival_result.map_err(transfer_failed_error)?;
         if arrival.value != self.params.cookie || u64::from(arrival.bytes) != self.params.bytes {
             let message = format!(
                 "received {} bytes with the immediate data {:08x}, but expected {} bytes with the \
-                 cookie",
+                 transfer's cookie as immediate data",
                 arrival.bytes, arrival.value, self.params.bytes
             );
             return Err(TransferError::Failed(message));
@@ -155,20 +160,25 @@ impl NegotiatedTransfer {
         let buffer = buffer.ok_or_else(|| {
             TransferError::Failed("the device did not release the memory".to_owned())
         })?;
-        Ok(TokenSource::staged(
+        Ok(TokenSource::from_staging_buffer(
             buffer,
             permit,
             self.params.bytes,
-            expected,
+            expected_checksums,
         ))
     }
 
-    /// Writes `bytes` of an object into the client's memory. The last WRITE carries the cookie.
-    pub async fn deliver(&self, body: &mut dyn BodyStream, bytes: u64) -> Result<(), DeliverError> {
+    /// Writes `body`, which is `body_len` bytes long, into the client's memory. The last WRITE
+    /// carries the cookie.
+    pub async fn write_to_client(
+        &self,
+        body: &mut dyn BodyStream,
+        body_len: u64,
+    ) -> Result<(), DeliverError> {
         let cookie = Some(self.params.cookie);
-        outgoing::deliver(
+        outgoing::write_to_client(
             body,
-            bytes,
+            body_len,
             (&self.queue_pair, self.client_buffer),
             &self.allocator,
             cookie,
@@ -190,6 +200,6 @@ impl NegotiatedTransfer {
     }
 }
 
-fn transfer_failed(error: tenfour_rdma::OperationError) -> TransferError {
+fn transfer_failed_error(error: tenfour_rdma::OperationError) -> TransferError {
     TransferError::Failed(error.to_string())
 }

@@ -1,14 +1,14 @@
 //! Buffers request bodies other than object data (XML, JSON). Size limits, transfer rate and
 //! declared digests are checked before the S3 library (`s3s`) reads a body.
 //!
-//! The library holds such a body in memory, so the body is passed as a single frame: otherwise each
-//! chunk, however short, would pin its receive buffer.
+//! The body is passed to the library as a single frame. The library keeps all frames in memory, and
+//! each frame, however short, would otherwise pin a whole receive buffer.
 //!
-//! The library reports every body failure as an internal error, so the real error is stored in a
-//! shared `BodyState`, from which the response is built. That state also holds the body's memory
-//! reservation until the response has been produced.
+//! The library reports every body failure as an internal error. The real error is therefore stored
+//! in a shared `BodyState`, from which the response is built. `BodyState` also holds the body's
+//! memory reservation until the response has been produced.
 
-use super::expected::{ExpectedDigests, trailer_checksum, transient_trailer_checksum};
+use super::expected::{ExpectedDigests, parse_trailer_checksum, parse_transient_trailer_checksum};
 use super::memory::MemoryBudget;
 use super::progress::BodyProgress;
 use bytes::Bytes;
@@ -31,8 +31,8 @@ use tokio::time::{Instant, timeout_at};
 
 /// Maximum time from the first to the last byte of a body, regardless of its transfer rate.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a body that are received before it reserves shared memory. Each connection may hold
-/// this much outside the budget.
+/// A body reserves memory from the shared budget only once it exceeds this size or is complete.
+/// Each connection may therefore hold this many bytes outside the budget.
 const UNBUDGETED_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -41,7 +41,7 @@ pub enum BodyError {
     #[error(transparent)]
     Source(#[from] SourceError),
     /// Timed out waiting for memory.
-    #[error("too many request bodies are buffered in memory")]
+    #[error("timed out waiting for memory to buffer the request body")]
     NoMemory,
 }
 
@@ -54,7 +54,7 @@ impl From<BodyError> for Rejection {
     }
 }
 
-/// A body's error, which the library cannot report, and its memory reservation.
+/// Holds a body's error, which `s3s` cannot report, and the body's memory reservation.
 #[derive(Default)]
 pub struct BodyState {
     error: OnceLock<BodyError>,
@@ -75,10 +75,10 @@ impl BodyState {
 
 /// Limits for a buffered body.
 #[derive(Clone)]
-pub struct Limits {
+pub struct BodyLimits {
     pub max_bytes: u64,
     /// Maximum number of `<` characters, which bounds the number of XML elements.
-    pub xml_tags_max: usize,
+    pub max_xml_tags: usize,
     /// The shared budget from which memory is reserved.
     pub budget: MemoryBudget,
 }
@@ -90,11 +90,11 @@ pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
 }
 
 /// Wraps a body for `s3s`. The body is received in full when first polled. With `is_aws_chunked`,
-/// digests are not verified here, since they do not cover the framing.
+/// digests are not verified here, since they cover the decoded data and not the framed body.
 pub fn verified_body<B>(
     body: B,
-    limits: Limits,
-    expected: ExpectedDigests,
+    limits: BodyLimits,
+    expected_digests: ExpectedDigests,
     is_aws_chunked: bool,
     progress: BodyProgress,
 ) -> (s3s::Body, Arc<BodyState>)
@@ -107,7 +107,7 @@ where
         let receive_result = receive(body, &limits, &shared_state, &progress).await;
         let verify_result = receive_result.and_then(|bytes| {
             if !is_aws_chunked {
-                verify(&bytes, &expected, &[])?;
+                verify(&bytes, &expected_digests, &[])?;
             }
             Ok(bytes)
         });
@@ -124,14 +124,14 @@ where
 
 async fn receive<B>(
     mut body: B,
-    limits: &Limits,
+    limits: &BodyLimits,
     state: &BodyState,
     progress: &BodyProgress,
 ) -> Result<Bytes, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let max_bytes = body
+    let max_body_len = body
         .size_hint()
         .exact()
         .unwrap_or(limits.max_bytes)
@@ -163,16 +163,16 @@ where
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
         tag_count += data.iter().filter(|&&byte| byte == b'<').count();
-        if tag_count > limits.xml_tags_max {
+        if tag_count > limits.max_xml_tags {
             return Err(
                 SourceError::Malformed("the request body has too many elements".into()).into(),
             );
         }
         if state.memory_permit.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
-            state.reserve(&limits.budget, max_bytes).await?;
+            state.reserve(&limits.budget, max_body_len).await?;
             slow_client_guard = slow_client_guard.with_shortage(limits.budget.shortage().clone());
             bytes.reserve_exact(
-                usize::try_from(max_bytes)
+                usize::try_from(max_body_len)
                     .unwrap_or(0)
                     .saturating_sub(bytes.len()),
             );
@@ -189,33 +189,37 @@ where
 /// Verifies a decoded body against the digests in its headers and trailers.
 pub fn verify(
     bytes: &[u8],
-    expected: &ExpectedDigests,
+    expected_digests: &ExpectedDigests,
     trailers: &[(String, String)],
 ) -> Result<(), SourceError> {
-    if let Some(declared_md5) = expected.md5 {
+    if let Some(declared_md5) = expected_digests.md5 {
         let mut md5 = Md5::new();
         md5.update(bytes);
         if md5.finish() != declared_md5 {
             return Err(SourceError::Md5Mismatch);
         }
     }
-    let trailing_checksum = expected
+    let trailing_checksum = expected_digests
         .trailer_kind
-        .map(|kind| trailer_checksum(kind, trailers))
+        .map(|kind| parse_trailer_checksum(kind, trailers))
         .transpose()?;
-    if let Some(declared_checksum) = expected.checksum.as_ref().or(trailing_checksum.as_ref()) {
+    if let Some(declared_checksum) = expected_digests
+        .checksum
+        .as_ref()
+        .or(trailing_checksum.as_ref())
+    {
         let mut hasher = Hasher::new(declared_checksum.kind);
         hasher.update(bytes);
         if hasher.finish() != *declared_checksum {
             return Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)));
         }
     }
-    let Some(declared_checksum) = expected.transient.clone() else {
+    let Some(transient_checksum) = expected_digests.transient_checksum.clone() else {
         return Ok(());
     };
-    let mut verifier = TransientVerifier::new(declared_checksum);
+    let mut verifier = TransientVerifier::new(transient_checksum);
     verifier.update(bytes);
-    verifier.finish(|kind| transient_trailer_checksum(kind, trailers))
+    verifier.finish(|kind| parse_transient_trailer_checksum(kind, trailers))
 }
 
 #[cfg(test)]
@@ -235,9 +239,9 @@ mod tests {
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()))
             .collect();
         let full_body = Full::new(Bytes::from_static(text.as_bytes()));
-        let limits = Limits {
+        let limits = BodyLimits {
             max_bytes,
-            xml_tags_max: 0,
+            max_xml_tags: 0,
             budget: MemoryBudget::new(1 << 20),
         };
         let (body, state) = verified_body(
@@ -257,9 +261,9 @@ mod tests {
         let budget = MemoryBudget::new(2 << 10);
         let open_body = || {
             let full_body = Full::new(Bytes::from_static(b"hello"));
-            let limits = Limits {
+            let limits = BodyLimits {
                 max_bytes: 2 << 10,
-                xml_tags_max: 0,
+                max_xml_tags: 0,
                 budget: budget.clone(),
             };
             verified_body(
@@ -280,12 +284,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stalled_body_yields_memory_to_waiters() {
+    async fn stalled_body_is_evicted_when_another_request_waits_for_memory() {
         let max_bytes = 2 * UNBUDGETED_BYTES as u64;
         let budget = MemoryBudget::new(max_bytes).with_timeout(Duration::from_secs(60));
-        let limits = Limits {
+        let limits = BodyLimits {
             max_bytes,
-            xml_tags_max: 0,
+            max_xml_tags: 0,
             budget: budget.clone(),
         };
         let open_body = |body| {
@@ -297,16 +301,17 @@ mod tests {
                 BodyProgress::default(),
             )
         };
-        let stalled_after = |bytes| {
-            let first_frame =
-                futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
+        let open_stalled_body = |first_frame_len| {
+            let first_frame = futures::stream::iter([Ok::<_, Infallible>(Frame::data(
+                vec![b'a'; first_frame_len].into(),
+            ))]);
             let frames = futures::StreamExt::chain(first_frame, futures::stream::pending());
             open_body(s3s::Body::http_body_unsync(StreamBody::new(frames)))
         };
-        let (unbudgeted_body, _state) = stalled_after(UNBUDGETED_BYTES);
+        let (unbudgeted_body, _state) = open_stalled_body(UNBUDGETED_BYTES);
         assert!(futures::poll!(pin!(unbudgeted_body.collect())).is_pending());
         assert_eq!(budget.free_bytes(), max_bytes);
-        let (stalled_body, state) = stalled_after(UNBUDGETED_BYTES + 1);
+        let (stalled_body, state) = open_stalled_body(UNBUDGETED_BYTES + 1);
         let stalled_request = async move {
             stalled_body.collect().await.unwrap_err();
             assert_eq!(state.error(), Some(&SourceError::TimedOut.into()));
@@ -324,9 +329,9 @@ mod tests {
         let frames =
             std::iter::repeat_with(|| Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"a"))));
         let stream_body = StreamBody::new(futures::stream::iter(frames.take(BODY_BYTES)));
-        let limits = Limits {
+        let limits = BodyLimits {
             max_bytes: 1 << 20,
-            xml_tags_max: 0,
+            max_xml_tags: 0,
             budget: MemoryBudget::new(1 << 20),
         };
         let (mut body, _state) = verified_body(

@@ -1,7 +1,7 @@
 //! Verifies the chained signatures of signed chunks and their trailers.
 //!
-//! Framing is handled elsewhere. A chunk's data is hashed as it streams, and its signature is
-//! checked at the end of the chunk.
+//! The `chunked` module handles the framing. A chunk's data is hashed as it streams, and its
+//! signature is checked at the end of the chunk.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use tenfour_types::sigv4::{SigningKey, chunk_string_to_sign, trailer_string_to_sign};
@@ -12,7 +12,7 @@ use thiserror::Error;
 #[error("the signature of a chunk or of the trailers does not match")]
 pub struct WrongSignature;
 
-/// The start of the signature chain.
+/// The request's own signature, with which the chain of chunk signatures starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeedSignature {
     /// `date/region/service/aws4_request`.
@@ -33,14 +33,14 @@ pub struct ChunkVerifier {
 }
 
 impl ChunkVerifier {
-    /// `scope` is `date/region/service/aws4_request`; `seed` is the verified signature of the
-    /// request's headers.
-    pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed: &str) -> Self {
+    /// `scope` is `date/region/service/aws4_request`; `seed_signature` is the verified signature of
+    /// the request's headers.
+    pub fn new(secret_key: &str, amz_date: &str, scope: &str, seed_signature: &str) -> Self {
         Self {
             key: SigningKey::for_scope(secret_key, scope),
             amz_date: amz_date.to_owned(),
             scope: scope.to_owned(),
-            previous_signature: seed.to_owned(),
+            previous_signature: seed_signature.to_owned(),
             expected_signature: String::new(),
             sha256: Context::new(&SHA256),
         }

@@ -2,8 +2,8 @@
 //!
 //! The decoder works on whatever frames the socket yields. It never copies data or waits for a
 //! whole chunk, so its memory use is independent of chunk size. A signed chunk's data is passed on
-//! before its signature is verified at the end of the chunk, so the caller must not make anything
-//! visible before [`Step::End`].
+//! before its signature is verified at the end of the chunk. The caller must therefore not commit
+//! any data before [`DecodeStep::End`].
 
 use super::chunk_signer::{ChunkVerifier, WrongSignature};
 use bytes::{Buf as _, Bytes};
@@ -21,7 +21,7 @@ pub enum FramingError {
     #[error("the signature of a chunk or of the trailers does not match")]
     WrongSignature,
     /// The body ended before its last chunk.
-    #[error("the body is truncated")]
+    #[error("the aws-chunked body ends before its last chunk")]
     Truncated,
 }
 
@@ -33,7 +33,7 @@ impl From<WrongSignature> for FramingError {
 
 /// What the caller must do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
+pub enum DecodeStep {
     /// Supply another frame, or call `finish` if there is none.
     NeedInput,
     /// This many bytes at the front of the frame are data. The caller must split them off and pass
@@ -76,12 +76,12 @@ impl Decoder {
     }
 
     /// Strips framing from the front of `frame`, and returns the next step.
-    pub fn step(&mut self, frame: &mut Bytes) -> Result<Step, FramingError> {
+    pub fn step(&mut self, frame: &mut Bytes) -> Result<DecodeStep, FramingError> {
         loop {
             match &mut self.state {
                 State::ChunkHeader(line) => {
                     if !take_line(frame, line)? {
-                        return Ok(Step::NeedInput);
+                        return Ok(DecodeStep::NeedInput);
                     }
                     let line = std::mem::take(line);
                     self.start_chunk(&line)?;
@@ -91,18 +91,18 @@ impl Decoder {
                         .unwrap_or(usize::MAX)
                         .min(frame.len());
                     return Ok(if available_bytes == 0 {
-                        Step::NeedInput
+                        DecodeStep::NeedInput
                     } else {
-                        Step::Data(available_bytes)
+                        DecodeStep::Data(available_bytes)
                     });
                 }
                 State::AfterData(remaining) => {
                     let Some(&byte) = frame.first() else {
-                        return Ok(Step::NeedInput);
+                        return Ok(DecodeStep::NeedInput);
                     };
                     if byte != if *remaining == 2 { b'\r' } else { b'\n' } {
                         return Err(FramingError::Malformed(
-                            "no line break after a chunk's data",
+                            "a chunk's data is not followed by CRLF",
                         ));
                     }
                     frame.advance(1);
@@ -117,9 +117,9 @@ impl Decoder {
                     }
                     bytes.extend_from_slice(frame);
                     frame.clear();
-                    return Ok(Step::NeedInput);
+                    return Ok(DecodeStep::NeedInput);
                 }
-                State::End => return Ok(Step::End),
+                State::End => return Ok(DecodeStep::End),
             }
         }
     }
@@ -157,13 +157,13 @@ impl Decoder {
     fn start_chunk(&mut self, line: &[u8]) -> Result<(), FramingError> {
         let size_error = FramingError::Malformed("a chunk's size is not hexadecimal");
         let text = std::str::from_utf8(line).map_err(|_| size_error.clone())?;
-        let (size, extension) = text
+        let (size_text, extension) = text
             .split_once(';')
             .map_or((text, None), |(size, rest)| (size, Some(rest)));
-        let is_hex = !size.is_empty()
-            && size.len() <= 16
-            && size.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let size = u64::from_str_radix(size, 16)
+        let is_hex = !size_text.is_empty()
+            && size_text.len() <= 16
+            && size_text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let size = u64::from_str_radix(size_text, 16)
             .ok()
             .filter(|_| is_hex)
             .ok_or(size_error)?;
@@ -250,7 +250,7 @@ mod tests {
     /// Decodes `body`, split into frames at `split_points`, and returns the data and trailers.
     #[allow(
         clippy::type_complexity,
-        reason = "the body and its trailers, named nowhere else"
+        reason = "the tuple of data and trailers is used only here"
     )]
     fn decode(
         mut decoder: Decoder,
@@ -266,7 +266,7 @@ mod tests {
         split_points.sort_unstable();
         for bounds in split_points.windows(2) {
             let mut frame = Bytes::copy_from_slice(&body[bounds[0]..bounds[1]]);
-            while let Step::Data(available_bytes) = decoder.step(&mut frame)? {
+            while let DecodeStep::Data(available_bytes) = decoder.step(&mut frame)? {
                 let chunk = frame.split_to(available_bytes);
                 data.extend_from_slice(&chunk);
                 decoder.consume(&chunk)?;
@@ -362,7 +362,7 @@ mod tests {
     fn signed_trailers_are_verified() {
         let secret = "secret";
         let (date, scope) = ("20261123T000000Z", "20261123/r/s3/aws4_request");
-        let build_body = |tamper: bool| {
+        let build_body = |should_tamper: bool| {
             let verifier = ChunkVerifier::new(secret, date, scope, "00");
             let sign = |text: String| hex::encode(verifier.key().sign(text.as_bytes()));
             let empty_hash = sha256_hex(b"");
@@ -378,7 +378,11 @@ mod tests {
                 "AWS4-HMAC-SHA256-TRAILER\n{date}\n{scope}\n{last_signature}\n{}",
                 sha256_hex(b"x-amz-checksum-crc32:NSRBwg==\n")
             ));
-            let value = if tamper { "AAAAAA==" } else { "NSRBwg==" };
+            let value = if should_tamper {
+                "AAAAAA=="
+            } else {
+                "NSRBwg=="
+            };
             format!(
                 "3;chunk-signature={first_signature}\r\nabc\r\n0;chunk-signature={last_signature}\r\nx-amz-checksum-crc32:{value}\r\nx-amz-trailer-signature:{trailer_signature}\r\n\r\n"
             )
@@ -426,6 +430,6 @@ mod tests {
         assert!(decode(Decoder::new(None, false), &[b'0'; 1000], &[]).is_err());
         let mut decoder = Decoder::new(None, false);
         let mut frame = Bytes::from_static(b"7FFFFFFFFFFFFFFF\r\nabc");
-        assert_eq!(decoder.step(&mut frame), Ok(Step::Data(3)));
+        assert_eq!(decoder.step(&mut frame), Ok(DecodeStep::Data(3)));
     }
 }

@@ -15,7 +15,7 @@ use tenfour_types::{Checksum, ChecksumKind};
 
 /// Prefix of checksum headers.
 const CHECKSUM_HEADER_PREFIX: &str = "x-amz-checksum-";
-/// Suffixes of headers that have the prefix but carry no checksum.
+/// Suffixes of the `x-amz-checksum-*` headers that carry no checksum.
 const NON_CHECKSUM_SUFFIXES: [&str; 3] = ["algorithm", "mode", "type"];
 
 /// The digests that a body must match.
@@ -31,7 +31,7 @@ pub struct ExpectedDigests {
     /// no value is given.
     pub sdk_algorithm: Option<ChecksumKind>,
     /// A checksum in a header or trailer that is verified, but not stored with the object.
-    pub transient: Option<TransientChecksum>,
+    pub transient_checksum: Option<TransientChecksum>,
 }
 
 /// A checksum algorithm, either stored with objects or only verified.
@@ -88,20 +88,20 @@ impl ExpectedDigests {
             }
             _ => {}
         }
-        let mut expected = Self {
+        let mut expected_digests = Self {
             md5: parse_content_md5(headers)?,
             ..Self::default()
         };
         match header_checksum {
             Some((Algorithm::Stored(kind), value)) => {
-                expected.checksum = Some(Checksum {
+                expected_digests.checksum = Some(Checksum {
                     kind,
                     value,
                     parts: None,
                 });
             }
             Some((Algorithm::Transient(kind), value)) => {
-                expected.transient = Some(TransientChecksum {
+                expected_digests.transient_checksum = Some(TransientChecksum {
                     kind,
                     value: Some(value),
                 });
@@ -109,25 +109,25 @@ impl ExpectedDigests {
             None => {}
         }
         match trailer_algorithm {
-            Some(Algorithm::Stored(kind)) => expected.trailer_kind = Some(kind),
+            Some(Algorithm::Stored(kind)) => expected_digests.trailer_kind = Some(kind),
             Some(Algorithm::Transient(kind)) => {
-                expected.transient = Some(TransientChecksum { kind, value: None });
+                expected_digests.transient_checksum = Some(TransientChecksum { kind, value: None });
             }
             None => {}
         }
         if let Some(Algorithm::Stored(kind)) = sdk_algorithm {
-            expected.sdk_algorithm = Some(kind);
+            expected_digests.sdk_algorithm = Some(kind);
         }
-        Ok(expected)
+        Ok(expected_digests)
     }
 
-    /// Parses the digests of a request whose body is a document and not object data.
+    /// Parses the digests of a request whose body is XML or JSON rather than object data.
     pub fn for_document(headers: &HeaderMap, query: Option<&str>) -> Result<Self, Rejection> {
         if !Query::parse(query).is_some_and(|query| query.has("uploadId")) {
             return Self::from_headers(headers);
         }
         // In CompleteMultipartUpload, the checksum header covers the object and not this body.
-        reject_transient(headers)?;
+        reject_transient_checksums(headers)?;
         Ok(Self {
             md5: parse_content_md5(headers)?,
             ..Self::default()
@@ -147,15 +147,15 @@ impl ExpectedDigests {
     pub fn expects_trailer(&self) -> bool {
         self.trailer_kind.is_some()
             || self
-                .transient
+                .transient_checksum
                 .as_ref()
                 .is_some_and(|checksum| checksum.value.is_none())
     }
 }
 
-/// Rejects verify-only checksums on a request without object data. These checksums can be verified
-/// only while object data is streamed.
-pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
+/// Rejects transient checksums (verified but not stored) on a request without object data. They can
+/// be verified only while object data is streamed.
+pub fn reject_transient_checksums(headers: &HeaderMap) -> Result<(), Rejection> {
     match checksum_headers(headers).find(|(name, _)| checksum::parse_kind(name).is_none()) {
         Some((name, _)) => Err(invalid_request(format!(
             "{CHECKSUM_HEADER_PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored \
@@ -191,13 +191,14 @@ fn parse_content_md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection>
     })
 }
 
-/// Returns the headers that carry a checksum, with the prefix removed.
+/// Returns the headers that carry a checksum, with the `x-amz-checksum-` prefix removed from their
+/// names.
 fn checksum_headers(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     let prefixed_headers = headers.iter().filter_map(|(name, value)| {
         Some((name.as_str().strip_prefix(CHECKSUM_HEADER_PREFIX)?, value))
     });
     prefixed_headers
-        .filter(|(kind, value)| !NON_CHECKSUM_SUFFIXES.contains(kind) && !value.is_empty())
+        .filter(|(suffix, value)| !NON_CHECKSUM_SUFFIXES.contains(suffix) && !value.is_empty())
 }
 
 fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u8>)>, Rejection> {
@@ -208,20 +209,20 @@ fn parse_checksum_header(headers: &HeaderMap) -> Result<Option<(Algorithm, Vec<u
     if checksum_values.next().is_some() {
         return Err(multiple_checksums_error());
     }
-    let kind = Algorithm::parse(name).ok_or_else(|| {
+    let algorithm = Algorithm::parse(name).ok_or_else(|| {
         invalid_request(format!(
             "The checksum algorithm of the header {CHECKSUM_HEADER_PREFIX}{name} is not supported. Use another \
              algorithm."
         ))
     })?;
-    let value = decode(value.as_bytes(), kind.digest_len());
+    let value = decode(value.as_bytes(), algorithm.digest_len());
     let value = value.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::BadDigest,
             format!("Value for {CHECKSUM_HEADER_PREFIX}{name} header is invalid."),
         )
     })?;
-    Ok(Some((kind, value)))
+    Ok(Some((algorithm, value)))
 }
 
 fn decode(text: &[u8], expected_len: usize) -> Option<Vec<u8>> {
@@ -245,7 +246,7 @@ pub fn to_header_value(checksum: &Checksum) -> String {
     let value = STANDARD.encode(&checksum.value);
     checksum
         .parts
-        .map_or(value.clone(), |parts| format!("{value}-{parts}"))
+        .map_or(value.clone(), |part_count| format!("{value}-{part_count}"))
 }
 
 fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejection> {
@@ -264,7 +265,7 @@ fn parse_trailer_header(headers: &HeaderMap) -> Result<Option<Algorithm>, Reject
         .strip_prefix(CHECKSUM_HEADER_PREFIX)
         .and_then(Algorithm::parse)
     {
-        Some(kind) => Ok(Some(kind)),
+        Some(algorithm) => Ok(Some(algorithm)),
         None => Err(invalid_request(
             "The value specified in the x-amz-trailer header is not supported",
         )),
@@ -279,7 +280,7 @@ fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejecti
         return Ok(None);
     };
     match Algorithm::parse(value.to_str().unwrap_or_default()) {
-        Some(kind) => Ok(Some(kind)),
+        Some(algorithm) => Ok(Some(algorithm)),
         None => Err(invalid_request(
             "Value for x-amz-sdk-checksum-algorithm header is invalid.",
         )),
@@ -287,7 +288,7 @@ fn parse_sdk_algorithm(headers: &HeaderMap) -> Result<Option<Algorithm>, Rejecti
 }
 
 /// Parses the checksum from its trailer.
-pub fn trailer_checksum(
+pub fn parse_trailer_checksum(
     kind: ChecksumKind,
     trailers: &[(String, String)],
 ) -> Result<Checksum, SourceError> {
@@ -300,7 +301,7 @@ pub fn trailer_checksum(
 }
 
 /// Parses the trailer of a checksum that is not stored with objects.
-pub fn transient_trailer_checksum(
+pub fn parse_transient_trailer_checksum(
     kind: TransientKind,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
@@ -313,20 +314,22 @@ pub fn transient_trailer_checksum(
 }
 
 fn parse_trailer_value(
-    header: &str,
-    name: &str,
+    header_name: &str,
+    algorithm_name: &str,
     expected_len: usize,
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
     let value = trailers
         .iter()
-        .find(|(trailer_name, _)| trailer_name == header)
+        .find(|(trailer_name, _)| trailer_name == header_name)
         .map(|(_, value)| value);
     let value = value.ok_or_else(|| {
-        SourceError::Malformed(format!("the declared trailer {header} is missing"))
+        SourceError::Malformed(format!("the declared trailer {header_name} is missing"))
     })?;
     decode(value.as_bytes(), expected_len).ok_or_else(|| {
-        SourceError::Malformed(format!("the trailing {name} is not a valid checksum"))
+        SourceError::Malformed(format!(
+            "the {algorithm_name} checksum in the trailer is not valid base64 of the right length"
+        ))
     })
 }
 
@@ -402,12 +405,12 @@ mod tests {
                 .kind(),
             Some(ChecksumKind::Crc64Nvme)
         );
-        let composite = Checksum {
+        let composite_checksum = Checksum {
             kind: ChecksumKind::Crc32,
             value: vec![0; 4],
             parts: Some(3),
         };
-        assert_eq!(to_header_value(&composite), "AAAAAA==-3");
+        assert_eq!(to_header_value(&composite_checksum), "AAAAAA==-3");
     }
     #[test]
     fn transient_checksums_are_verified_or_rejected() {
@@ -425,7 +428,7 @@ mod tests {
                 value: Some(vec![7; 64]),
             };
             assert_eq!(
-                (expected.kind(), expected.transient),
+                (expected.kind(), expected.transient_checksum),
                 (None, Some(checksum))
             );
         }
@@ -433,7 +436,7 @@ mod tests {
             parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
         assert!(digests_with_trailer.expects_trailer());
         assert_eq!(
-            digests_with_trailer.transient,
+            digests_with_trailer.transient_checksum,
             Some(TransientChecksum {
                 kind: TransientKind::Xxhash128,
                 value: None

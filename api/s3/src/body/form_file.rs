@@ -7,14 +7,14 @@
 
 use bytes::Bytes;
 
-/// The delimiter is followed by `--` or a line break.
+/// Length of the `--` or CRLF that follows a delimiter.
 const SUFFIX_BYTES: usize = 2;
 
 /// Separates a file from the rest of the body.
 pub struct FileScanner {
     /// CRLF, two hyphens and the boundary.
     delimiter: Vec<u8>,
-    /// Bytes that may be the start of the delimiter.
+    /// Withheld bytes, which may be the start of the delimiter.
     pending: Vec<u8>,
     emitted_bytes: u64,
     is_complete: bool,
@@ -39,15 +39,16 @@ impl FileScanner {
         }
         let mut bytes = [&self.pending, data].concat();
         let delimiter_len = self.delimiter.len();
-        let is_end = |offset: &usize| {
+        let is_closing_delimiter = |offset: &usize| {
             matches!(
                 bytes.get(offset + delimiter_len..offset + delimiter_len + SUFFIX_BYTES),
                 Some(b"--" | b"\r\n")
             )
         };
-        let end = memchr::memmem::find_iter(&bytes, &self.delimiter).find(is_end);
-        self.is_complete = end.is_some();
-        match end {
+        let file_end =
+            memchr::memmem::find_iter(&bytes, &self.delimiter).find(is_closing_delimiter);
+        self.is_complete = file_end.is_some();
+        match file_end {
             Some(end) => bytes.truncate(end),
             None => {
                 self.pending =
@@ -64,7 +65,7 @@ impl FileScanner {
     }
 
     /// Returns an upper bound on the file size, given that the body has `unread_bytes` more bytes.
-    pub fn size_max(&self, unread_bytes: u64) -> u64 {
+    pub fn max_size(&self, unread_bytes: u64) -> u64 {
         let received_bytes = self.emitted_bytes + self.pending.len() as u64;
         self.size().unwrap_or(
             (received_bytes + unread_bytes)
@@ -88,7 +89,7 @@ mod tests {
             let body = [&file[..], b"\r\n--x", tail.as_bytes()].concat();
             for chunk_bytes in 1..=body.len() {
                 let (mut scanner, mut output) = (FileScanner::new(b"--x"), Vec::new());
-                assert!(scanner.size_max(body.len() as u64) >= file.len() as u64);
+                assert!(scanner.max_size(body.len() as u64) >= file.len() as u64);
                 for chunk in body.chunks(chunk_bytes) {
                     output.extend(scanner.push(chunk));
                     assert_eq!(scanner.size().is_some(), output.len() == file.len());

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// The time from which a client counts as idle, which may be in the future, and a unique sequence
-/// number.
+/// Sort key of an idle connection: the time from which it counts as idle (possibly in the future),
+/// and a unique sequence number.
 pub type IdleKey = (Instant, u64);
 
 /// Connections ordered by how long they have been idle.
@@ -20,11 +20,11 @@ pub struct IdleConnections {
 }
 
 impl IdleConnections {
-    /// Adds a connection, which is notified when it is evicted.
-    pub fn insert(&mut self, idle_since: Instant, connection: Arc<Notify>) -> IdleKey {
+    /// Adds an idle connection. `eviction_signal` is notified when the connection is evicted.
+    pub fn insert(&mut self, idle_since: Instant, eviction_signal: Arc<Notify>) -> IdleKey {
         self.next_sequence += 1;
         let idle_key = (idle_since, self.next_sequence);
-        self.connections.insert(idle_key, connection);
+        self.connections.insert(idle_key, eviction_signal);
         idle_key
     }
 
@@ -33,7 +33,8 @@ impl IdleConnections {
         self.connections.remove(&key);
     }
 
-    /// Removes and returns the longest idle connection, if any counts as idle yet.
+    /// Removes and returns the connection that has been idle longest. Returns `None` if no
+    /// connection counts as idle yet.
     pub fn pop_longest_idle(&mut self) -> Option<Arc<Notify>> {
         let longest_idle = self.connections.first_entry()?;
         (longest_idle.key().0 <= Instant::now()).then(|| longest_idle.remove())
@@ -47,33 +48,33 @@ impl IdleConnections {
 
 /// Clients that have stalled in the middle of a request body.
 pub struct IdleSenders {
-    grace: Duration,
+    grace_period: Duration,
     connections: Mutex<IdleConnections>,
 }
 
 impl IdleSenders {
-    /// A client is never evicted before it has been idle for `grace`.
-    pub fn new(grace: Duration) -> Self {
+    /// A client is never evicted before it has been idle for `grace_period`.
+    pub fn new(grace_period: Duration) -> Self {
         Self {
-            grace,
+            grace_period,
             connections: Mutex::default(),
         }
     }
 
-    /// Resolves when the grace period, counted from now, has passed and another client needs the
-    /// connection.
+    /// Resolves when this client is evicted, because another client needs its connection slot. That
+    /// can happen only after the grace period, counted from this call.
     pub async fn wait_for_eviction(&self) {
-        sleep(self.grace).await;
-        let eviction = Arc::<Notify>::default();
+        sleep(self.grace_period).await;
+        let eviction_signal = Arc::<Notify>::default();
         let key = self
             .connections
             .lock()
-            .insert(Instant::now(), eviction.clone());
+            .insert(Instant::now(), eviction_signal.clone());
         let _guard = IdleGuard { senders: self, key };
-        eviction.notified().await;
+        eviction_signal.notified().await;
     }
 
-    /// Removes and returns the longest idle sender.
+    /// Removes and returns the sender that has been idle longest.
     pub fn pop_longest_idle(&self) -> Option<Arc<Notify>> {
         self.connections.lock().pop_longest_idle()
     }

@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 /// Bytes per semaphore permit.
-const UNIT_BYTES: u64 = 1 << 10;
+const BYTES_PER_PERMIT: u64 = 1 << 10;
 /// How long a body waits for memory before it is rejected.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// After a body has waited this long, slow senders are evicted to free memory.
@@ -27,7 +27,7 @@ impl MemoryBudget {
     pub fn new(bytes: u64) -> Self {
         Self {
             semaphore: Arc::new(Semaphore::new(
-                usize::try_from(bytes / UNIT_BYTES).unwrap_or(0),
+                usize::try_from(bytes / BYTES_PER_PERMIT).unwrap_or(0),
             )),
             acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
             shortage: Shortage::default(),
@@ -42,22 +42,22 @@ impl MemoryBudget {
         }
     }
 
-    /// Signals that a request has waited too long for memory.
+    /// Returns the signal that is active while a request has waited too long for memory.
     pub fn shortage(&self) -> &Shortage {
         &self.shortage
     }
 
     #[cfg(test)]
     pub fn free_bytes(&self) -> u64 {
-        self.semaphore.available_permits() as u64 * UNIT_BYTES
+        self.semaphore.available_permits() as u64 * BYTES_PER_PERMIT
     }
 
     /// Reserves memory for a body, or returns `None` on timeout.
     pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
-        let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
+        let permit_count = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT)).ok()?;
         let acquire_future = self.shortage.track_wait(
             SHORTAGE_THRESHOLD.scaled(),
-            self.semaphore.clone().acquire_many_owned(units),
+            self.semaphore.clone().acquire_many_owned(permit_count),
         );
         timeout(self.acquire_timeout, acquire_future)
             .await

@@ -1,13 +1,13 @@
-//! The body of a PUT or a part as a [`Source`]. Strips the framing, copies each byte once into the
-//! pipeline's buffer, computes the required checksums there, and finally verifies everything that
-//! the client declared.
+//! The body of a PUT or a part as a [`Source`]. The source strips the framing, copies each byte
+//! once into the pipeline's buffer, computes the required checksums there, and finally verifies
+//! everything that the client declared.
 //!
 //! Invariant: `finish` succeeds only if exactly the announced number of bytes arrived, every
 //! signature, digest and checksum in the request matched, and the body ended where expected.
 
 use super::chunk_signer::{ChunkVerifier, SeedSignature};
-use super::chunked::{Decoder, FramingError, Step};
-use super::expected::{ExpectedDigests, trailer_checksum, transient_trailer_checksum};
+use super::chunked::{DecodeStep, Decoder, FramingError};
+use super::expected::{ExpectedDigests, parse_trailer_checksum, parse_transient_trailer_checksum};
 use super::form_file::FileScanner;
 use super::progress::BodyProgress;
 use aws_lc_rs::digest::{Context as DigestContext, SHA256};
@@ -24,7 +24,7 @@ use tenfour_types::{Checksum, ChecksumKind};
 
 /// Describes a body of object data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Payload {
+pub struct PayloadInfo {
     /// Size of the object data, without framing.
     pub size: u64,
     pub framing: Framing,
@@ -45,11 +45,11 @@ pub enum Framing {
     },
 }
 
-/// A request body that bypasses the S3 library, for the handler that stores it.
+/// An object-data body that bypasses the S3 library and is read directly by the PUT handler.
 #[derive(Clone)]
 pub struct RawBody {
     body: Arc<Mutex<Option<Incoming>>>,
-    payload: Payload,
+    payload: PayloadInfo,
     /// Seed of the chunk signature chain.
     seed: Option<SeedSignature>,
     progress: BodyProgress,
@@ -59,14 +59,14 @@ impl RawBody {
     /// Wraps the body of a request that passed validation.
     pub fn new(
         body: Incoming,
-        payload: Payload,
-        seed: Option<SeedSignature>,
+        payload: PayloadInfo,
+        seed_signature: Option<SeedSignature>,
         progress: BodyProgress,
     ) -> Self {
         Self {
             body: Arc::new(Mutex::new(Some(body))),
             payload,
-            seed,
+            seed: seed_signature,
             progress,
         }
     }
@@ -76,7 +76,7 @@ impl RawBody {
         self.body.lock().ok()?.take()
     }
 
-    pub fn payload(&self) -> &Payload {
+    pub fn payload(&self) -> &PayloadInfo {
         &self.payload
     }
 
@@ -89,7 +89,7 @@ impl RawBody {
     /// that the client supplies.
     pub fn open(
         &self,
-        expected: ExpectedDigests,
+        expected_digests: ExpectedDigests,
         secret_key: &str,
         amz_date: &str,
         stored_kinds: &[ChecksumKind],
@@ -97,18 +97,22 @@ impl RawBody {
         let decoder = match &self.payload.framing {
             Framing::Plain => None,
             Framing::UnsignedChunks => Some(Decoder::new(None, false)),
-            Framing::SignedChunks {
-                has_trailers: trailers,
-            } => {
+            Framing::SignedChunks { has_trailers } => {
                 let seed = self.seed.as_ref()?;
                 let verifier =
                     ChunkVerifier::new(secret_key, amz_date, &seed.scope, &seed.signature);
-                Some(Decoder::new(Some(verifier), *trailers))
+                Some(Decoder::new(Some(verifier), *has_trailers))
             }
         };
         let (size, sha256) = (self.payload.size, self.payload.sha256);
-        let mut source =
-            BodySource::new(self.take()?, size, sha256, decoder, expected, stored_kinds);
+        let mut source = BodySource::new(
+            self.take()?,
+            size,
+            sha256,
+            decoder,
+            expected_digests,
+            stored_kinds,
+        );
         source.progress = self.progress.clone();
         Some(source)
     }
@@ -126,12 +130,12 @@ pub struct FormFile {
 }
 
 impl BodySource<Incoming> {
-    /// Opens the file of a form upload. A file larger than `size_range` allows fails with
-    /// [`SourceError::TooLong`], and a smaller one with [`SourceError::Truncated`].
+    /// Opens the file of a form upload. Reading fails with [`SourceError::TooLong`] if the file's
+    /// size is above `size_range`, and with [`SourceError::Truncated`] if it is below.
     pub fn from_form(
         file: FormFile,
         size_range: &RangeInclusive<u64>,
-        expected: ExpectedDigests,
+        expected_digests: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
         let FormFile {
@@ -141,14 +145,14 @@ impl BodySource<Incoming> {
             progress,
         } = file;
         let size = scanner
-            .size_max(body.size_hint().lower())
+            .max_size(body.size_hint().lower())
             .min(*size_range.end());
         let is_eof = body.is_end_stream();
-        let source = Self::new(body, size, None, None, expected, stored_kinds);
+        let source = Self::new(body, size, None, None, expected_digests, stored_kinds);
         Self {
             frame: initial_data,
             scanner: Some(scanner),
-            size_min: *size_range.start(),
+            min_size: *size_range.start(),
             is_eof,
             progress,
             ..source
@@ -165,7 +169,7 @@ pub struct BodySource<B> {
     decoder: Option<Decoder>,
     /// Set for form uploads. `size` is an upper bound until the scanner finds the end of the file.
     scanner: Option<FileScanner>,
-    size_min: u64,
+    min_size: u64,
     is_eof: bool,
     progress: BodyProgress,
     slow_client_guard: SlowClientGuard,
@@ -185,11 +189,11 @@ where
         size: u64,
         sha256: Option<[u8; 32]>,
         decoder: Option<Decoder>,
-        expected: ExpectedDigests,
+        expected_digests: ExpectedDigests,
         stored_kinds: &[ChecksumKind],
     ) -> Self {
         let mut kinds: Vec<ChecksumKind> = stored_kinds.to_vec();
-        kinds.extend(expected.kind());
+        kinds.extend(expected_digests.kind());
         kinds.sort_unstable();
         kinds.dedup();
         Self {
@@ -199,14 +203,17 @@ where
             frame: Bytes::new(),
             decoder,
             scanner: None,
-            size_min: 0,
+            min_size: 0,
             is_eof: false,
             progress: BodyProgress::default(),
             slow_client_guard: SlowClientGuard::for_object(),
-            transient_verifier: expected.transient.clone().map(TransientVerifier::new),
-            expected,
+            transient_verifier: expected_digests
+                .transient_checksum
+                .clone()
+                .map(TransientVerifier::new),
+            expected: expected_digests,
             hashers: Some(Hashers::new(kinds)),
-            sha256: sha256.map(|expected| (DigestContext::new(&SHA256), expected)),
+            sha256: sha256.map(|expected_sha256| (DigestContext::new(&SHA256), expected_sha256)),
         }
     }
 
@@ -216,10 +223,13 @@ where
         loop {
             let available_bytes = match &mut self.decoder {
                 None => self.frame.len(),
-                Some(decoder) => match decoder.step(&mut self.frame).map_err(framing_error)? {
-                    Step::Data(available_bytes) => available_bytes,
-                    Step::NeedInput => 0,
-                    Step::End => return Ok(0),
+                Some(decoder) => match decoder
+                    .step(&mut self.frame)
+                    .map_err(framing_to_source_error)?
+                {
+                    DecodeStep::Data(available_bytes) => available_bytes,
+                    DecodeStep::NeedInput => 0,
+                    DecodeStep::End => return Ok(0),
                 },
             };
             if available_bytes > 0 || self.is_eof {
@@ -256,7 +266,7 @@ where
                 self.decoder
                     .as_mut()
                     .map_or(Ok(()), Decoder::finish)
-                    .map_err(framing_error)
+                    .map_err(framing_to_source_error)
             }
         }
     }
@@ -270,8 +280,8 @@ where
         if self.expected.md5.is_some() && self.expected.md5 != digests.md5 {
             return Err(SourceError::Md5Mismatch);
         }
-        if let Some((sha256, expected)) = self.sha256.take()
-            && sha256.finish().as_ref() != expected
+        if let Some((sha256, expected_sha256)) = self.sha256.take()
+            && sha256.finish().as_ref() != expected_sha256
         {
             return Err(SourceError::SignatureMismatch);
         }
@@ -284,10 +294,10 @@ where
             .map(Decoder::trailers)
             .unwrap_or_default();
         if let Some(kind) = self.expected.trailer_kind {
-            verify_checksum(&trailer_checksum(kind, trailers)?, &checksums)?;
+            verify_checksum(&parse_trailer_checksum(kind, trailers)?, &checksums)?;
         }
         if let Some(verifier) = self.transient_verifier.take() {
-            verifier.finish(|kind| transient_trailer_checksum(kind, trailers))?;
+            verifier.finish(|kind| parse_transient_trailer_checksum(kind, trailers))?;
         }
         Ok(BodySummary {
             etag: digests.etag,
@@ -309,7 +319,7 @@ fn verify_checksum(
     Err(SourceError::ChecksumMismatch(name(declared_checksum.kind)))
 }
 
-fn framing_error(error: FramingError) -> SourceError {
+fn framing_to_source_error(error: FramingError) -> SourceError {
     match error {
         FramingError::WrongSignature => SourceError::SignatureMismatch,
         FramingError::Truncated => SourceError::Truncated,
@@ -355,7 +365,7 @@ where
         let (output, _) = buffer.split_at_mut(chunk.len());
         output.copy_from_slice(&chunk);
         if let Some(decoder) = &mut self.decoder {
-            decoder.consume(output).map_err(framing_error)?;
+            decoder.consume(output).map_err(framing_to_source_error)?;
         }
         if let Some(hashers) = &mut self.hashers {
             hashers.update(output);
@@ -390,7 +400,7 @@ where
                 "the form ends without a closing boundary".into(),
             ));
         }
-        if self.size < self.size_min {
+        if self.size < self.min_size {
             return Err(SourceError::Truncated);
         }
         self.verify_hashes(digests)
@@ -420,9 +430,9 @@ mod tests {
     type FrameResult = Result<Frame<Bytes>, std::io::Error>;
 
     fn body_from_frames(
-        parts: &[&str],
+        frame_texts: &[&str],
     ) -> StreamBody<futures::stream::Iter<std::vec::IntoIter<FrameResult>>> {
-        let frames = parts
+        let frames = frame_texts
             .iter()
             .map(|part| Ok(Frame::data(Bytes::copy_from_slice(part.as_bytes()))))
             .collect::<Vec<_>>();
@@ -459,7 +469,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn plain_bytes_pass_and_are_hashed() {
+    async fn unframed_body_is_read_and_hashed() {
         let md5 = STANDARD.encode(hex::decode("5eb63bbbe01eeed093cb22bb8f5acdc3").unwrap());
         let digests =
             expected_digests(&[("content-md5", &md5), ("x-amz-checksum-crc32", "DUoRhQ==")]);
@@ -479,9 +489,9 @@ mod tests {
 
     #[tokio::test]
     async fn every_mismatch_is_detected() {
-        let read_body = |parts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
+        let read_body = |frame_texts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
             drain(BodySource::new(
-                body_from_frames(parts),
+                body_from_frames(frame_texts),
                 size,
                 sha256,
                 None,

@@ -5,7 +5,8 @@ use super::idle::IdleSenders;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Shared between the code that reads the body and the code that sends the response.
+/// The progress of a request body, shared between the code that reads the body and the code that
+/// sends the response.
 #[derive(Clone, Default)]
 pub struct BodyProgress {
     is_drained: Arc<AtomicBool>,

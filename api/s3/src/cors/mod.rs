@@ -1,5 +1,5 @@
 //! Cross-origin resource sharing (CORS) for buckets: handles preflight requests, and adds the
-//! headers that let a page read responses.
+//! headers that let a web page read responses.
 //!
 //! CORS grants no access. Every request is still authorized as usual.
 
@@ -30,13 +30,13 @@ const VARY_VALUE: HeaderValue = HeaderValue::from_static(
 );
 
 /// Methods that a preflight may request.
-const METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
+const ALLOWED_METHODS: [&str; 5] = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 
-/// Maximum number of headers in a preflight. Each is compared with all of a bucket's rules, and
-/// preflights are unauthenticated.
+/// Maximum number of headers that a preflight may ask about. This bounds the work of an
+/// unauthenticated request, since each header is compared with all of a bucket's rules.
 const PREFLIGHT_HEADERS_MAX: usize = 100;
 
-/// Maximum age of the cached rules used for a preflight.
+/// A preflight refreshes the cached CORS rules if they are older than this.
 const RULES_MAX_AGE: Duration = Duration::from_secs(1);
 
 /// Applies buckets' CORS rules.
@@ -67,20 +67,20 @@ impl Cors {
     }
 
     /// Handles a preflight request, which is never signed.
-    pub async fn preflight(&self, parts: &Parts) -> Result<HttpResponse, Rejection> {
-        let bad_request = |message: String| custom_rejection("BadRequest", 400, message);
+    pub async fn handle_preflight(&self, parts: &Parts) -> Result<HttpResponse, Rejection> {
+        let bad_request_error = |message: String| custom_rejection("BadRequest", 400, message);
         let Some(origin) = parts.headers.get(ORIGIN) else {
-            return Err(bad_request(
+            return Err(bad_request_error(
                 "Insufficient information. Origin request header needed.".to_owned(),
             ));
         };
         let method = header_str(&parts.headers, &ACCESS_CONTROL_REQUEST_METHOD);
-        if !METHODS.contains(&method.unwrap_or_default()) {
+        if !ALLOWED_METHODS.contains(&method.unwrap_or_default()) {
             let message = format!(
                 "Invalid Access-Control-Request-Method: {}",
                 method.unwrap_or("null")
             );
-            return Err(bad_request(message));
+            return Err(bad_request_error(message));
         }
         let (method, header_names) = (
             method.unwrap_or_default(),
@@ -114,21 +114,23 @@ impl Cors {
         if is_fresh && cached_response.is_ok() {
             return cached_response;
         }
-        // The rules may have just changed.
+        // The cached rules are old, or they reject the request. Refresh them, because they may have
+        // just changed.
         let started_at = Instant::now();
         match self.refresher.refresh().await {
             Ok(_) => {
                 *self.last_refresh_at.lock() = Some(started_at);
                 build_response(self.rules(&bucket))
             }
-            // Fall back to the cached rules. This is safe, because the actual request is still
-            // authorized.
+            // Fall back to the cached rules. This is safe, because the request that follows the
+            // preflight is still authorized as usual.
             Err(error) => cached_response.map_err(|_| error.into()),
         }
     }
 
-    /// Captures the request fields that `add_headers` needs. Returns `None` early if the request
-    /// has no `Origin` and no bucket has settings.
+    /// Captures the request fields that `add_headers` needs. Returns `None` if the request names no
+    /// bucket. As a fast path, also returns `None` if the request has no `Origin` and no bucket has
+    /// any settings.
     pub fn capture_request(&self, parts: &Parts) -> Option<CorsRequest> {
         if self.backend.config().settings.is_empty() && !parts.headers.contains_key(ORIGIN) {
             return None;
@@ -203,7 +205,8 @@ fn not_enabled_error() -> Rejection {
     )
 }
 
-/// The text matches Amazon's, including the misspelling, because tools search for it.
+/// Returns the error for a request that no CORS rule allows. The text matches Amazon's, including
+/// the misspelling, because tools search for it.
 fn not_allowed_error() -> Rejection {
     let message = "CORSResponse: This CORS request is not allowed. This is usually because the evalution of \
          Origin, request method / Access-Control-Request-Method or Access-Control-Request-Headers \

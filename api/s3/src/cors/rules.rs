@@ -46,7 +46,8 @@ impl CorsRules {
         Some(settings.memo.get_or_init(|| Self::parse(text)))
     }
 
-    /// A document that cannot be parsed allows nothing.
+    /// Parses a stored CORS document. An unparsable document yields no rules, and so allows
+    /// nothing.
     fn parse(text: &str) -> Self {
         let config = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
         let rules = config.map(|config| config.cors_rules).unwrap_or_default();
@@ -54,7 +55,12 @@ impl CorsRules {
     }
 
     /// Returns the first rule that allows this origin, method and headers.
-    pub fn find(&self, origin: &str, method: &str, headers: &[String]) -> Option<RuleMatch<'_>> {
+    pub fn find(
+        &self,
+        origin: &str,
+        method: &str,
+        header_names: &[String],
+    ) -> Option<RuleMatch<'_>> {
         self.0.iter().find_map(|rule| {
             let CORSRule {
                 allowed_origins,
@@ -72,7 +78,7 @@ impl CorsRules {
             let is_match = allowed_methods
                 .iter()
                 .any(|allowed_method| allowed_method == method)
-                && headers.iter().all(is_allowed);
+                && header_names.iter().all(is_allowed);
             is_match.then_some(RuleMatch {
                 rule,
                 is_wildcard: origin_pattern == WILDCARD,
@@ -151,24 +157,24 @@ fn wildcard_matches(pattern: &str, text: &str) -> bool {
 
 /// Validates a CORS configuration as S3 does.
 pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
-    let malformed_xml = || {
+    let malformed_xml_error = || {
         let message = "The XML you provided was not well-formed or did not validate against our published \
              schema";
         Err(errors::rejection(S3ErrorCode::MalformedXML, message))
     };
     if config.cors_rules.is_empty() {
-        return malformed_xml();
+        return malformed_xml_error();
     }
-    let invalid_request =
+    let invalid_request_error =
         |message: String| Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     if config.cors_rules.len() > RULES_MAX {
-        return invalid_request(format!(
+        return invalid_request_error(format!(
             "The number of CORS rules should not exceed allowed limit of {RULES_MAX} rules."
         ));
     }
     for rule in &config.cors_rules {
         if rule.allowed_methods.is_empty() || rule.allowed_origins.is_empty() {
-            return malformed_xml();
+            return malformed_xml_error();
         }
         if rule
             .id
@@ -181,14 +187,14 @@ pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
         if let Some(method) = rule
             .allowed_methods
             .iter()
-            .find(|method| !super::METHODS.contains(&method.as_str()))
+            .find(|method| !super::ALLOWED_METHODS.contains(&method.as_str()))
         {
-            return invalid_request(format!(
+            return invalid_request_error(format!(
                 "Found unsupported HTTP method in CORS config. Unsupported method is {method}"
             ));
         }
         let headers = rule.allowed_headers.as_deref().unwrap_or_default();
-        for (element, patterns) in [
+        for (element_name, patterns) in [
             ("AllowedOrigin", &rule.allowed_origins[..]),
             ("AllowedHeader", headers),
         ] {
@@ -196,26 +202,26 @@ pub fn validate(config: &CORSConfiguration) -> Result<(), Rejection> {
                 .iter()
                 .find(|pattern| pattern.matches('*').count() > 1)
             {
-                return invalid_request(format!(
-                    "{element} \"{pattern}\" can not have more than one wildcard."
+                return invalid_request_error(format!(
+                    "{element_name} \"{pattern}\" can not have more than one wildcard."
                 ));
             }
         }
         for name in rule.expose_headers.iter().flatten() {
             if name.contains('*') {
                 let hint = "We currently do not support wildcard for ExposeHeader.";
-                return invalid_request(format!(
+                return invalid_request_error(format!(
                     "ExposeHeader \"{name}\" contains wildcard. {hint}"
                 ));
             }
             if name.parse::<HeaderName>().is_err() {
-                return invalid_request(format!(
+                return invalid_request_error(format!(
                     "ExposeHeader \"{name}\" contains invalid character."
                 ));
             }
         }
         if rule.max_age_seconds.is_some_and(|seconds| seconds < 0) {
-            return invalid_request("MaxAgeSeconds must not be negative.".to_owned());
+            return invalid_request_error("MaxAgeSeconds must not be negative.".to_owned());
         }
     }
     Ok(())

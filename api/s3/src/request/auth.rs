@@ -12,7 +12,7 @@ use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_access::Session;
 use tenfour_ops::key_usage::KeyUsageRecorder;
-use tenfour_ops::requester::{AccessRequest, LookupAccess, Requester};
+use tenfour_ops::requester::{AccessRequest, LookupAuthorizer, Requester};
 use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
@@ -25,7 +25,7 @@ pub struct AccessCheck {
     key_usage: KeyUsageRecorder,
 }
 
-/// A request's operation, and the object within its bucket.
+/// A request's operation, and the object and version that it addresses.
 struct AccessTarget<'a> {
     operation: &'a str,
     key: Option<ObjectKey>,
@@ -45,33 +45,42 @@ impl AccessCheck {
     /// configuration and tries again.
     async fn authorize_with_refresh(
         &self,
-        access: AccessRequest,
+        access_request: AccessRequest,
         target: &AccessTarget<'_>,
     ) -> Result<AccessRequest, OpError> {
-        if !access.requester().is_anonymous() {
-            return self.authorize(access, target).await;
+        if !access_request.requester().is_anonymous() {
+            return self.authorize(access_request, target).await;
         }
-        match self.authorize(access.clone(), target).await {
-            Ok(access) => Ok(access),
-            // Anonymous clients can cause any number of denials, so they share one coalesced
-            // refresh.
+        match self.authorize(access_request.clone(), target).await {
+            Ok(access_request) => Ok(access_request),
+            // `authorize` refreshes the configuration only for signed requests. Refresh it here for
+            // anonymous requests, through the rate-limited refresher, because anonymous clients can
+            // cause any number of denials.
             Err(_) => {
                 self.refresher.refresh().await?;
-                self.authorize(access, target).await
+                self.authorize(access_request, target).await
             }
         }
     }
 
     async fn authorize(
         &self,
-        access: AccessRequest,
+        access_request: AccessRequest,
         target: &AccessTarget<'_>,
     ) -> Result<AccessRequest, OpError> {
-        LookupAccess(&access).resolve_bucket(&*self.backend).await?;
+        LookupAuthorizer(&access_request)
+            .resolve_bucket(&*self.backend)
+            .await?;
         if actions::is_authorized_after_body(target.operation) {
-            return Ok(access);
+            return Ok(access_request);
         }
-        reading::authorize_early(&*self.backend, access, target.key.as_ref(), target.version).await
+        reading::authorize_before_body(
+            &*self.backend,
+            access_request,
+            target.key.as_ref(),
+            target.version,
+        )
+        .await
     }
 }
 
@@ -82,7 +91,7 @@ impl S3Access for AccessCheck {
         self.key_usage.record(&requester, "s3");
         // Use the headers as the client sent them, because normalization hides some stored headers
         // from the library.
-        let original_headers = normalize::cloned_original_headers(context.extensions_mut());
+        let original_headers = normalize::cloned_canonical_headers(context.extensions_mut());
         let operation = context.s3_op().name();
         reject_unsupported(context.headers()).map_err(to_s3_error)?;
         host::check_list_buckets(operation, context.headers(), context.uri())
@@ -98,38 +107,40 @@ impl S3Access for AccessCheck {
         let headers = original_headers
             .as_ref()
             .unwrap_or_else(|| context.headers());
-        let header = |name: &str| joined_values(headers, name);
-        let access =
-            requester.access_request(bucket, header("x-amz-expected-bucket-owner").as_deref());
+        let get_header = |name: &str| joined_values(headers, name);
+        let access_request =
+            requester.access_request(bucket, get_header("x-amz-expected-bucket-owner").as_deref());
         let query = Query::parse(context.uri().query());
-        let parameter = |name| {
+        let get_parameter = |name| {
             query
                 .as_ref()
                 .and_then(|query| query.get(name))
                 .map(str::to_owned)
         };
-        let version = parameter("versionId");
+        let version_id = get_parameter("versionId");
         let key = context.s3_path().get_object_key();
-        let access = match actions::for_operation(operation, version.is_some()) {
+        let access_request = match actions::for_operation(operation, version_id.is_some()) {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
-                let access =
-                    access.for_actions(&[actions, &actions::for_put_headers(header)].concat(), key);
-                access.with_condition_keys(condition_keys::from_operation(operation))
+                let access_request = access_request.for_actions(
+                    &[actions, &actions::for_put_headers(get_header)].concat(),
+                    key,
+                );
+                access_request.with_condition_keys(condition_keys::from_operation(operation))
             }
-            Some(actions) => access.for_actions(actions, key),
-            None => access,
+            Some(actions) => access_request.for_actions(actions, key),
+            None => access_request,
         };
-        let access = match (key, parameter("uploadId")) {
+        let access_request = match (key, get_parameter("uploadId")) {
             (Some(key), Some(upload_id)) if actions::is_upload_operation(operation) => {
-                upload::with_upload_context(&*self.backend, access, key, &upload_id).await
+                upload::with_upload_context(&*self.backend, access_request, key, &upload_id).await
             }
-            _ => access,
+            _ => access_request,
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
-        let version = version.and_then(|version| version.parse().ok());
-        let access = self
+        let version = version_id.and_then(|version| version.parse().ok());
+        let access_request = self
             .authorize_with_refresh(
-                access,
+                access_request,
                 &AccessTarget {
                     operation,
                     key,
@@ -138,13 +149,14 @@ impl S3Access for AccessCheck {
             )
             .await
             .map_err(to_s3_error)?;
-        context.extensions_mut().insert(access);
+        context.extensions_mut().insert(access_request);
         Ok(())
     }
 }
 
-/// Returns the requester, from the signature that the library verified either now or before the
-/// request was rewritten.
+/// Returns the requester, and stores it in the request's extensions. The identity comes from the
+/// signature that the S3 library verified. For a rewritten request, that is the signature of the
+/// original request.
 fn resolve_requester(context: &mut S3AccessContext<'_>) -> Requester {
     let signer = context.credentials().map(|credentials| {
         Requester::new(&credentials.access_key, credentials.secret_key.expose())

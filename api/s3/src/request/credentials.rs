@@ -4,8 +4,8 @@
 //! so that a newly created user works immediately. Refreshes are coalesced, because unauthenticated
 //! clients can send unknown keys.
 //!
-//! The secret of temporary credentials is derived from their access key, and is useless without
-//! their token ([`super::session`]).
+//! For temporary credentials, the secret key is derived from the access key. That secret key grants
+//! nothing without the session token ([`super::session`]).
 
 use crate::errors::{self, to_s3_error};
 use s3s::auth::{S3Auth, SecretKey};
@@ -30,8 +30,8 @@ impl SecretKeyProvider {
         }
     }
 
-    /// Returns the latest configuration. Concurrent callers share one refresh, so this is safe for
-    /// unauthenticated requests.
+    /// Returns the latest configuration. Concurrent callers share one refresh, so unauthenticated
+    /// requests cannot overload the metadata service through this call.
     pub async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
         self.refresher.refresh().await
     }

@@ -1,8 +1,8 @@
 //! Receives a browser form (`multipart/form-data`) up to the start of its file, which then streams
 //! like the body of a PUT.
 //!
-//! s3s would buffer the whole file in memory, so it is given a [`placeholder_request`] to route,
-//! and the real form is passed in the request's extensions.
+//! s3s would buffer the whole file in memory. It therefore routes a [`placeholder_request`]
+//! instead, and the real form is passed in that request's extensions.
 
 use crate::body::form_file::FileScanner;
 use crate::body::payload::FormFile;
@@ -24,8 +24,8 @@ use tenfour_rdma::UnauthenticatedPeer;
 
 /// Maximum size of everything before the file.
 pub const FIELDS_BYTES_MAX: usize = 256 << 10;
-/// Bytes that are read before the first attempt to parse. Smaller forms arrive whole, so their
-/// files can be packed like other small objects.
+/// Number of bytes to read before the first attempt to parse the form. A smaller form is therefore
+/// received whole, so that its file can be packed into a stripe with other small objects.
 const READ_AHEAD_BYTES: usize = 64 << 10;
 const FIELDS_MAX: usize = 100;
 /// Maximum boundary length. RFC 2046 allows 72 bytes, including the leading hyphens.
@@ -34,21 +34,21 @@ const BOUNDARY_BYTES_MAX: usize = 256;
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
 
 /// The fields before the file, by lower-case name. If a field is repeated, the last value wins.
-pub type Fields = BTreeMap<String, String>;
+pub type FormFields = BTreeMap<String, String>;
 
 /// A form whose file is still to be read.
 pub struct FormUpload {
     /// Form fields, with `${filename}` substituted.
-    pub fields: Fields,
+    pub fields: FormFields,
     /// The rest of the body.
     pub file: FormFile,
 }
 
 /// An authenticated [`FormUpload`] in the extensions of a request.
 #[derive(Clone)]
-pub struct PendingUpload(Arc<Mutex<Option<FormUpload>>>);
+pub struct PendingFormUpload(Arc<Mutex<Option<FormUpload>>>);
 
-impl PendingUpload {
+impl PendingFormUpload {
     /// Takes the upload. Later calls return `None`.
     pub fn take(&self) -> Option<FormUpload> {
         self.0.lock().take()
@@ -85,11 +85,11 @@ pub async fn receive(
         if body.is_end_stream() {
             progress.mark_drained();
         }
-        if let Some(Form {
+        if let Some(ParsedForm {
             boundary,
             fields,
             file,
-        }) = Form::parse(&bytes)
+        }) = ParsedForm::parse(&bytes)
         {
             let mut scanner = FileScanner::new(boundary);
             let initial_data = scanner.push(file);
@@ -109,31 +109,33 @@ pub async fn receive(
 
 /// Builds a placeholder request that s3s routes to PostObject, with `upload` in its extensions.
 pub fn placeholder_request(mut parts: Parts, upload: FormUpload) -> Request<Body> {
-    const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
+    const PLACEHOLDER_BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
                         --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
     parts.headers.insert(
         CONTENT_TYPE,
         HeaderValue::from_static("multipart/form-data; boundary=x"),
     );
-    parts.headers.insert(CONTENT_LENGTH, BODY.len().into());
+    parts
+        .headers
+        .insert(CONTENT_LENGTH, PLACEHOLDER_BODY.len().into());
     parts
         .extensions
-        .insert(PendingUpload(Arc::new(Mutex::new(Some(upload)))));
-    Request::from_parts(parts, Body::from(BODY.to_owned()))
+        .insert(PendingFormUpload(Arc::new(Mutex::new(Some(upload)))));
+    Request::from_parts(parts, Body::from(PLACEHOLDER_BODY.to_owned()))
 }
 
 /// The parsed start of a form.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Form<'a> {
+pub struct ParsedForm<'a> {
     /// The boundary, including its two leading hyphens.
     pub boundary: &'a [u8],
     /// Form fields, with `${filename}` substituted.
-    pub fields: Fields,
+    pub fields: FormFields,
     /// The remaining input, starting at the first byte of the file.
     pub file: &'a [u8],
 }
 
-impl<'a> Form<'a> {
+impl<'a> ParsedForm<'a> {
     /// Parses the fields before the file. Returns `None` if the input is malformed or ends before
     /// the file starts.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
@@ -142,7 +144,7 @@ impl<'a> Form<'a> {
             return None;
         }
         let separator = [b"\r\n", boundary, b"\r\n"].concat();
-        let mut fields = Fields::new();
+        let mut fields = FormFields::new();
         for _ in 0..=FIELDS_MAX {
             let (headers, content) = split_once(rest, b"\r\n\r\n")?;
             let mut headers = std::str::from_utf8(headers)
@@ -170,7 +172,7 @@ impl<'a> Form<'a> {
 }
 
 /// Substitutes `${filename}` in all fields. Returns `None` if the result would be too large.
-fn substitute_file_name(mut fields: Fields, file_name: &str) -> Option<Fields> {
+fn substitute_file_name(mut fields: FormFields, file_name: &str) -> Option<FormFields> {
     let placeholder_count: usize = fields
         .values()
         .map(|value| value.matches(FILE_NAME_PLACEHOLDER).count())
@@ -208,8 +210,9 @@ impl<'a> DispositionParameters<'a> {
                 }
             };
             parameters.push((name.trim(), value));
-            let (gap, next_parameters) = remainder.split_once(';').unwrap_or((remainder, ""));
-            if !gap.trim().is_empty() {
+            let (text_before_separator, next_parameters) =
+                remainder.split_once(';').unwrap_or((remainder, ""));
+            if !text_before_separator.trim().is_empty() {
                 return None;
             }
             rest = next_parameters;
@@ -227,8 +230,8 @@ impl<'a> DispositionParameters<'a> {
     /// Returns the file name without its directory; empty if none is given.
     fn file_name(&self) -> Option<String> {
         let path = match self.get("filename*") {
-            // Prefer `filename*` (`utf-8''a%20b`): .NET sends both, and base64-encodes a non-ASCII
-            // `filename`.
+            // Prefer `filename*` (`utf-8''a%20b`) to `filename`. .NET sends both, and
+            // base64-encodes a non-ASCII `filename`.
             Some(encoded_name) => percent_decode(encoded_name.splitn(3, '\'').nth(2)?, false)?,
             None => self.get("filename").unwrap_or_default().to_owned(),
         };
@@ -236,9 +239,9 @@ impl<'a> DispositionParameters<'a> {
     }
 }
 
-/// Returns a quoted value and the text after its closing quote. A backslash is literal except
-/// before a quote or a backslash: Go escapes those two, while old browsers send `C:\a\b` unescaped.
-/// Current browsers send a quote as `%22`.
+/// Returns a quoted value and the text after its closing quote. A backslash escapes only a quote or
+/// another backslash, as in Go's output. Elsewhere it is literal, because old browsers send
+/// `C:\a\b` unescaped. Current browsers send a quote as `%22`.
 fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {
@@ -268,7 +271,7 @@ mod tests {
             "name=\"file\"; filename=\"C:\\b\\c d.png\"",
             file_disposition,
         );
-        Form::parse(form.as_bytes())?.fields.remove("key")
+        ParsedForm::parse(form.as_bytes())?.fields.remove("key")
     }
 
     #[test]
@@ -309,17 +312,21 @@ mod tests {
     #[test]
     fn malformed_and_oversized_forms_are_rejected() {
         assert_eq!(
-            Form::parse(FORM.as_bytes()).unwrap().file,
+            ParsedForm::parse(FORM.as_bytes()).unwrap().file,
             b"\r\n--\r\n--x--\r\n"
         );
-        for length in 0..FORM.find("name=\"file\"").unwrap() {
-            assert_eq!(Form::parse(&FORM.as_bytes()[..length]), None, "{length}");
+        for prefix_len in 0..FORM.find("name=\"file\"").unwrap() {
+            assert_eq!(
+                ParsedForm::parse(&FORM.as_bytes()[..prefix_len]),
+                None,
+                "{prefix_len}"
+            );
         }
         let form_with_long_boundary = FORM.replace("--x", &"-".repeat(BOUNDARY_BYTES_MAX + 1));
-        assert_eq!(Form::parse(form_with_long_boundary.as_bytes()), None);
+        assert_eq!(ParsedForm::parse(form_with_long_boundary.as_bytes()), None);
         let form_with_long_key = FORM
             .replace("c d.png", &"n".repeat(1000))
             .replace("a/", &FILE_NAME_PLACEHOLDER.repeat(1000));
-        assert_eq!(Form::parse(form_with_long_key.as_bytes()), None);
+        assert_eq!(ParsedForm::parse(form_with_long_key.as_bytes()), None);
     }
 }

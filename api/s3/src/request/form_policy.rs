@@ -1,6 +1,6 @@
 //! Parses and evaluates the POST policy of a browser form. Parsing is as lenient as in S3.
 
-use super::form::Fields;
+use super::form::FormFields;
 use super::normalize::dates;
 use crate::errors::{self, Rejection};
 use base64::Engine as _;
@@ -11,7 +11,8 @@ use std::ops::RangeInclusive;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use time::OffsetDateTime;
 
-/// Fields that need no condition, by name and by prefix.
+/// Form fields that the policy need not cover with a condition. `EXEMPT_PREFIXES` exempts further
+/// fields by prefix.
 const EXEMPT_FIELDS: [&str; 5] = [
     "awsaccesskeyid",
     "policy",
@@ -32,7 +33,7 @@ enum Condition {
 
 /// Checks the fields of a form for `bucket` against the form's policy, if there is one. Returns the
 /// allowed range of file sizes.
-pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
+pub fn enforce(fields: &FormFields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min_bytes, mut max_bytes) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else {
         return Ok(min_bytes..=max_bytes);
@@ -44,23 +45,23 @@ pub fn enforce(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rej
     let mut covered_fields = Vec::new();
     for condition in &conditions {
         match condition {
-            Condition::ContentLengthRange(lower, upper) => {
-                (min_bytes, max_bytes) = (min_bytes.max(*lower), max_bytes.min(*upper));
+            Condition::ContentLengthRange(range_min, range_max) => {
+                (min_bytes, max_bytes) = (min_bytes.max(*range_min), max_bytes.min(*range_max));
             }
             Condition::Field {
                 name,
                 value,
                 is_prefix,
             } => {
-                let actual = if name == "bucket" {
+                let actual_value = if name == "bucket" {
                     bucket
                 } else {
                     fields.get(name).map_or("", String::as_str)
                 };
                 let is_satisfied = if *is_prefix {
-                    actual.starts_with(value.as_str())
+                    actual_value.starts_with(value.as_str())
                 } else {
-                    actual == value
+                    actual_value == value
                 };
                 if !is_satisfied {
                     let condition = [

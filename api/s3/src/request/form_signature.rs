@@ -1,7 +1,7 @@
 //! Authentication of browser forms: a SigV4 or SigV2 signature of the policy, or none.
 
 use super::auth::conditions::form_signature_conditions;
-use super::form::Fields;
+use super::form::FormFields;
 use super::normalize::dates;
 use super::signature::{RequestRules, SigV2};
 use crate::errors::{self, Rejection};
@@ -20,22 +20,22 @@ const FORM_AGE_MAX: Duration = Duration::days(7);
 /// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant
 /// time.
 pub async fn verify(
-    fields: &Fields,
+    fields: &FormFields,
     secret_provider: &impl S3Auth,
     rules: &RequestRules,
 ) -> Result<Requester, Rejection> {
-    let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
-    let is_v4 = has_any(&["x-amz-signature", "x-amz-credential"]);
+    let has_any_field = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
+    let is_v4 = has_any_field(&["x-amz-signature", "x-amz-credential"]);
     let (access_key, secret_key, is_valid) = if is_v4 {
         let signature =
             hex::decode(required_field(fields, "x-amz-signature")?.trim()).unwrap_or_default();
         let policy = required_field(fields, "policy")?;
         let (access_key, scope) = parse_credential(fields, rules)?;
         let secret_key = fetch_secret_key(secret_provider, access_key).await?;
-        let key = SigningKey::for_scope(secret_key.expose(), &scope.join("/"));
-        let is_valid = key.verify(policy.as_bytes(), &signature);
+        let signing_key = SigningKey::for_scope(secret_key.expose(), &scope.join("/"));
+        let is_valid = signing_key.verify(policy.as_bytes(), &signature);
         (access_key, secret_key, is_valid)
-    } else if has_any(&["signature", "awsaccesskeyid"]) {
+    } else if has_any_field(&["signature", "awsaccesskeyid"]) {
         if rules.sigv2 == SigV2::Off {
             let message =
                 "SigV2 is disabled (`sigv2 = \"off\"`): sign the form with AWS4-HMAC-SHA256.";
@@ -49,11 +49,11 @@ pub async fn verify(
             required_field(fields, "policy")?,
         );
         let secret_key = fetch_secret_key(secret_provider, access_key).await?;
-        let key = hmac::Key::new(
+        let hmac_key = hmac::Key::new(
             hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY,
             secret_key.expose().as_bytes(),
         );
-        let is_valid = hmac::verify(&key, policy.as_bytes(), &signature).is_ok();
+        let is_valid = hmac::verify(&hmac_key, policy.as_bytes(), &signature).is_ok();
         (access_key, secret_key, is_valid)
     } else {
         return Ok(Requester::anonymous());
@@ -72,12 +72,12 @@ pub async fn verify(
 }
 
 /// Returns the value of a required field.
-pub fn required_field<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection> {
+pub fn required_field<'a>(fields: &'a FormFields, name: &str) -> Result<&'a str, Rejection> {
     fields
         .get(&name.to_ascii_lowercase())
         .map(String::as_str)
         .ok_or_else(|| {
-            invalid_argument(format!(
+            invalid_argument_error(format!(
                 "Bucket POST must contain a field named '{name}'. If it is specified, please check \
              the order of the fields."
             ))
@@ -86,44 +86,46 @@ pub fn required_field<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rej
 
 /// Returns the access key and credential scope of a SigV4 form.
 fn parse_credential<'a>(
-    fields: &'a Fields,
+    fields: &'a FormFields,
     rules: &RequestRules,
 ) -> Result<(&'a str, [&'a str; 4]), Rejection> {
     if required_field(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
-        return Err(invalid_argument(
+        return Err(invalid_argument_error(
             "X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned(),
         ));
     }
     let credential = required_field(fields, "x-amz-credential")?
         .trim()
         .trim_end_matches('/');
-    let parts: Vec<&str> = credential.rsplitn(5, '/').collect();
+    let credential_parts: Vec<&str> = credential.rsplitn(5, '/').collect();
     let [
         terminator @ "aws4_request",
         service @ "s3",
         region,
         day,
         access_key,
-    ] = parts[..]
+    ] = credential_parts[..]
     else {
         let message = "The x-amz-credential field is malformed; expecting \"<access \
              key>/YYYYMMDD/<region>/s3/aws4_request\".";
-        return Err(invalid_argument(message.to_owned()));
+        return Err(invalid_argument_error(message.to_owned()));
     };
     if region != rules.region {
         let message = format!(
             "The region '{region}' in x-amz-credential is wrong; expecting '{}'.",
             rules.region
         );
-        return Err(
-            invalid_argument(message).with_header(errors::BUCKET_REGION_HEADER, &rules.region)
-        );
+        return Err(invalid_argument_error(message)
+            .with_header(errors::BUCKET_REGION_HEADER, &rules.region));
     }
     let date = dates::parse(required_field(fields, "x-amz-date")?);
     let date = date.ok_or_else(|| {
-        invalid_argument("The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned())
+        invalid_argument_error(
+            "The x-amz-date field must be formatted as YYYYMMDDTHHMMSSZ.".to_owned(),
+        )
     })?;
-    // The signing key is derived for `day`, so that date has to be recent too.
+    // The signing key is derived from the date in the credential (`day`), so that date must be
+    // recent too.
     let key_date = dates::parse(&format!("{day}T120000Z"));
     let is_recent = |date: OffsetDateTime, slack| {
         (OffsetDateTime::now_utc() - date).abs() <= FORM_AGE_MAX + slack
@@ -131,7 +133,8 @@ fn parse_credential<'a>(
     if !is_recent(date, Duration::ZERO)
         || !key_date.is_some_and(|date| is_recent(date, Duration::DAY))
     {
-        let message = "The form was signed more than seven days from the server's time.";
+        let message =
+            "The form's signature date differs from the server's time by more than seven days.";
         return Err(errors::rejection(
             S3ErrorCode::RequestTimeTooSkewed,
             message,
@@ -153,6 +156,6 @@ async fn fetch_secret_key(
     })
 }
 
-fn invalid_argument(message: String) -> Rejection {
+fn invalid_argument_error(message: String) -> Rejection {
     errors::rejection(S3ErrorCode::InvalidArgument, message)
 }

@@ -1,20 +1,24 @@
 //! Validates a request before the S3 library sees it, and determines how its body is framed.
 //!
 //! The pinned version of the library verifies signatures, but ignores unsigned headers, accepts
-//! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore requires that
-//! every `x-amz-*` header is signed, that there is at most one signature and of an allowed kind,
-//! and that the body's length is known and bounded. Unsigned requests may at most read, upload
-//! whole objects and delete objects. Authorization happens later; the inputs for its conditions are
-//! captured here, as the client sent them.
+//! SigV2 everywhere, and buffers whole aws-chunked chunks. This module therefore enforces three
+//! rules:
+//!
+//! - Every `x-amz-*` header is signed.
+//! - A request has at most one signature, and that signature is of an allowed kind.
+//! - The body's length is known and bounded.
+//!
+//! Unsigned requests may only read, upload whole objects and delete objects. Authorization happens
+//! later, but the values for policy conditions are captured here, as the client sent them.
 
 use super::auth;
-use super::auth::conditions::HttpConditions;
+use super::auth::conditions::HttpConditionSource;
 use super::form::FIELDS_BYTES_MAX;
 use super::host::addresses_object;
 use super::normalize::document::XML_BYTES_MAX;
 use super::signature::{RequestRules, SignatureKind, signature_kind};
 use super::{hoisted, host, normalize, unsupported};
-use crate::body::payload::{Framing, Payload};
+use crate::body::payload::{Framing, PayloadInfo};
 use crate::errors::{self, Rejection};
 use crate::query::Query;
 use hyper::http::request::Parts;
@@ -24,8 +28,8 @@ use tenfour_ops::requester::RequestContext;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
-/// Maximum number of tags in an XML body, since the library allocates a few hundred bytes even for
-/// an empty element. The longest valid part list has 160,000 tags.
+/// Maximum number of tags in an XML body. This bounds memory, since the library allocates a few
+/// hundred bytes even for an empty element. The longest valid part list has 160,000 tags.
 pub const XML_TAGS_MAX: usize = 200_000;
 /// Maximum size of a browser form: its file, and fields before and after it.
 const FORM_BYTES_MAX: u64 = PUT_BYTES_MAX + 2 * FIELDS_BYTES_MAX as u64;
@@ -48,7 +52,7 @@ const SINGLE_VALUE_HEADERS: [&str; 16] = [
     "x-amz-trailer",
     "x-rdma-info",
 ];
-/// Subresources whose PUT has an XML body, or none.
+/// Subresources whose PUT has an XML body or no body, never object data.
 const NON_PAYLOAD_SUBRESOURCES: [&str; 10] = [
     "acl",
     "tagging",
@@ -68,7 +72,7 @@ pub struct AdmittedRequest {
     /// How the request is signed.
     pub signature: SignatureKind,
     /// Set if the body is the data of an object or a part.
-    pub payload: Option<Payload>,
+    pub payload: Option<PayloadInfo>,
 }
 
 /// Admits or rejects a request. Also copies headers that were sent as query parameters into
@@ -77,15 +81,15 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
     let query = Query::parse(parts.uri.query()).ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::InvalidURI,
-            "The query of the URI is malformed.",
+            "The query string of the request URI is malformed.",
         )
     })?;
-    reject_duplicates(&parts.headers)?;
+    reject_duplicate_headers(&parts.headers)?;
     reject_s3_control(parts)?;
     let signature = signature_kind(parts, &query, rules)?;
     hoisted::merge_query_headers(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
-    if let Some(context) = parts.extensions.get::<RequestContext>() {
+    if let Some(request_context) = parts.extensions.get::<RequestContext>() {
         // Policies must see the same values as the operation.
         let canonical_parts = normalize::canonicalize_headers(&parts.headers).map(|headers| {
             let mut canonical_parts = parts.clone();
@@ -93,14 +97,14 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
             canonical_parts
         });
         let effective_parts = canonical_parts.as_ref().unwrap_or(parts);
-        context.set_condition_source(HttpConditions::new(
+        request_context.set_condition_source(HttpConditionSource::new(
             effective_parts,
             &signature,
-            context.is_tls,
+            request_context.is_tls,
             is_rdma_control(parts, rules),
         ));
     }
-    let length = content_length(&parts.headers)?;
+    let body_len = content_length(&parts.headers)?;
     let has_object_data = is_object_payload(parts, &query, rules);
     let is_anonymous = signature == SignatureKind::Anonymous;
     // Anonymous requests get AccessDenied even for an invalid bucket name.
@@ -119,7 +123,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
         } else {
             XML_BYTES_MAX
         };
-        return match length {
+        return match body_len {
             Some(length) if length > max_bytes => Err(too_large_error(max_bytes)),
             None if signature == SignatureKind::Form => Err(missing_length_error()),
             _ => Ok(AdmittedRequest {
@@ -128,7 +132,7 @@ pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<AdmittedRequest,
             }),
         };
     }
-    let payload = parse_payload(&parts.headers, &signature, length)?;
+    let payload = parse_payload(&parts.headers, &signature, body_len)?;
     if payload.size > PUT_BYTES_MAX {
         return Err(too_large_error(PUT_BYTES_MAX));
     }
@@ -156,7 +160,7 @@ fn may_be_anonymous(
     parts: &Parts,
     query: &Query,
     rules: &RequestRules,
-    is_object_payload: bool,
+    has_object_data: bool,
 ) -> bool {
     let has_body = parts.headers.contains_key(header::TRANSFER_ENCODING)
         || parts
@@ -165,7 +169,7 @@ fn may_be_anonymous(
             .is_some_and(|length| length != "0");
     match parts.method {
         Method::GET | Method::HEAD => !has_body,
-        Method::PUT => is_object_payload && !query.has("uploadId"),
+        Method::PUT => has_object_data && !query.has("uploadId"),
         Method::DELETE => !has_body && addresses_object(parts, rules),
         Method::POST => query.has("delete") && !addresses_object(parts, rules),
         _ => false,
@@ -187,7 +191,7 @@ fn missing_length_error() -> Rejection {
     )
 }
 
-fn reject_duplicates(headers: &HeaderMap) -> Result<(), Rejection> {
+fn reject_duplicate_headers(headers: &HeaderMap) -> Result<(), Rejection> {
     match SINGLE_VALUE_HEADERS
         .iter()
         .find(|&&name| headers.get_all(name).iter().count() > 1)
@@ -209,8 +213,8 @@ fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool
         && addresses_object(parts, rules)
 }
 
-/// Rejects an invalid bucket name in the path with an explanation, which the library's own error
-/// lacks.
+/// Rejects an invalid bucket name in the path. Unlike the library's error, this one explains what
+/// is wrong with the name.
 pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
     let name = path.split_once('/').map_or(path, |(name, _)| name);
@@ -252,12 +256,13 @@ fn parse_numeric_header(headers: &HeaderMap, name: &str) -> Result<Option<u64>, 
 fn parse_payload(
     headers: &HeaderMap,
     signature: &SignatureKind,
-    length: Option<u64>,
-) -> Result<Payload, Rejection> {
+    body_len: Option<u64>,
+) -> Result<PayloadInfo, Rejection> {
     let (framing, sha256) = parse_framing(headers)?;
     let allows_chunks = match signature {
         SignatureKind::Header(_) => true,
-        // Nothing is signed, so unsigned chunks bypass no signature.
+        // Unsigned chunks are acceptable in an anonymous request, because it has no signature that
+        // they could bypass.
         SignatureKind::Anonymous => framing == Framing::UnsignedChunks,
         _ => false,
     };
@@ -266,10 +271,10 @@ fn parse_payload(
         return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
     let size = match framing {
-        Framing::Plain => length,
+        Framing::Plain => body_len,
         _ => parse_numeric_header(headers, "x-amz-decoded-content-length")?,
     };
-    Ok(Payload {
+    Ok(PayloadInfo {
         size: size.ok_or_else(missing_length_error)?,
         framing,
         sha256,
@@ -293,7 +298,7 @@ fn parse_framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rej
             (Framing::SignedChunks { has_trailers: true }, None)
         }
         text if text.starts_with("STREAMING-AWS4-ECDSA") => {
-            let message = "Signatures of version 4A are not supported; sign with AWS4-HMAC-SHA256.";
+            let message = "Signature Version 4A is not supported; sign with AWS4-HMAC-SHA256.";
             return Err(errors::rejection(S3ErrorCode::NotImplemented, message));
         }
         text => {
@@ -401,11 +406,11 @@ mod tests {
                 && is_admitted("HEAD", "/bucket/k", &[("content-length", "0")])
         );
         assert!(is_admitted("PUT", "/bucket/k", &[("content-length", "5")]));
-        let chunked_headers = |kind| {
+        let chunked_headers = |payload_hash_type| {
             [
                 ("content-length", "9"),
                 ("x-amz-decoded-content-length", "5"),
-                ("x-amz-content-sha256", kind),
+                ("x-amz-content-sha256", payload_hash_type),
             ]
         };
         assert!(is_admitted(

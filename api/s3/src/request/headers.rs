@@ -25,14 +25,14 @@ pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
 }
 
 /// Returns a header's values for authorization, joined as they would be stored. Invalid UTF-8 is
-/// replaced, so that the header still counts as present.
+/// converted lossily, so that the header still counts as present.
 pub fn joined_values(headers: &HeaderMap, name: &str) -> Option<String> {
     let mut values = headers
         .get_all(name)
         .iter()
         .map(|value| String::from_utf8_lossy(value.as_bytes()));
-    let first = values.next()?.into_owned();
-    Some(values.fold(first, |joined_text, value| {
+    let first_value = values.next()?.into_owned();
+    Some(values.fold(first_value, |joined_text, value| {
         if joined_text.is_empty() {
             value.into()
         } else {
@@ -41,7 +41,8 @@ pub fn joined_values(headers: &HeaderMap, name: &str) -> Option<String> {
     }))
 }
 
-/// Returns a header's joined values, or `None` if nothing remains to be stored.
+/// Returns the value to store for a header: its values joined by commas. Returns `None` if the
+/// joined value is empty, except for user metadata, which may be empty.
 fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
     let mut joined_values = String::new();
     for value in headers.get_all(name) {
@@ -54,8 +55,8 @@ fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>
         if !joined_values.is_empty() {
             joined_values.push(',');
         }
-        let is_metadata = name.as_str().starts_with(USER_METADATA_PREFIX);
-        joined_values.push_str(&if is_metadata {
+        let is_user_metadata = name.as_str().starts_with(USER_METADATA_PREFIX);
+        joined_values.push_str(&if is_user_metadata {
             encoded_words::decode(text)
         } else {
             text.into()
@@ -71,12 +72,12 @@ fn stored_value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
-    let is_kept =
+    let should_keep =
         |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
     encodings
         .split(',')
         .map(str::trim)
-        .filter(is_kept)
+        .filter(should_keep)
         .collect::<Vec<_>>()
         .join(",")
 }
@@ -164,12 +165,12 @@ mod tests {
         let owners_from_query = |query: &str| {
             let mut headers = HeaderMap::new();
             merge_amz_parameters(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
-            let owner = |name: &str| joined_values(&headers, name);
+            let header_value = |name: &str| joined_values(&headers, name);
             [
                 "x-amz-expected-bucket-owner",
                 "x-amz-source-expected-bucket-owner",
             ]
-            .map(owner)
+            .map(header_value)
         };
         let owners_query = "x-amz-expected-bucket-owner=1&x-amz-source-expected-bucket-owner=2";
         assert_eq!(

@@ -1,8 +1,8 @@
-//! Handles headers sent as query parameters. SDKs hoist headers into the query when they presign a
-//! URL, and S3 accepts both forms.
+//! Handles headers sent as query parameters. SDKs move ("hoist") headers into the query when they
+//! presign a URL, and S3 accepts both forms.
 //!
 //! These parameters are copied into the headers before anything else reads the request. SigV4 signs
-//! them as part of the query, and SigV2 as headers.
+//! them as part of the query; SigV2 signs them as headers.
 
 use super::headers::joined_values;
 use super::signature::SignatureKind;
@@ -13,8 +13,8 @@ use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
 use tenfour_ops::headers::is_stored;
 
-/// Parameters that describe the signature or the body framing, and so are not headers. The `x-amz-`
-/// prefix is omitted.
+/// Names, without the `x-amz-` prefix, of the query parameters that are never copied to headers,
+/// because they describe the signature or the body framing.
 const NON_HEADER_PARAMETERS: [&str; 12] = [
     "algorithm",
     "content-sha256",
@@ -42,7 +42,7 @@ pub fn merge_query_headers(
         // If a header conflicts with the query, the header is kept, and the signature check
         // verifies its value.
         SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => {
-            copy_missing_headers(headers, query, is_amz)
+            copy_missing_headers(headers, query, has_amz_prefix)
         }
         SignatureKind::PresignedV4 if method == Method::PUT => {
             merge_amz_parameters(headers, query)?;
@@ -54,13 +54,12 @@ pub fn merge_query_headers(
     }
 }
 
-/// Copies the `x-amz-*` headers in `query`. A value that is in both places counts once; different
-/// values are an error.
+/// Copies the hoisted `x-amz-*` parameters from `query` into `headers`. Fails if a header of the
+/// same name has a different value.
 pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<(), Rejection> {
-    for (name, value) in query
-        .pairs()
-        .filter(|(name, value)| is_hoisted_header(name) && !is_ignored(name, value))
-    {
+    for (name, value) in query.pairs().filter(|(name, value)| {
+        is_hoisted_header(name) && !is_ignorable_empty_parameter(name, value)
+    }) {
         match joined_values(headers, name).filter(|header_value| !header_value.is_empty()) {
             None => insert(headers, name, value)?,
             Some(header_value) if header_value.trim() == value.trim() => {}
@@ -75,28 +74,30 @@ pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<()
     Ok(())
 }
 
-fn is_amz(name: &str) -> bool {
+fn has_amz_prefix(name: &str) -> bool {
     name.get(..6)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-amz-"))
 }
 
 fn is_hoisted_header(name: &str) -> bool {
-    if !is_amz(name) {
+    if !has_amz_prefix(name) {
         return false;
     }
     let lowercase_name = name.to_ascii_lowercase();
     match lowercase_name.trim_start_matches("x-amz-") {
-        // As in S3, these are honoured only in lower case. Older Go SDKs capitalize them.
+        // As in S3, these two parameters are honoured only if they are in lower case. Older Go SDKs
+        // capitalize them.
         "expected-bucket-owner" | "source-expected-bucket-owner" => name == lowercase_name,
         "checksum-algorithm" | "checksum-mode" | "checksum-type" => true,
-        // The SDK for JavaScript presigns the checksum of an empty body.
+        // Ignore checksum values: the JavaScript SDK puts the checksum of an empty body into
+        // presigned URLs.
         suffix => !suffix.starts_with("checksum-") && !NON_HEADER_PARAMETERS.contains(&suffix),
     }
 }
 
-/// Whether a parameter is ignored because its value is empty, so that it cannot conflict with a
-/// header.
-fn is_ignored(name: &str, value: &str) -> bool {
+/// Whether to ignore a parameter because its value is empty. Otherwise it could conflict with a
+/// header of the same name.
+fn is_ignorable_empty_parameter(name: &str, value: &str) -> bool {
     value.is_empty() && !super::normalize::keeps_empty_value(&name.to_ascii_lowercase())
 }
 

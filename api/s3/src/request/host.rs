@@ -1,10 +1,12 @@
 //! Virtual-hosted-style addressing: determines which bucket a request's `Host` names.
 //!
 //! A client names its bucket either in the path or as a host prefix, as in `photos.s3.example.com`.
-//! The prefix is honoured only under the configured domain. Elsewhere only path-style addressing
-//! applies, and a virtual-hosted request would be misread: ListObjects would become ListBuckets,
-//! and DeleteObject would become DeleteBucket. Outside the domain, requests whose host starts with
-//! a bucket's name are therefore rejected ([`MisaddressedRequestHandler`]).
+//! The prefix is honoured only under the configured domain. Other hosts use path-style addressing,
+//! which would misread a virtual-hosted request: ListObjects would become ListBuckets, and
+//! DeleteObject would become DeleteBucket.
+//!
+//! A request is therefore *misaddressed*, and is rejected, if its host is outside the domain and
+//! starts with a bucket's name ([`MisaddressedRequestHandler`]).
 
 use super::signature::RequestRules;
 use crate::errors::{self, Rejection, to_s3_error};
@@ -135,9 +137,9 @@ fn may_have_bucket_prefix(host: &str) -> bool {
     host_name(host).is_some_and(|host| host.contains('.'))
 }
 
-/// Rejects a ListBuckets request that was meant as an object listing. The host may name a
-/// nonexistent bucket, and a mirroring client would take the response for an empty bucket and
-/// delete its own copies.
+/// Rejects a ListBuckets request that was meant as an object listing. This happens, for example,
+/// when the host names a bucket that does not exist. A mirroring client would mistake the
+/// ListBuckets response for an empty bucket, and delete its own copies.
 pub fn check_list_buckets(
     operation: &str,
     headers: &HeaderMap,
@@ -159,20 +161,20 @@ pub fn check_list_buckets(
 }
 
 /// Rejects the creation of a bucket whose name is a prefix of the request's own host, unless the
-/// host is within the domain. All later requests to that host would be treated as misaddressed
-/// ([`MisaddressedRequestHandler`]).
+/// host is within the domain. With such a bucket, all later requests to that host would be rejected
+/// as misaddressed ([`MisaddressedRequestHandler`]).
 pub fn check_host_conflict(
     bucket: &BucketName,
     headers: &HeaderMap,
     domain: Option<&str>,
 ) -> Result<(), Rejection> {
     let host = host_header(headers);
-    let Some(name) =
+    let Some(host_without_port) =
         host_name(host).filter(|_| !domain.is_some_and(|domain| is_within_domain(domain, host)))
     else {
         return Ok(());
     };
-    if !name
+    if !host_without_port
         .to_ascii_lowercase()
         .strip_prefix(bucket.as_str())
         .is_some_and(|rest| rest.starts_with('.'))
@@ -180,9 +182,9 @@ pub fn check_host_conflict(
         return Ok(());
     }
     let message = format!(
-        "The host '{name}' begins with '{bucket}'. If that bucket existed, requests to '{name}' \
+        "The host '{host_without_port}' begins with '{bucket}'. If that bucket existed, requests to '{host_without_port}' \
          would be ambiguous and would be rejected. Choose another bucket name, or first set \
-         `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
+         `domain = \"{host_without_port}\"` in the gateway's configuration (`tenfour up --domain {host_without_port}`)."
     );
     Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
 }
@@ -203,8 +205,8 @@ impl HostBucket {
         let host = host_name(host)?.to_ascii_lowercase();
         host.match_indices('.').find_map(|(dot_index, _)| {
             let bucket = BucketName::new(&host[..dot_index]).ok()?;
-            let exists = config.buckets.contains_key(&bucket);
-            exists.then(|| Self {
+            let bucket_exists = config.buckets.contains_key(&bucket);
+            bucket_exists.then(|| Self {
                 bucket,
                 parent_domain: host[dot_index + 1..].to_owned(),
             })
@@ -230,8 +232,8 @@ impl HostBucket {
 
 /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
 ///
-/// The signature is verified first, with the bucket interpreted as the client intended, so a bad
-/// signature gets the usual error.
+/// The signature is verified first, so that a bad signature gets the usual error. For that check
+/// the bucket is taken from the host, as the client intended.
 pub struct MisaddressedRequestHandler {
     bucket_resolver: BucketResolver,
     refresher: ConfigRefresher,
@@ -262,7 +264,7 @@ impl MisaddressedRequestHandler {
 
     /// Returns the rules for parsing a misaddressed request, or `None` if the request is not
     /// misaddressed.
-    pub async fn misaddressed_rules(
+    pub async fn rules_if_misaddressed(
         &self,
         parts: &Parts,
         rules: &RequestRules,
@@ -276,8 +278,9 @@ impl MisaddressedRequestHandler {
         if is_in_domain || !may_have_bucket_prefix(host) {
             return Ok(None);
         }
-        // A newly created bucket may not be cached yet, so refresh the configuration. Object
-        // requests skip the refresh unless the host matches a cached bucket.
+        // The host may name a new bucket that is not cached yet, so always refresh the
+        // configuration for a bucket-level request. For other requests, refresh it only if the host
+        // matches a cached bucket.
         if self.bucket_resolver.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
@@ -293,9 +296,10 @@ impl MisaddressedRequestHandler {
     }
 }
 
-/// Returns whether the request, read as path-style, deletes exactly this bucket. Operators need
-/// such a request to free the host name. If the client meant to delete an object of that name, the
-/// request fails unless the bucket is empty.
+/// Returns whether the request, read as path-style, deletes exactly this bucket. Such a request is
+/// let through, so that an operator can delete a bucket whose name makes the host unusable. If the
+/// client instead meant to delete an object of that name, the request fails unless the bucket is
+/// empty.
 fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
@@ -320,7 +324,7 @@ impl BucketResolver {
     }
 }
 
-/// Reports the intended bucket to s3s, because SigV2 signatures cover it.
+/// Reports the bucket named in the host to s3s, because SigV2 signatures cover the bucket name.
 impl S3Host for BucketResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let virtual_host = VirtualHost::new(host);
@@ -331,14 +335,15 @@ impl S3Host for BucketResolver {
     }
 }
 
-/// Rejects every request.
+/// A route that matches and rejects every request.
 #[async_trait::async_trait]
 impl S3Route for BucketResolver {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
 
-    /// The gateway verifies POST forms itself, so s3s has no credentials for them.
+    /// Accepts any signed request. The gateway verifies POST forms itself, so s3s has no
+    /// credentials for them, and the requester comes from the extensions.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
         let has_signed_form = request
             .extensions
@@ -356,7 +361,7 @@ impl S3Route for BucketResolver {
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
         let host = host_header(&request.headers);
         // The bucket may have been deleted in the meantime.
-        let no_such_bucket = || {
+        let no_such_bucket_error = || {
             errors::rejection(
                 S3ErrorCode::NoSuchBucket,
                 "The specified bucket does not exist",
@@ -364,7 +369,7 @@ impl S3Route for BucketResolver {
         };
         Err(to_s3_error(
             self.resolve(host)
-                .map_or_else(no_such_bucket, |host_bucket| {
+                .map_or_else(no_such_bucket_error, |host_bucket| {
                     host_bucket.to_error(host_name(host).unwrap_or(host))
                 }),
         ))

@@ -23,7 +23,7 @@ const TOKEN_V4_PARAMETER: &str = "X-Amz-Security-Token";
 /// Verifies the request's session token, if any, and stores the session in the request's
 /// extensions.
 pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Rejection> {
-    // A malformed query is rejected by the next stage that parses it.
+    // A malformed query is rejected later, by the next stage that parses it.
     let Some(query) = Query::parse(parts.uri.query()) else {
         return Ok(());
     };
@@ -34,12 +34,12 @@ pub fn attach_session(parts: &mut Parts, backend: &dyn Backend) -> Result<(), Re
     // SigV2 signs the token parameter as if it were a header, and s3s looks for it among the
     // headers.
     let v2_token = query.get(TOKEN_HEADER.as_str()).map(str::to_owned);
-    let candidates = [
+    let candidate_tokens = [
         header_token,
         query.get(TOKEN_V4_PARAMETER).map(str::to_owned),
         v2_token.clone(),
     ];
-    let mut tokens = candidates
+    let mut tokens = candidate_tokens
         .into_iter()
         .flatten()
         .filter(|token| !token.is_empty());
@@ -89,7 +89,8 @@ fn token_rejection(error: TokenError) -> Rejection {
         TokenError::Expired => {
             errors::custom_rejection("ExpiredToken", 400, "The provided token has expired.")
         }
-        // The gateway usually receives the new configuration within milliseconds.
+        // Ask the client to retry: the gateway usually receives the new configuration within
+        // milliseconds.
         TokenError::NewerThanConfig => {
             let message = "The provided token is newer than this gateway's copy of the configuration. \
                  Please try again.";

@@ -19,15 +19,15 @@ use time::{Duration, OffsetDateTime, UtcOffset};
 /// Maximum clock skew of a request, as in S3.
 pub const CLOCK_SKEW_MAX_SECONDS: u32 = 15 * 60;
 /// ISO 8601 basic format, such as `20261123T071954Z`.
-const BASIC_DATE: &[BorrowedFormatItem<'_>] =
+const BASIC_DATE_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day]T[hour][minute][second]Z");
 
 /// The header in which SDKs send the request date.
-const AMZ_DATE: &str = "x-amz-date";
+const AMZ_DATE_HEADER: &str = "x-amz-date";
 
-/// Header with the RDMA descriptor of NIXL's Dell engine. It affects the request like an `x-amz-*`
-/// header, so it must be signed.
-pub const RDMA_INFO: &str = "x-rdma-info";
+/// The header in which the Dell engine of NIXL (NVIDIA's transfer library) sends its RDMA
+/// descriptor. The header affects the request as an `x-amz-*` header would, so it must be signed.
+pub const RDMA_INFO_HEADER: &str = "x-rdma-info";
 /// Maximum validity of a SigV4 presigned URL (the S3 limit).
 const EXPIRES_MAX_SECONDS: i64 = 7 * 24 * 60 * 60;
 /// The region that clients sign for until they have discovered the real one.
@@ -68,7 +68,7 @@ pub struct RequestRules {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SignatureKind {
     /// `Authorization: AWS4-HMAC-SHA256 …`.
-    Header(HeaderV4),
+    Header(AuthorizationV4),
     /// `X-Amz-Signature` in the query.
     PresignedV4,
     /// `Signature` in the query.
@@ -83,7 +83,7 @@ pub enum SignatureKind {
 
 /// The fields of a SigV4 `Authorization` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeaderV4 {
+pub struct AuthorizationV4 {
     /// `date/region/service/aws4_request`.
     pub scope: String,
     /// Header names, in lower case.
@@ -151,7 +151,7 @@ pub fn signature_kind(
                  string.";
             return Err(errors::rejection(S3ErrorCode::InvalidArgument, message));
         }
-        check_all_signed(&parts.headers, &[])?;
+        check_required_headers_signed(&parts.headers, &[])?;
         return Ok(SignatureKind::Form);
     }
     match authorization {
@@ -170,7 +170,7 @@ pub fn signature_kind(
             Ok(SignatureKind::HeaderV2)
         }
         Some(text) => {
-            let header = parse_authorization(text).ok_or_else(|| {
+            let authorization_v4 = parse_authorization(text).ok_or_else(|| {
                 errors::rejection(
                     S3ErrorCode::AuthorizationHeaderMalformed,
                     "The authorization header that you provided is not valid.",
@@ -178,14 +178,14 @@ pub fn signature_kind(
             })?;
             let error_code = S3ErrorCode::AuthorizationHeaderMalformed;
             check_scope(
-                &header.scope,
+                &authorization_v4.scope,
                 rules,
                 is_region_discovery(parts, query),
                 error_code,
                 "header",
             )?;
-            check_all_signed(&parts.headers, &header.signed_headers)?;
-            Ok(SignatureKind::Header(header))
+            check_required_headers_signed(&parts.headers, &authorization_v4.signed_headers)?;
+            Ok(SignatureKind::Header(authorization_v4))
         }
         None if is_presigned_v4 => check_presigned_v4(parts, query, rules),
         None if is_presigned_v2 => {
@@ -204,31 +204,33 @@ pub fn signature_kind(
     }
 }
 
-/// Checks whether a SigV2 request is acceptable. `setting` is the value of the `sigv2` option that
-/// would enable this kind of signature.
+/// Checks whether a SigV2 request is acceptable. `required_setting` is the value of the `sigv2`
+/// option that would enable this kind of signature.
 fn check_sigv2(
     parts: &Parts,
     query: &Query,
     is_enabled: bool,
-    setting: &str,
+    required_setting: &str,
 ) -> Result<(), Rejection> {
     if !is_enabled {
         let message = format!(
             "The authorization mechanism you have provided is not supported. Please use \
-             AWS4-HMAC-SHA256. To accept SigV2, set `sigv2 = \"{setting}\"` in the gateway's \
-             configuration (`tenfour up --sigv2 {setting}`)."
+             AWS4-HMAC-SHA256. To accept SigV2, set `sigv2 = \"{required_setting}\"` in the gateway's \
+             configuration (`tenfour up --sigv2 {required_setting}`)."
         );
         return Err(errors::rejection(S3ErrorCode::InvalidRequest, message));
     }
-    if parts.headers.contains_key(RDMA_INFO) {
-        let message =
-            format!("SigV2 does not sign the header {RDMA_INFO}. Please use AWS4-HMAC-SHA256.");
+    if parts.headers.contains_key(RDMA_INFO_HEADER) {
+        let message = format!(
+            "SigV2 does not sign the header {RDMA_INFO_HEADER}. Please use AWS4-HMAC-SHA256."
+        );
         return Err(errors::rejection(S3ErrorCode::AccessDenied, message));
     }
     reject_duplicate_parameters(query)
 }
 
-/// Matches GetBucketLocation and ListBuckets, which clients use to discover the region.
+/// Whether the request is GetBucketLocation or ListBuckets, which clients use to discover the
+/// region.
 fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
     let lists_buckets =
         || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
@@ -237,7 +239,7 @@ fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
 
 /// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
 fn check_expiry(query: &Query) -> Result<(), Rejection> {
-    let invalid_parameter = |message: &'static str| {
+    let invalid_parameter_error = |message: &'static str| {
         errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, message)
     };
     match query.get("X-Amz-Expires").map(str::parse::<i64>) {
@@ -246,11 +248,11 @@ fn check_expiry(query: &Query) -> Result<(), Rejection> {
             S3ErrorCode::AccessDenied,
             "Request has expired",
         )),
-        Some(Ok(_)) => Err(invalid_parameter(
+        Some(Ok(_)) => Err(invalid_parameter_error(
             "X-Amz-Expires must be at most a week (604800 seconds).",
         )
         .with_status(403)),
-        Some(Err(_)) => Err(invalid_parameter("X-Amz-Expires should be a number.")),
+        Some(Err(_)) => Err(invalid_parameter_error("X-Amz-Expires should be a number.")),
     }
 }
 
@@ -280,19 +282,20 @@ fn check_presigned_v4(
         "query parameters",
     )?;
     check_expiry(query)?;
-    check_all_signed(&parts.headers, &signed_headers)?;
+    check_required_headers_signed(&parts.headers, &signed_headers)?;
     Ok(SignatureKind::PresignedV4)
 }
 
 /// Splits a credential into the access key, which may contain slashes, and the four-part scope.
 fn split_credential(credential: &str) -> Option<(&str, &str)> {
     let slash_index = credential.rmatch_indices('/').nth(3)?.0;
-    let (key, scope) = credential.split_at(slash_index);
+    let (access_key, scope) = credential.split_at(slash_index);
     let scope = scope.strip_prefix('/')?;
-    (!key.is_empty() && scope.ends_with("/aws4_request")).then_some((key, scope))
+    (!access_key.is_empty() && scope.ends_with("/aws4_request")).then_some((access_key, scope))
 }
 
-/// SigV2 covers only one value per parameter, and later code might read a different one.
+/// Rejects repeated query parameters. SigV2 signs only one value per parameter, and later code
+/// might read an unsigned one.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
         let message =
@@ -304,7 +307,9 @@ fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
 
 /// Checks that the date of a SigV2 header signature is within the allowed clock skew.
 fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Rejection> {
-    let date_header = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
+    let date_header = headers
+        .get(AMZ_DATE_HEADER)
+        .or_else(|| headers.get(header::DATE));
     let date_text = date_header
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
@@ -322,10 +327,10 @@ fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Reje
     Ok(())
 }
 
-/// Copies `Date` to `x-amz-date`, where s3s expects it. SigV4 always covers the date, whichever
-/// header carries it.
+/// Copies `Date` to `x-amz-date`, where s3s expects it. This is safe because SigV4 signs the date,
+/// whichever header carries it.
 pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
-    if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE) {
+    if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE_HEADER) {
         return;
     }
     let date = headers
@@ -334,17 +339,17 @@ pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     // A date at the end of the supported range may overflow when converted to UTC.
     let timestamp = date.and_then(|date| {
         date.checked_to_offset(UtcOffset::UTC)?
-            .format(BASIC_DATE)
+            .format(BASIC_DATE_FORMAT)
             .ok()
     });
     if let Some(timestamp) = timestamp.and_then(|timestamp| HeaderValue::from_str(&timestamp).ok())
     {
-        headers.insert(AMZ_DATE, timestamp);
+        headers.insert(AMZ_DATE_HEADER, timestamp);
     }
 }
 
-/// Rewrites a SigV4 `Authorization` header in the only order and punctuation that s3s parses. The
-/// header itself is not signed.
+/// Rewrites a SigV4 `Authorization` header with the only field order and punctuation that s3s
+/// parses. This is safe because the header itself is not signed.
 pub fn normalize_authorization(headers: &mut HeaderMap) {
     const FIELD_NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
     let text = headers
@@ -399,15 +404,18 @@ fn check_scope(
 }
 
 /// Checks that `host` and every `x-amz-*` header are signed. `x-amz-content-sha256` is exempt:
-/// either the signature covers it implicitly, or it only adds a check on the body.
-fn check_all_signed(headers: &HeaderMap, signed_headers: &[String]) -> Result<(), Rejection> {
+/// either the signature covers its value implicitly, or the header only adds a check on the body.
+fn check_required_headers_signed(
+    headers: &HeaderMap,
+    signed_headers: &[String],
+) -> Result<(), Rejection> {
     // Use a set, because there may be thousands of headers and signed names.
     let signed_headers: HashSet<&str> = signed_headers.iter().map(String::as_str).collect();
     let is_signed = |name: &str| signed_headers.contains(name);
     let unsigned_header = headers
         .keys()
         .map(header::HeaderName::as_str)
-        .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO)
+        .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO_HEADER)
         .find(|name| *name != "x-amz-content-sha256" && !is_signed(name));
     if let Some(name) = unsigned_header {
         let message =
@@ -436,10 +444,10 @@ fn credential_field(authorization: &str) -> Option<&str> {
     authorization_field(authorization, "Credential")
 }
 
-fn parse_authorization(text: &str) -> Option<HeaderV4> {
+fn parse_authorization(text: &str) -> Option<AuthorizationV4> {
     let field = |name: &str| authorization_field(text, name);
     let (_, scope) = split_credential(credential_field(text)?)?;
-    Some(HeaderV4 {
+    Some(AuthorizationV4 {
         scope: scope.to_owned(),
         signed_headers: field("SignedHeaders")?
             .split(';')
@@ -556,9 +564,13 @@ mod tests {
             ),
             "AccessDenied"
         );
-        let wrong_region = authorization("host").replace("us-east-1", "eu-west-1");
+        let wrong_region_authorization = authorization("host").replace("us-east-1", "eu-west-1");
         let error = admit(
-            &mut parts("GET", "/b", &[("authorization", &wrong_region)]),
+            &mut parts(
+                "GET",
+                "/b",
+                &[("authorization", &wrong_region_authorization)],
+            ),
             &rules(SigV2::On),
         )
         .unwrap_err();
@@ -694,7 +706,7 @@ mod tests {
             copy_date_header(&mut parts.headers, &signature);
             parts
                 .headers
-                .get(AMZ_DATE)
+                .get(AMZ_DATE_HEADER)
                 .map(|value| value.to_str().unwrap().to_owned())
         };
         for date in [

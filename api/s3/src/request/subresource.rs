@@ -1,8 +1,8 @@
-//! Query parameters that must not be ignored.
+//! Rejects query parameters that would be dangerous to ignore.
 //!
-//! Like S3, the gateway ignores unknown parameters. But s3s routes a request with a subresource
-//! that it does not know to the object or bucket itself: deleting an annotation would delete the
-//! object.
+//! Like S3, the gateway ignores unknown parameters. But if a request names a subresource that s3s
+//! does not know, s3s routes it to the object or bucket itself. For example, a request to delete an
+//! annotation would delete the object.
 
 use crate::errors;
 use crate::query::Query;
@@ -64,8 +64,9 @@ pub fn reject_unknown_subresource(
     operation: &str,
     query: Option<&str>,
 ) -> Result<(), errors::Rejection> {
-    // For writes, the parameters that would have narrowed the request to a part, an upload or a
-    // version.
+    // For writes, the parameters that narrow a request to a part, an upload or a version. If one of
+    // them were misspelled and ignored, the request would affect the whole object. `None` for
+    // reads.
     let narrowing_parameters: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
         "PutObject" | "CopyObject" => Some(&["partNumber", "uploadId"]),
@@ -103,15 +104,15 @@ pub fn reject_unknown_subresource(
     }
 }
 
-/// Whether `name` is an `x-rdma-*` parameter. Only `x-amz-*` query parameters are treated as
-/// headers, so such a descriptor would be ignored.
+/// Whether `name` is an `x-rdma-*` parameter. An RDMA descriptor sent this way would be silently
+/// ignored, because only `x-amz-*` query parameters are treated as headers.
 fn is_rdma_descriptor(name: &str) -> bool {
     name.get(..7)
         .is_some_and(|prefix| prefix.eq_ignore_ascii_case("x-rdma-"))
 }
 
-/// Compares names, ignoring case and punctuation. `allows_typos` tolerates one edit, or two in long
-/// names.
+/// Whether two names match, ignoring case and punctuation. With `allows_typos`, the names may
+/// differ by one edit, or by two if `known_name` has at least seven characters.
 fn resembles(name: &str, known_name: &str, allows_typos: bool) -> bool {
     if name.len().abs_diff(known_name.len()) > 4 {
         return false;

@@ -7,15 +7,16 @@
 use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use hyper::{HeaderMap, Method};
-use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
+use tenfour_ops::attributes::{LEGAL_HOLD_HEADER, LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER};
 use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, CONTEXT_HEADER, KEY_ID_HEADER, OBJECT_KEY_HEADERS,
 };
 
-/// A header or element name, its no-op value if any, and the feature that other values request.
+/// An unsupported feature: the header or element name; the value, if any, that has no effect and is
+/// therefore accepted; and a description of the feature, for the error message.
 type UnsupportedFeature = (&'static str, Option<&'static str>, &'static str);
 
-const EVENT_HOLD: &str = "An Object Lock event hold";
+const EVENT_HOLD_FEATURE: &str = "An Object Lock event hold";
 
 const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
     (
@@ -23,7 +24,11 @@ const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
         Some("global"),
         "An account regional bucket namespace",
     ),
-    ("x-amz-object-lock-event-hold", Some("OFF"), EVENT_HOLD),
+    (
+        "x-amz-object-lock-event-hold",
+        Some("OFF"),
+        EVENT_HOLD_FEATURE,
+    ),
     ("x-amz-rename-source", None, "Renaming an object"),
     (
         "x-amz-website-redirect-location",
@@ -34,15 +39,18 @@ const UNSUPPORTED_HEADERS: [UnsupportedFeature; 5] = [
 ];
 
 const UNSUPPORTED_ELEMENTS: [UnsupportedFeature; 3] = [
-    ("DefaultEventHold", None, EVENT_HOLD),
-    ("EventHold", Some("OFF"), EVENT_HOLD),
-    ("EventHoldDuration", None, EVENT_HOLD),
+    ("DefaultEventHold", None, EVENT_HOLD_FEATURE),
+    ("EventHold", Some("OFF"), EVENT_HOLD_FEATURE),
+    ("EventHoldDuration", None, EVENT_HOLD_FEATURE),
 ];
 
-/// Prefixes of data protection headers, each with the headers that are implemented. Any other
-/// header with such a prefix is rejected.
+/// Prefixes of the headers that protect data (locks, encryption, preconditions), each with the
+/// headers that are implemented. Any other header with such a prefix is rejected.
 const PROTECTION_HEADER_PREFIXES: [(&str, &[&str]); 3] = [
-    ("x-amz-object-lock-", &[LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]),
+    (
+        "x-amz-object-lock-",
+        &[LOCK_MODE_HEADER, RETAIN_UNTIL_HEADER, LEGAL_HOLD_HEADER],
+    ),
     (
         "x-amz-server-side-encryption-",
         &[
@@ -87,7 +95,7 @@ pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
         let name = name.as_str();
         if let Some(result) = check_feature(&UNSUPPORTED_HEADERS, name, value.as_bytes()) {
             result?;
-        } else if is_unknown_protection_header(name) || is_foreign_copy_source(name) {
+        } else if is_unknown_protection_header(name) || is_other_vendor_copy_source(name) {
             return Err(not_implemented(&format!("The header {name}")));
         }
     }
@@ -102,9 +110,9 @@ fn is_unknown_protection_header(name: &str) -> bool {
         })
 }
 
-/// Another vendor's copy request, such as `x-goog-copy-source`, has no body: as a PUT it would
-/// store an empty object.
-fn is_foreign_copy_source(name: &str) -> bool {
+/// Whether the header marks another vendor's copy request, such as `x-goog-copy-source`. Such a
+/// request has no body, so treating it as a PUT would store an empty object.
+fn is_other_vendor_copy_source(name: &str) -> bool {
     name == "x-copy-from" || name.ends_with("-copy-source") && !name.starts_with("x-amz-")
 }
 
@@ -113,7 +121,7 @@ pub fn check_element(name: &str, text: &str) -> Result<(), Rejection> {
     check_feature(&UNSUPPORTED_ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
 }
 
-/// Rejects HTTP preconditions that writes do not evaluate.
+/// Rejects a write that has an HTTP precondition which the gateway does not evaluate for writes.
 pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
     let unevaluated_headers = match *method {
         Method::PUT | Method::POST => [Some(IF_UNMODIFIED_SINCE), None],

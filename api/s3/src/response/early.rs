@@ -1,7 +1,8 @@
-//! Early responses for slow copies, as in S3: sends 200, and keeps the body alive with spaces until
-//! the result or error is known. Otherwise the client would time out, which would cancel the copy.
+//! Early responses for slow copies. As S3 does, the gateway sends status 200, and then sends spaces
+//! until the result or error is known. Otherwise the client would time out, which would cancel the
+//! copy.
 
-use super::xml::{DECLARATION, EarlyResponse};
+use super::xml::{EarlyResponse, XML_DECLARATION};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream;
@@ -14,23 +15,23 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// A copy that finishes within this time gets its real status code. Longer than a copy's maximum
-/// queueing time, and shorter than client timeouts.
-pub const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(20);
+/// A copy that finishes within this time gets its real status code. The value is longer than a
+/// copy's maximum queueing time, and shorter than client timeouts.
+pub const EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(20);
 /// Interval between keep-alive spaces.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the copy's response if it is ready within `early_after`, and otherwise a streaming 200
+/// Returns the copy's response if it is ready within `max_wait`, and otherwise a streaming 200
 /// response.
 pub async fn respond_to_copy<F>(
-    early_after: Duration,
+    max_wait: Duration,
     copy_future: F,
 ) -> Result<HttpResponse, HttpError>
 where
     F: Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
 {
     let mut copy_future = Box::pin(copy_future);
-    if let Ok(result) = timeout(early_after, &mut copy_future).await {
+    if let Ok(result) = timeout(max_wait, &mut copy_future).await {
         return result;
     }
     let body_stream = stream::unfold(Some(copy_future), |copy_future| async move {
@@ -40,7 +41,7 @@ where
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(copy_future)),
         })
     });
-    let declaration = stream::iter([Ok(Bytes::from_static(DECLARATION))]);
+    let declaration = stream::iter([Ok(Bytes::from_static(XML_DECLARATION))]);
     let frames = declaration
         .chain(body_stream)
         .map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
@@ -52,14 +53,15 @@ where
     Ok(response)
 }
 
-/// Returns the body of a response whose status can no longer be sent.
+/// Returns the body of a response that was ready only after status 200 had been sent. Logs the
+/// response if it is an error.
 fn late_response_body(response: &HttpResponse) -> Bytes {
     let body = response.body().bytes().unwrap_or_default();
     if !response.status().is_success() {
         warn!(
             status = response.status().as_u16(),
             answer = %String::from_utf8_lossy(&body),
-            "a copy failed after its response had started"
+            "an object copy failed after status 200 had been sent to the client"
         );
     }
     body
@@ -96,15 +98,14 @@ mod tests {
         }
     }
 
-    async fn run_copy(early_after: Duration, outcome: S3Result<()>) -> (u16, String) {
+    async fn run_copy(max_wait: Duration, outcome: S3Result<()>) -> (u16, String) {
         let (sender, receiver) = oneshot::channel();
         let service = S3ServiceBuilder::new(SlowCopy(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
-        let response_future =
-            respond_to_copy(early_after, async move { service.call(request).await });
+        let response_future = respond_to_copy(max_wait, async move { service.call(request).await });
         let mut received_body = Vec::new();
-        let mut response = if early_after.is_zero() {
+        let mut response = if max_wait.is_zero() {
             let mut early_response = response_future.await.unwrap();
             remove_second_declaration(&mut early_response);
             while !received_body.ends_with(b" ") {
@@ -129,8 +130,8 @@ mod tests {
     #[tokio::test]
     async fn long_copy_responds_before_completion() {
         let failure = || Err(to_s3_error(OpError::NoSuchKey));
-        let check = async |early_after, outcome, status, expected: &str| {
-            let copy_future = timeout(Duration::from_secs(60), run_copy(early_after, outcome));
+        let assert_copy_response = async |max_wait, outcome, status, expected: &str| {
+            let copy_future = timeout(Duration::from_secs(60), run_copy(max_wait, outcome));
             let (status_code, text) = copy_future
                 .await
                 .expect("keep-alive bytes should arrive before the copy is done");
@@ -142,11 +143,11 @@ mod tests {
             assert_eq!(text.matches("<?xml").count(), 1, "{text}");
         };
         tokio::join!(
-            check(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),
-            check(Duration::ZERO, failure(), 200, "<Code>NoSuchKey</Code>"),
-            check(EARLY_RESPONSE_AFTER, Ok(()), 200, "<CopyObjectResult"),
-            check(
-                EARLY_RESPONSE_AFTER,
+            assert_copy_response(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),
+            assert_copy_response(Duration::ZERO, failure(), 200, "<Code>NoSuchKey</Code>"),
+            assert_copy_response(EARLY_RESPONSE_DELAY, Ok(()), 200, "<CopyObjectResult"),
+            assert_copy_response(
+                EARLY_RESPONSE_DELAY,
                 failure(),
                 404,
                 "<Code>NoSuchKey</Code>"

@@ -1,6 +1,6 @@
 //! Adds the fields of S3's error responses that s3s leaves out.
 
-use super::xml::echoable;
+use super::xml::if_valid_in_xml;
 use crate::errors::BUCKET_REGION_HEADER;
 use crate::query::{Query, percent_decode};
 use crate::request::host;
@@ -11,7 +11,8 @@ use quick_xml::escape::minimal_escape;
 use s3s::{Body, HttpResponse};
 
 const ERROR_END_TAG: &str = "</Error>";
-/// Messages for the errors that s3s returns without one. Clients would show "Unknown".
+/// Messages for the errors that s3s returns without a message, which clients would show as
+/// "Unknown".
 const DEFAULT_MESSAGES: [(&str, &str); 2] = [
     (
         "SignatureDoesNotMatch",
@@ -34,11 +35,12 @@ pub struct RequestSummary<'a> {
 }
 
 impl<'a> RequestSummary<'a> {
-    /// Defers all parsing, since most requests succeed.
-    pub fn new(parts: &Parts, id: &'a str, domain: Option<&'a str>) -> Self {
+    /// Captures the request without parsing it, since most requests succeed and never need these
+    /// details.
+    pub fn new(parts: &Parts, request_id: &'a str, domain: Option<&'a str>) -> Self {
         let (uri, host) = (parts.uri.clone(), parts.headers.get(HOST).cloned());
         Self {
-            id,
+            id: request_id,
             uri,
             host,
             domain,
@@ -48,7 +50,8 @@ impl<'a> RequestSummary<'a> {
 
     fn fields(&self, code: &str) -> Vec<(&'static str, Option<String>)> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
-        // The missing resource may be the copy source, which the path does not name.
+        // In a copy, the missing resource may be the source, which the path does not name. Omit the
+        // bucket and key then.
         let is_ambiguous =
             self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
         let (bucket, key) = host::bucket_and_path(&headers, &self.uri, self.domain)
@@ -71,7 +74,7 @@ impl<'a> RequestSummary<'a> {
     }
 }
 
-/// Completes the body of an S3 error.
+/// Adds the request's details to the XML body of an S3 error response.
 pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     if !response.status().is_client_error() && !response.status().is_server_error() {
         return;
@@ -96,20 +99,21 @@ pub fn add_error_details(response: &mut HttpResponse, request: &RequestSummary<'
     let default_message = DEFAULT_MESSAGES
         .iter()
         .find(|(error_code, _)| *error_code == code && !body_prefix.contains("<Message>"));
-    // Clients re-sign for `Region`. AWS's CRT starts every read with a range, and learns from
-    // `ActualObjectSize` that an object is empty.
-    let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
+    // Clients use `Region` to sign the request again for the right region. AWS's CRT client starts
+    // every read with a range request, and learns from `ActualObjectSize` that an object is empty.
+    let object_size =
+        header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
     let extra_fields = [
         ("Message", default_message.map(|(_, text)| *text)),
         ("Region", header(BUCKET_REGION_HEADER)),
-        ("ActualObjectSize", size),
+        ("ActualObjectSize", object_size),
     ];
     let extra_fields = extra_fields
         .into_iter()
         .map(|(name, value)| (name, value.map(str::to_owned)));
     let mut xml = body_prefix.to_owned();
     for (name, value) in extra_fields.chain(request.fields(code)) {
-        if let Some(value) = value.as_deref().and_then(echoable) {
+        if let Some(value) = value.as_deref().and_then(if_valid_in_xml) {
             xml.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }
     }

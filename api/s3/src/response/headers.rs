@@ -32,7 +32,10 @@ pub fn transport_headers(transports: Transports) -> HeaderMap {
 
 /// Returns the header value for a body that was not transferred over HTTP, such as `http+verbs` or
 /// `http+verbs; fabric=shm`.
-pub fn transport_value_for(front_end: &'static str, transports: Transports) -> HeaderValue {
+pub fn transport_value_for_front_end(
+    front_end: &'static str,
+    transports: Transports,
+) -> HeaderValue {
     let text = (!transports.is_empty()).then(|| format!("{front_end}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
     value.unwrap_or(HeaderValue::from_static(front_end))
@@ -44,7 +47,7 @@ pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
     HeaderValue::from_str(&text).ok()
 }
 
-/// Marks the response to a ranged HEAD, because s3s has no way to set its 206 status.
+/// Marks the response to a ranged HEAD for status 206, which s3s has no way to set.
 #[derive(Clone, Copy)]
 pub struct PartialContent;
 
@@ -101,12 +104,12 @@ impl ObjectResponse<'_> {
             .iter()
             .filter(|(name, _)| name != "content-type");
         for (name, value) in other_headers.filter(|(name, _)| !is_overridden(name)) {
-            // S3 uses encoded words only for user metadata. Browsers could not read the file name
-            // from an encoded Content-Disposition.
-            let is_metadata = name.starts_with(USER_METADATA_PREFIX);
+            // Like S3, use RFC 2047 encoded words only for user metadata. Browsers could not read
+            // the file name from an encoded Content-Disposition.
+            let is_user_metadata = name.starts_with(USER_METADATA_PREFIX);
             set_header(
                 name,
-                &if is_metadata {
+                &if is_user_metadata {
                     encoded_words::encode(value)
                 } else {
                     value.into()
@@ -132,8 +135,8 @@ impl ObjectResponse<'_> {
         {
             set_header(name, &value);
         }
-        if let Some(parts) = self.part_count {
-            set_header("x-amz-mp-parts-count", &parts.to_string());
+        if let Some(part_count) = self.part_count {
+            set_header("x-amz-mp-parts-count", &part_count.to_string());
         }
         if self.include_checksums && (start, end) == (0, manifest.size) {
             for checksum in &manifest.checksums {

@@ -1,6 +1,6 @@
 //! Builds the response to a POST form upload, according to its `success_action_*` fields.
 
-use super::xml::DECLARATION;
+use super::xml::XML_DECLARATION;
 use crate::query::percent_encode;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderValue, LOCATION};
@@ -17,16 +17,15 @@ pub struct PostedObject {
     pub key: String,
     /// The ETag, including its quotes.
     pub etag: String,
-    /// `success_action_redirect`.
-    pub redirect: Option<String>,
-    /// `success_action_status`.
+    pub success_action_redirect: Option<String>,
     pub status: Option<String>,
 }
 
 impl PostedObject {
-    /// As in S3, a redirect that is not a URL is ignored.
+    /// Returns the `Location` for `success_action_redirect`. As in S3, a value that is not a URL is
+    /// ignored.
     fn redirect_location(&self) -> Option<HeaderValue> {
-        let url = self.redirect.as_deref()?.trim();
+        let url = self.success_action_redirect.as_deref()?.trim();
         let (scheme, _) = url.split_once(':')?;
         if scheme.is_empty()
             || !scheme
@@ -77,7 +76,7 @@ pub fn apply_success_action(response: &mut HttpResponse) {
             .map(|value| (LOCATION, value)),
     );
     headers.extend(HeaderValue::from_str(etag).ok().map(|value| (ETAG, value)));
-    let mut xml = DECLARATION.to_vec();
+    let mut xml = XML_DECLARATION.to_vec();
     if response.status() == StatusCode::CREATED
         && (PostResponse {
             location,

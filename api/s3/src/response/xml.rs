@@ -1,9 +1,10 @@
 //! Post-processes response XML so that clients parse it correctly.
 //!
-//! s3s escapes only markup. It leaves characters that XML 1.0 excludes, and those that parsers
-//! alter (a carriage return becomes a line feed). Like S3, this module writes them as character
-//! references: XML 1.1 and lenient parsers accept those, and strict parsers reject the document
-//! rather than read a different key. With `encoding-type=url`, such characters do not occur.
+//! s3s escapes only markup. It does not escape characters that XML 1.0 excludes, or those that
+//! parsers alter (a carriage return becomes a line feed). Like S3, this module writes such
+//! characters as character references. XML 1.1 and lenient parsers accept the references; strict
+//! parsers reject the document rather than read a different key. With `encoding-type=url`, such
+//! characters do not occur.
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
@@ -24,26 +25,26 @@ fn needs_reference(character: char) -> bool {
         || character.is_control() && !"\t\n".contains(character)
 }
 
-/// Returns `name` for echoing in a response, or `None` if it would make strict parsers reject the
-/// whole response.
-pub fn echoable(name: &str) -> Option<String> {
+/// Returns `name` for echoing in a response, or `None` if it has a character that XML 1.0 excludes.
+/// Such a character would make strict parsers reject the whole response.
+pub fn if_valid_in_xml(name: &str) -> Option<String> {
     name.chars().all(is_xml_char).then(|| name.to_owned())
 }
 
 /// Returns whether `xml` has only printable ASCII, tabs and line feeds, as most documents do. Scans
 /// in chunks so that the compiler can vectorise the loop for long listings.
-fn is_plain(xml: &[u8]) -> bool {
-    let is_plain = |byte: u8| matches!(byte, b' '..=b'~') | (byte == b'\n') | (byte == b'\t');
+fn is_plain_ascii(xml: &[u8]) -> bool {
+    let is_plain_byte = |byte: u8| matches!(byte, b' '..=b'~') | (byte == b'\n') | (byte == b'\t');
     xml.chunks(128).all(|chunk| {
         chunk
             .iter()
-            .fold(true, |all_plain, byte| all_plain & is_plain(*byte))
+            .fold(true, |all_plain, byte| all_plain & is_plain_byte(*byte))
     })
 }
 
 /// Replaces the characters that parsers would alter or reject with character references.
 pub fn escape_references(xml: Bytes) -> Bytes {
-    if is_plain(&xml) {
+    if is_plain_ascii(&xml) {
         return xml;
     }
     let Ok(text) = std::str::from_utf8(&xml) else {
@@ -86,8 +87,8 @@ pub fn postprocess_xml(response: &mut HttpResponse) {
     if response.extensions().get::<UnquotedETag>().is_some() {
         output = unquote_etag(output);
     }
-    if let Some(VersionOrder(are_markers)) = response.extensions().get() {
-        output = interleave_versions(output, are_markers);
+    if let Some(VersionOrder(marker_flags)) = response.extensions().get() {
+        output = interleave_versions(output, marker_flags);
     }
     if let Some(InsertedElement { before_tag, xml }) = response.extensions().get() {
         output = String::from_utf8_lossy(&output)
@@ -122,13 +123,13 @@ fn unquote_etag(xml: Bytes) -> Bytes {
         .into()
 }
 
-/// For each entry of a version listing, whether it is a delete marker. s3s writes all markers
-/// first, whereas S3 interleaves them, and clients rely on that order to find the version at a
-/// given time.
+/// The order of a version listing: for each entry, whether it is a delete marker. s3s writes all
+/// markers first, whereas S3 interleaves markers and versions. Clients rely on S3's order to find
+/// the version at a given time.
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
-fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
+fn interleave_versions(xml: Bytes, marker_flags: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else {
         return xml;
     };
@@ -144,7 +145,7 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
     let mut output = String::with_capacity(text.len());
     output.push_str(text.get(..first_offset).unwrap_or_default());
-    for is_marker in are_markers {
+    for is_marker in marker_flags {
         let next_span = if *is_marker {
             markers.next()
         } else {
@@ -156,7 +157,7 @@ fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
                 .unwrap_or_default(),
         );
     }
-    // Append whatever was between and after those elements.
+    // Append the text that was between and after the version and marker elements.
     let mut cursor = first_offset;
     for span in spans {
         output.push_str(text.get(cursor..span.start).unwrap_or_default());
@@ -180,7 +181,7 @@ fn element_ranges(text: &str, name: &str) -> Vec<Range<usize>> {
 }
 
 /// The XML declaration that s3s writes.
-pub const DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
+pub const XML_DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
 
 /// Marks a response whose body starts before the outcome is known.
 #[derive(Clone, Copy)]
@@ -198,9 +199,9 @@ pub fn remove_second_declaration(response: &mut HttpResponse) {
     }
     let mut has_started = false;
     let body = std::mem::replace(response.body_mut(), Body::empty()).map_frame(move |frame| {
-        let is_first = !std::mem::replace(&mut has_started, true);
-        frame.map_data(|data: Bytes| match data.strip_prefix(DECLARATION) {
-            Some(rest) if !is_first => data.slice_ref(rest),
+        let is_first_frame = !std::mem::replace(&mut has_started, true);
+        frame.map_data(|data: Bytes| match data.strip_prefix(XML_DECLARATION) {
+            Some(rest) if !is_first_frame => data.slice_ref(rest),
             _ => data,
         })
     });
@@ -254,10 +255,10 @@ mod tests {
     #[test]
     fn name_is_echoed_only_if_valid_xml() {
         for name in ["a b", "a\rb\n", "ä😀"] {
-            assert_eq!(echoable(name).as_deref(), Some(name));
+            assert_eq!(if_valid_in_xml(name).as_deref(), Some(name));
         }
         for name in ["a\u{1}", "\0", "\u{fffe}", "\u{ffff}b"] {
-            assert_eq!(echoable(name), None, "{name:?}");
+            assert_eq!(if_valid_in_xml(name), None, "{name:?}");
         }
     }
 
@@ -273,10 +274,10 @@ mod tests {
     }
 
     /// A mock whose CompleteMultipartUpload fails after the response has started.
-    struct LateFailure;
+    struct LateFailureMock;
 
     #[async_trait::async_trait]
-    impl S3 for LateFailure {
+    impl S3 for LateFailureMock {
         async fn complete_multipart_upload(
             &self,
             _: S3Request<CompleteMultipartUploadInput>,
@@ -296,7 +297,7 @@ mod tests {
         let request =
             Request::post("/bucket/key?uploadId=u").header(CONTENT_LENGTH, request_xml.len());
         let request = request.body(Body::from(request_xml)).unwrap();
-        let mut response = S3ServiceBuilder::new(LateFailure)
+        let mut response = S3ServiceBuilder::new(LateFailureMock)
             .build()
             .call(request)
             .await

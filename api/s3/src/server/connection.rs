@@ -2,8 +2,8 @@
 //!
 //! Connections use HTTP/1.1 with keep-alive. A connection over the limit waits until an idle one is
 //! evicted ([`super::connection_limiter`]). Shutdown lets requests finish, for a bounded time. If a
-//! response was sent before the request body was read, the connection lingers so that the client
-//! can read it; closing at once would reset the connection.
+//! response was sent before the request body was read, the connection stays open briefly (lingers).
+//! Closing it at once would send a TCP reset, and the client could miss the response.
 
 use super::connection_limiter::{ConnectionLimiter, ConnectionPermit, ResponseBody};
 use super::handler::Handler;
@@ -40,14 +40,15 @@ use tracing::{debug, warn};
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the socket read buffer, which also limits the size of a request's headers.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of request headers. Enough for the most headers that an object can store (all
-/// with three-letter names). Space for this many is reserved on every parse.
+/// Maximum number of request headers. This is enough for an object with the largest possible number
+/// of stored headers, all with three-letter names. hyper reserves space for this many headers on
+/// every parse.
 const HEADERS_MAX: usize = 512;
-/// Once a new connection has waited this long for a permit, a shortage is signaled, which
-/// disconnects clients that have stopped reading their responses.
+/// Once a new connection has waited this long for a permit, the server signals a shortage. During a
+/// shortage, clients that have stopped reading their responses are disconnected.
 const SHORTAGE_THRESHOLD: Duration = Duration::from_secs(2);
-/// The shorter wait that applies directly after a shortage, since new connections often come in
-/// bursts.
+/// Used instead of `SHORTAGE_THRESHOLD` for the first connection after a shortage, because new
+/// connections often come in bursts.
 const REPEAT_SHORTAGE_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// The S3 HTTP server.
@@ -58,7 +59,8 @@ pub struct Server {
     config: HttpConfig,
 }
 
-/// The connections accepted before shutdown started, or those accepted during it.
+/// A set of connections that are stopped together. The server has one for connections accepted
+/// before shutdown, and one for those accepted during shutdown.
 struct ConnectionSet {
     connections: JoinSet<()>,
     /// Whether a connection may serve more than one request.
@@ -124,7 +126,8 @@ impl Server {
     }
 
     /// Serves until `shutdown` resolves, and then lets requests in progress finish. The listener
-    /// closes last; connections accepted in the meantime may send one request.
+    /// stays open for most of the shutdown timeout. A connection accepted during that time may send
+    /// one request.
     pub fn run(
         self,
         shutdown: impl Future<Output = ()> + Send + 'static,
@@ -132,7 +135,8 @@ impl Server {
         self.run_boxed(Box::pin(shutdown))
     }
 
-    /// Boxed and not generic, so that the server is compiled in this crate and not in its callers.
+    /// Boxed and not generic, so that the server's code is compiled once in this crate instead of
+    /// in each caller.
     #[inline(never)]
     fn run_boxed(self, shutdown: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
         Box::pin(self.run_until(shutdown))
@@ -141,7 +145,7 @@ impl Server {
     async fn run_until(self, shutdown: BoxFuture<'static, ()>) {
         let (stopped_tx, stopped_rx) = oneshot::channel::<()>();
         let handler = self.handler.clone();
-        let log_delivery = handler.store_logs(self.config.bucket_log_interval, async {
+        let log_delivery = handler.deliver_bucket_logs(self.config.bucket_log_interval, async {
             drop(stopped_rx.await);
         });
         tokio::join!(log_delivery, self.serve(shutdown, stopped_tx));
@@ -152,7 +156,7 @@ impl Server {
         shutdown: impl Future<Output = ()> + Send,
         _stopped_tx: oneshot::Sender<()>,
     ) {
-        let limiter = ConnectionLimiter::new(self.config.connections_max);
+        let limiter = ConnectionLimiter::new(self.config.max_connections);
         let (mut regular_connections, mut draining_connections) =
             (ConnectionSet::new(true), ConnectionSet::new(false));
         self.accept(&limiter, &mut regular_connections, shutdown)
@@ -308,8 +312,8 @@ async fn serve(
     linger_future.await;
 }
 
-/// Finishes the request in progress, and sends its whole response. `poll_without_shutdown` would
-/// drop the unwritten part of the last response.
+/// Finishes the request in progress, and sends its whole response. This awaits the connection
+/// future, because `poll_without_shutdown` would drop the unwritten part of the last response.
 async fn finish_gracefully<S>(
     connection: &mut http1::Connection<TokioIo<Socket>, S>,
 ) -> hyper::Result<()>

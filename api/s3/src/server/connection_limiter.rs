@@ -18,11 +18,11 @@ use tokio::time::{Instant, timeout};
 /// Interval between eviction attempts. An attempt frees nothing if no connection is idle, or if the
 /// chosen connection has just received a request.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
-/// A new connection counts as idle only after this long without a request.
-const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
+/// A new connection that has sent no request yet counts as idle only after this long.
+const FIRST_REQUEST_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// A client may stall mid-request for this long without being evicted, to allow for packet loss and
 /// retransmission.
-const IDLE_SENDER_GRACE: Duration = Duration::from_secs(5);
+const IDLE_SENDER_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Limits a server's concurrent connections.
 pub struct ConnectionLimiter {
@@ -36,7 +36,7 @@ pub struct ConnectionLimiter {
 /// A permit for one connection, released on drop.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    eviction: Arc<Notify>,
+    eviction_signal: Arc<Notify>,
     /// The connection's key in the idle set, while it is idle.
     idle_key: Mutex<Option<IdleKey>>,
     _permit: OwnedSemaphorePermit,
@@ -61,8 +61,8 @@ impl ConnectionLimiter {
         Arc::new(Self {
             semaphore,
             idle_connections: Mutex::default(),
-            idle_senders: Arc::new(IdleSenders::new(IDLE_SENDER_GRACE.scaled())),
-            first_request_grace: FIRST_REQUEST_GRACE.scaled(),
+            idle_senders: Arc::new(IdleSenders::new(IDLE_SENDER_GRACE_PERIOD.scaled())),
+            first_request_grace: FIRST_REQUEST_GRACE_PERIOD.scaled(),
         })
     }
 
@@ -84,8 +84,10 @@ impl ConnectionLimiter {
                 break semaphore_permit;
             }
             let longest_idle = self.idle_connections.lock().pop_longest_idle();
-            if let Some(eviction) = longest_idle.or_else(|| self.idle_senders.pop_longest_idle()) {
-                eviction.notify_one();
+            if let Some(eviction_signal) =
+                longest_idle.or_else(|| self.idle_senders.pop_longest_idle())
+            {
+                eviction_signal.notify_one();
             }
             if let Ok(Ok(semaphore_permit)) =
                 timeout(EVICTION_INTERVAL, self.semaphore.clone().acquire_owned()).await
@@ -93,10 +95,10 @@ impl ConnectionLimiter {
                 break semaphore_permit;
             }
         };
-        let (limiter, eviction) = (self.clone(), Arc::default());
+        let (limiter, eviction_signal) = (self.clone(), Arc::default());
         let permit = Arc::new(ConnectionPermit {
             limiter,
-            eviction,
+            eviction_signal,
             idle_key: Mutex::default(),
             _permit: semaphore_permit,
         });
@@ -108,7 +110,7 @@ impl ConnectionLimiter {
 impl ConnectionPermit {
     /// Resolves when this connection should close to free its permit.
     pub async fn evicted(&self) {
-        self.eviction.notified().await;
+        self.eviction_signal.notified().await;
     }
 
     /// Creates a progress tracker for a request body on this connection.
@@ -118,7 +120,7 @@ impl ConnectionPermit {
 
     /// Marks the connection as busy.
     pub fn start_request(self: &Arc<Self>) -> ActiveRequest {
-        self.leave_idle();
+        self.remove_from_idle_set();
         ActiveRequest(self.clone())
     }
 
@@ -127,11 +129,11 @@ impl ConnectionPermit {
             .limiter
             .idle_connections
             .lock()
-            .insert(idle_since, self.eviction.clone());
+            .insert(idle_since, self.eviction_signal.clone());
         *self.idle_key.lock() = Some(idle_key);
     }
 
-    fn leave_idle(&self) {
+    fn remove_from_idle_set(&self) {
         let key = self.idle_key.lock().take();
         if let Some(key) = key {
             self.limiter.idle_connections.lock().remove(key);
@@ -162,7 +164,7 @@ impl Body for ResponseBody {
         let Some(tracker) = tracker else {
             return Pin::new(body).poll_frame(context);
         };
-        let poll_result = tracker.in_trace(|| Pin::new(body).poll_frame(context));
+        let poll_result = tracker.run_in_trace(|| Pin::new(body).poll_frame(context));
         if let Poll::Ready(Some(Ok(frame))) = &poll_result {
             tracker.record_bytes_sent(frame.data_ref().map_or(0, Bytes::len));
         }
@@ -186,7 +188,7 @@ impl Drop for ActiveRequest {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.leave_idle();
+        self.remove_from_idle_set();
     }
 }
 
@@ -233,8 +235,8 @@ mod tests {
         );
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&third).await && !is_evicted(&second).await);
-        // The evicted connection stays open, as if it had just received a request, so the next one
-        // is evicted.
+        // The evicted connection keeps its permit, as it would if it had just received a request.
+        // The limiter therefore evicts the next idle connection.
         assert!(poll!(pin!(limiter.acquire())).is_pending());
         assert!(is_evicted(&second).await);
         assert!(poll!(pin!(limiter.acquire())).is_pending());

@@ -1,13 +1,13 @@
 //! Handles one HTTP request: health checks, validation, dispatch to s3s, and the common response
 //! headers.
 
-use super::library::{self, VerifyOnly, service_builder};
-use super::proxies::Proxies;
+use super::library::{self, VerifyOnlyRoute, service_builder};
+use super::proxies::TrustedProxies;
 use super::readiness::{HEALTH_PATH, READY_PATH, not_ready_response, ready_response};
-use super::request_log::{Logs, Peer};
+use super::request_log::{Peer, RequestLogs};
 use super::tracker::{RequestTracker, Telemetry};
 use crate::HttpConfig;
-use crate::body::buffered::{self, BodyState, Limits};
+use crate::body::buffered::{self, BodyLimits, BodyState};
 use crate::body::chunk_signer::SeedSignature;
 use crate::body::expected::ExpectedDigests;
 use crate::body::memory::MemoryBudget;
@@ -19,7 +19,7 @@ use crate::request::credentials::SecretKeyProvider;
 use crate::request::guard::{self, AdmittedRequest, XML_TAGS_MAX};
 use crate::request::host::{self, DomainError, MisaddressedRequestHandler};
 use crate::request::normalize::{self, NormalizingRoute, document};
-use crate::request::signature::{self, HeaderV4, RequestRules, SignatureKind};
+use crate::request::signature::{self, AuthorizationV4, RequestRules, SignatureKind};
 use crate::request::{form, form_signature, session};
 use crate::response::headers::TRANSPORT_HEADER;
 use crate::response::{self, RequestSummary, early};
@@ -54,25 +54,26 @@ use tracing::{debug, warn};
 /// Memory budget for the XML bodies of all unsigned requests. A separate budget keeps anonymous
 /// clients from starving authenticated users.
 const ANONYMOUS_BODY_BUDGET_BYTES: u64 = 8 << 20;
-/// Divides the connection limit to give the maximum number of concurrent POST form uploads. Beyond
-/// that, the longest-stalled form sender is evicted.
+/// The connection limit divided by this value is the maximum number of POST forms that may be
+/// sending their fields at once. Beyond that number, the form sender that has been stalled longest
+/// is evicted.
 const FORM_CONNECTIONS_DIVISOR: usize = 8;
-/// Memory budget for all other request bodies, except object data.
+/// Memory budget for the bodies of signed requests, except object data.
 const BODY_BUDGET_BYTES: u64 = 32 << 20;
 
 /// Timeout for storing the remaining bucket access logs at shutdown.
 const FINAL_LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
-const HOST_ID: HeaderName = HeaderName::from_static("x-amz-id-2");
-const SERVER: HeaderName = HeaderName::from_static("server");
+const REQUEST_ID_HEADER: HeaderName = HeaderName::from_static("x-amz-request-id");
+const HOST_ID_HEADER: HeaderName = HeaderName::from_static("x-amz-id-2");
+const SERVER_HEADER: HeaderName = HeaderName::from_static("server");
 
 /// The HTTP request handler.
 pub struct Handler {
     service: S3Service,
     /// Serves S3-over-RDMA control requests.
     control_service: S3Service,
-    /// Only verifies signatures.
+    /// Verifies a request's signature without running the operation.
     verify_service: S3Service,
     /// Rejects virtual-hosted-style requests to hosts outside the configured domain.
     misaddressed_handler: MisaddressedRequestHandler,
@@ -81,10 +82,10 @@ pub struct Handler {
     cors: Cors,
     /// Set if this handler serves the console's listener.
     console: Option<Box<dyn ConsoleRoutes>>,
-    logs: Logs,
+    logs: RequestLogs,
     telemetry: Telemetry,
     token_service: Arc<TokenService>,
-    proxies: Proxies,
+    proxies: TrustedProxies,
     rules: RequestRules,
     anonymous_body_budget: MemoryBudget,
     form_senders: Arc<UnauthenticatedPeers>,
@@ -122,7 +123,7 @@ impl Handler {
         control_builder.set_validation(AnyBucketName);
         control_builder.set_route(ControlRoute::new(backend.clone(), token_service.clone()));
         let mut verify_builder = service_builder(&key_usage, &operations, &limits, domain);
-        verify_builder.set_route(VerifyOnly);
+        verify_builder.set_route(VerifyOnlyRoute);
         let mut builder = service_builder(&key_usage, &operations, &limits, domain);
         builder.set_route(NormalizingRoute(normalized_service));
         Ok(Self {
@@ -134,7 +135,7 @@ impl Handler {
             api: routes.api_routes(key_usage, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console_routes(config),
-            logs: Logs {
+            logs: RequestLogs {
                 audit: config.audit.clone(),
                 buckets: config.audit.bucket_logs(),
             },
@@ -147,7 +148,7 @@ impl Handler {
             rules,
             anonymous_body_budget: MemoryBudget::new(ANONYMOUS_BODY_BUDGET_BYTES),
             form_senders: UnauthenticatedPeers::new(
-                config.connections_max / FORM_CONNECTIONS_DIVISOR,
+                config.max_connections / FORM_CONNECTIONS_DIVISOR,
             ),
             body_budget: MemoryBudget::new(BODY_BUDGET_BYTES),
             request_counter: AtomicU64::new(rand::random()),
@@ -162,7 +163,11 @@ impl Handler {
 
     /// Stores bucket access logs every `interval` until `shutdown` resolves, and then flushes the
     /// remaining entries.
-    pub async fn store_logs(&self, interval: Duration, shutdown: impl Future<Output = ()>) {
+    pub async fn deliver_bucket_logs(
+        &self,
+        interval: Duration,
+        shutdown: impl Future<Output = ()>,
+    ) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
         let stop_signal = Notify::new();
         let mut delivery = pin!(run_delivery_loop(
@@ -180,8 +185,8 @@ impl Handler {
         let flush_result = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivery).await;
         if flush_result.is_err() || !logs.is_empty() {
             warn!(
-                "timed out storing bucket access logs at shutdown; the last requests are missing \
-                 from them"
+                "timed out storing bucket access logs at shutdown; the most recent requests are missing \
+                 from the logs"
             );
         }
     }
@@ -236,21 +241,21 @@ impl Handler {
         parts.extensions.insert(request_context);
         let method = parts.method.clone();
         let summary = RequestSummary::new(&parts, &request_id, self.rules.domain.as_deref());
-        let reads_bucket = matches!(method, Method::GET | Method::HEAD)
+        let is_bucket_read = matches!(method, Method::GET | Method::HEAD)
             && !host::addresses_object(&parts, &self.rules)
             && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref())
                 .is_some();
         let cors_request = self.cors.capture_request(&parts);
-        // No "100 Continue" is sent for an empty body. botocore takes the final response in its
-        // place, and then misreads the next response on the connection, so the connection must be
-        // closed.
-        let skipped_continue = body.is_end_stream() && parts.headers.contains_key(EXPECT);
+        // Close the connection if the client expected "100 Continue" for an empty body. No "100
+        // Continue" is sent in that case. botocore mistakes the final response for it, and would
+        // then misread the next response on the connection.
+        let was_continue_skipped = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
             progress.mark_drained();
         }
-        let audit_unavailable = !self.logs.audit.accepts_requests();
+        let is_audit_log_unavailable = !self.logs.audit.accepts_requests();
         // Box the rare paths, so that they do not enlarge every request's future.
-        let mut response = if audit_unavailable {
+        let mut response = if is_audit_log_unavailable {
             reject(
                 Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE)
                     .with_header("retry-after", "1"),
@@ -264,7 +269,7 @@ impl Handler {
         } else {
             self.dispatch(parts, body, &progress).await?
         };
-        if skipped_continue || !progress.is_drained() || self.backend.is_draining() {
+        if was_continue_skipped || !progress.is_drained() || self.backend.is_draining() {
             // Announce the close, so that the client does not send its next request on this
             // connection.
             response
@@ -280,7 +285,7 @@ impl Handler {
                 path = tracker.path(),
                 id = request_id,
                 answer = %String::from_utf8_lossy(&body),
-                "request failed"
+                "S3 request failed with an internal error"
             );
         }
         let headers = response.headers_mut();
@@ -288,17 +293,17 @@ impl Handler {
             self.cors.add_headers(cors_request, headers);
         }
         if let Ok(id) = HeaderValue::from_str(&request_id) {
-            headers.insert(HOST_ID, id.clone());
-            headers.insert(REQUEST_ID, id);
+            headers.insert(HOST_ID_HEADER, id.clone());
+            headers.insert(REQUEST_ID_HEADER, id);
         }
         // Send the region on 403 too: clients discover it with an unsigned HEAD.
-        if reads_bucket
+        if is_bucket_read
             && status != 404
             && let Ok(region) = HeaderValue::from_str(&self.rules.region)
         {
             headers.insert(errors::BUCKET_REGION_HEADER, region);
         }
-        headers.insert(SERVER, HeaderValue::from_static("tenfour"));
+        headers.insert(SERVER_HEADER, HeaderValue::from_static("tenfour"));
         if let Some(console) = &self.console {
             console.add_sandbox_headers(headers);
         }
@@ -317,7 +322,7 @@ impl Handler {
             id = request_id,
             first_byte_us = started_at.elapsed().as_micros()
         );
-        tracker.record_response(&response, &progress, audit_unavailable, || {
+        tracker.record_response(&response, &progress, is_audit_log_unavailable, || {
             self.backend.config()
         });
         Ok((response, Some(tracker)))
@@ -335,11 +340,13 @@ impl Handler {
             return self.api.handle(parts, body).await.or_else(reject);
         }
         if parts.method == Method::OPTIONS {
-            return Box::pin(self.cors.preflight(&parts)).await.or_else(reject);
+            return Box::pin(self.cors.handle_preflight(&parts))
+                .await
+                .or_else(reject);
         }
         match self.admit(&mut parts).await {
             Ok((admitted_request, service)) => {
-                self.forward(parts, body, admitted_request, service, progress)
+                self.forward_to_s3s(parts, body, admitted_request, service, progress)
                     .await
             }
             Err(error) => reject(error),
@@ -353,7 +360,7 @@ impl Handler {
             Some(_) => None,
             None => {
                 self.misaddressed_handler
-                    .misaddressed_rules(parts, &self.rules)
+                    .rules_if_misaddressed(parts, &self.rules)
                     .await?
             }
         };
@@ -380,8 +387,9 @@ impl Handler {
         Ok((admitted_request, service))
     }
 
-    /// Appends a slash to the path if the SigV2 signature covers one. botocore sends `/bucket` but
-    /// signs `/bucket/`, as S3 expects; other clients sign the path that they send.
+    /// Appends a slash to a bucket's path if the SigV2 signature is valid with the slash. This is
+    /// needed because botocore sends `/bucket` but signs `/bucket/`, as S3 expects. Other clients
+    /// sign the path that they send.
     async fn restore_signed_slash(&self, parts: &mut Parts) {
         let path = parts.uri.path();
         if path.ends_with('/') || host::addresses_object(parts, &self.rules) {
@@ -432,7 +440,7 @@ impl Handler {
         Ok(form::placeholder_request(parts, upload))
     }
 
-    async fn forward(
+    async fn forward_to_s3s(
         &self,
         mut parts: Parts,
         body: Incoming,
@@ -447,19 +455,22 @@ impl Handler {
                 Err(rejection) => reject(rejection),
             };
         }
-        let has_document =
-            payload.is_none() && !body.is_end_stream() && document::is_document(&parts);
-        normalize::mark_for_normalization(&mut parts, has_document);
+        let has_xml_body =
+            payload.is_none() && !body.is_end_stream() && document::has_xml_body(&parts);
+        normalize::mark_for_normalization(&mut parts, has_xml_body);
         if let Some(payload) = payload {
-            let seed = match signature {
-                SignatureKind::Header(HeaderV4 {
+            let seed_signature = match signature {
+                SignatureKind::Header(AuthorizationV4 {
                     scope, signature, ..
                 }) => Some(SeedSignature { scope, signature }),
                 _ => None,
             };
-            parts
-                .extensions
-                .insert(RawBody::new(body, payload, seed, progress.clone()));
+            parts.extensions.insert(RawBody::new(
+                body,
+                payload,
+                seed_signature,
+                progress.clone(),
+            ));
             return service
                 .call(Request::from_parts(parts, Body::empty()))
                 .await;
@@ -469,9 +480,9 @@ impl Handler {
         } else {
             &self.body_budget
         };
-        let limits = Limits {
+        let limits = BodyLimits {
             max_bytes: document::XML_BYTES_MAX,
-            xml_tags_max: XML_TAGS_MAX,
+            max_xml_tags: XML_TAGS_MAX,
             budget: budget.clone(),
         };
         let (body, body_state) = match verified_body(&parts, body, limits, progress) {
@@ -483,7 +494,7 @@ impl Handler {
         let request = Request::from_parts(parts, body);
         let response = if is_copy {
             let service = service.clone();
-            early::respond_to_copy(early::EARLY_RESPONSE_AFTER.scaled(), async move {
+            early::respond_to_copy(early::EARLY_RESPONSE_DELAY.scaled(), async move {
                 service.call(request).await
             })
             .await?
@@ -507,8 +518,8 @@ impl Handler {
     }
 }
 
-/// Health checks may use any host name. On a virtual-hosted bucket, a signed request for the same
-/// path addresses an object instead.
+/// Whether the request is a health or readiness check. A check may use any host name. The exception
+/// is a signed request to a virtual-hosted bucket, where the same path addresses an object.
 fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)
@@ -520,17 +531,17 @@ fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
 fn verified_body(
     parts: &Parts,
     body: Incoming,
-    limits: Limits,
+    limits: BodyLimits,
     progress: &BodyProgress,
 ) -> Result<(Body, Option<Arc<BodyState>>), Rejection> {
     if body.is_end_stream() {
         return Ok((Body::empty(), None));
     }
-    let expected = ExpectedDigests::for_document(&parts.headers, parts.uri.query())?;
+    let expected_digests = ExpectedDigests::for_document(&parts.headers, parts.uri.query())?;
     let (body, body_state) = buffered::verified_body(
         body,
         limits,
-        expected,
+        expected_digests,
         buffered::is_aws_chunked(&parts.headers),
         progress.clone(),
     );

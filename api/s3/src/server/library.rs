@@ -45,10 +45,10 @@ pub fn service_builder(
 }
 
 /// A route that returns 200 for every request with a valid signature, and does nothing else.
-pub struct VerifyOnly;
+pub struct VerifyOnlyRoute;
 
 #[async_trait::async_trait]
-impl S3Route for VerifyOnly {
+impl S3Route for VerifyOnlyRoute {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }

@@ -1,8 +1,8 @@
-//! The S3 server's listening socket. It is bound early, so that a gateway with a port conflict or a
-//! bad certificate fails before affecting the cluster.
+//! The S3 server's listening socket. It is bound early in startup, so that a gateway with a port
+//! conflict or a bad certificate fails before it affects the cluster.
 //!
-//! Until the gateway is ready, health checks succeed, and all other requests get a 503 with the
-//! reason.
+//! Until the gateway is ready, the liveness check succeeds, and all other requests get a 503 that
+//! says why the gateway is not ready.
 
 use super::readiness::{HEALTH_PATH, not_ready_response, ready_response};
 use super::tls::{Tls, TlsError, maybe_tls};

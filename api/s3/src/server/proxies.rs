@@ -7,20 +7,20 @@ use tenfour_access::Network;
 use thiserror::Error;
 
 /// Each proxy appends the address of its own client to this header.
-const FORWARDED_FOR: &str = "x-forwarded-for";
+const FORWARDED_FOR_HEADER: &str = "x-forwarded-for";
 /// The scheme that the client used.
-const FORWARDED_PROTO: &str = "x-forwarded-proto";
+const FORWARDED_PROTO_HEADER: &str = "x-forwarded-proto";
 
 /// The proxies that a gateway trusts; none by default.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Proxies {
+pub struct TrustedProxies {
     trusted_networks: Vec<Network>,
     terminates_tls: bool,
 }
 
 /// A trusted proxy entry is not a valid address or network.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("{0:?} is neither an address nor a network such as 10.0.0.0/24")]
+#[error("the trusted proxy {0:?} is neither an IP address nor a network such as 10.0.0.0/24")]
 pub struct ProxiesError(String);
 
 /// The original client of a request.
@@ -32,9 +32,9 @@ pub(super) struct Client {
     pub(super) is_tls: bool,
 }
 
-impl Proxies {
-    /// Trusts the given addresses and networks. With `terminates_tls`, their clients are assumed to
-    /// use TLS unless `X-Forwarded-Proto` says otherwise.
+impl TrustedProxies {
+    /// Trusts proxies at the given addresses and networks. With `terminates_tls`, the clients of
+    /// those proxies are assumed to use TLS unless `X-Forwarded-Proto` says otherwise.
     pub fn new<T: AsRef<str>>(
         trusted_networks: &[T],
         terminates_tls: bool,
@@ -59,19 +59,24 @@ impl Proxies {
     }
 
     /// Determines the original client of a request received from `peer`.
-    pub(super) fn resolve_client(&self, peer: IpAddr, is_tls: bool, headers: &HeaderMap) -> Client {
-        if !self.is_trusted(peer) {
+    pub(super) fn resolve_client(
+        &self,
+        peer_ip: IpAddr,
+        is_tls: bool,
+        headers: &HeaderMap,
+    ) -> Client {
+        if !self.is_trusted(peer_ip) {
             return Client {
-                address: Some(peer),
+                address: Some(peer_ip),
                 is_tls,
             };
         }
-        let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO)
+        let used_plain_http = header_values_reversed(headers, FORWARDED_PROTO_HEADER)
             .any(|scheme| !scheme.eq_ignore_ascii_case("https"));
         // Walk from the last entry, and stop at the first untrusted address: earlier entries may be
         // forged.
-        let mut address = Some(peer);
-        for text in header_values_reversed(headers, FORWARDED_FOR) {
+        let mut address = Some(peer_ip);
+        for text in header_values_reversed(headers, FORWARDED_FOR_HEADER) {
             address = parse_address(text);
             if address.is_none_or(|address| !self.is_trusted(address)) {
                 break;
@@ -87,7 +92,7 @@ impl Proxies {
 /// Returns the values of a list header in reverse order.
 fn header_values_reversed<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> {
     let header_lines: Vec<_> = headers.get_all(name).iter().collect();
-    // A non-text value is treated as an invalid address.
+    // A value that is not text becomes `?`, which is neither a valid address nor `https`.
     header_lines
         .into_iter()
         .rev()
@@ -108,7 +113,7 @@ fn parse_address(text: &str) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn client(proxies: &Proxies, peer: &str, headers: &[(&'static str, &str)]) -> Client {
+    fn client(proxies: &TrustedProxies, peer: &str, headers: &[(&'static str, &str)]) -> Client {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
@@ -116,10 +121,10 @@ mod tests {
     }
 
     fn client_address(peer: &str, forwarded_for: &[&str]) -> String {
-        let proxies = Proxies::new(&["10.0.0.2", "10.1.0.0/16", "fd00::/8"], true).unwrap();
+        let proxies = TrustedProxies::new(&["10.0.0.2", "10.1.0.0/16", "fd00::/8"], true).unwrap();
         let mut headers = HeaderMap::new();
         for line in forwarded_for {
-            headers.append(FORWARDED_FOR, line.parse().unwrap());
+            headers.append(FORWARDED_FOR_HEADER, line.parse().unwrap());
         }
         let client = proxies.resolve_client(peer.parse().unwrap(), false, &headers);
         client
@@ -136,7 +141,7 @@ mod tests {
             "203.0.113.9"
         );
         assert_eq!(client_address("10.0.0.2", &[]), "10.0.0.2");
-        // Entries supplied by the client itself come first.
+        // Entries that the client forged come first, and are ignored.
         assert_eq!(
             client_address("10.0.0.2", &["127.0.0.1, 203.0.113.9"]),
             "203.0.113.9"
@@ -172,27 +177,39 @@ mod tests {
 
     #[test]
     fn proxy_tls_is_assumed_unless_forwarded_proto_differs() {
-        let proxies = |terminates_tls| Proxies::new(&["10.0.0.2"], terminates_tls).unwrap();
+        let proxies = |terminates_tls| TrustedProxies::new(&["10.0.0.2"], terminates_tls).unwrap();
         let is_tls = |terminates_tls, peer, headers: &[_]| {
             client(&proxies(terminates_tls), peer, headers).is_tls
         };
         assert!(
             is_tls(true, "10.0.0.2", &[])
-                && is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "HTTPS")])
+                && is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO_HEADER, "HTTPS")])
         );
-        assert!(!is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "http")]));
         assert!(!is_tls(
             true,
             "10.0.0.2",
-            &[(FORWARDED_PROTO, "https, http")]
+            &[(FORWARDED_PROTO_HEADER, "http")]
         ));
-        assert!(!is_tls(true, "10.0.0.3", &[(FORWARDED_PROTO, "https")]));
-        assert!(!is_tls(false, "10.0.0.2", &[(FORWARDED_PROTO, "https")]));
+        assert!(!is_tls(
+            true,
+            "10.0.0.2",
+            &[(FORWARDED_PROTO_HEADER, "https, http")]
+        ));
+        assert!(!is_tls(
+            true,
+            "10.0.0.3",
+            &[(FORWARDED_PROTO_HEADER, "https")]
+        ));
+        assert!(!is_tls(
+            false,
+            "10.0.0.2",
+            &[(FORWARDED_PROTO_HEADER, "https")]
+        ));
     }
 
     #[test]
     fn invalid_network_is_named_in_error() {
-        let error = Proxies::new(&["10.0.0.2", "balancer"], false)
+        let error = TrustedProxies::new(&["10.0.0.2", "balancer"], false)
             .unwrap_err()
             .to_string();
         assert!(error.contains("\"balancer\""), "{error}");

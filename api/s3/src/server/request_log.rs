@@ -69,7 +69,7 @@ fn openssl_cipher_name(suite: &str) -> String {
 
 /// The destinations of request logs.
 #[derive(Clone)]
-pub struct Logs {
+pub struct RequestLogs {
     /// Receives all requests.
     pub audit: AuditLog,
     /// Receives requests to buckets that have access logging enabled.
@@ -106,8 +106,8 @@ struct LoggedRequest {
 
 struct LoggedResponse {
     status: u16,
-    /// The audit log was unavailable when the request arrived.
-    audit_unavailable: bool,
+    /// Whether the audit log was unavailable when the request arrived.
+    is_audit_log_unavailable: bool,
     error: Option<String>,
     access_key: Option<String>,
     transport: Option<HeaderValue>,
@@ -124,12 +124,12 @@ fn header_text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
     value.map(|value| String::from_utf8_lossy(value.as_bytes()))
 }
 
-impl Logs {
+impl RequestLogs {
     /// Starts a record for the request, unless no log needs it.
     pub fn start_record(
         &self,
         parts: &Parts,
-        context: &RequestContext,
+        request_context: &RequestContext,
         peer: &Peer,
         progress: &BodyProgress,
         (config, domain): (&Config, Option<&str>),
@@ -166,7 +166,7 @@ impl Logs {
             bucket_log,
             time_ms: now_ms(),
             started_at: Instant::now(),
-            context: context.clone(),
+            context: request_context.clone(),
             tls: peer.tls.clone(),
             progress: progress.clone(),
             request,
@@ -181,7 +181,7 @@ impl RequestRecord {
     pub fn record_response(
         &mut self,
         response: &HttpResponse,
-        audit_unavailable: bool,
+        is_audit_log_unavailable: bool,
         config: &Config,
     ) {
         let headers = response.headers();
@@ -199,7 +199,7 @@ impl RequestRecord {
         };
         self.response = Some(LoggedResponse {
             status: status.as_u16(),
-            audit_unavailable,
+            is_audit_log_unavailable,
             error: is_error.then(|| error_code(response)).flatten(),
             access_key: self
                 .request
@@ -213,8 +213,8 @@ impl RequestRecord {
     }
 
     /// Counts response body bytes as sent.
-    pub fn record_bytes_sent(&mut self, bytes: usize) {
-        self.bytes_sent += bytes as u64;
+    pub fn record_bytes_sent(&mut self, byte_count: usize) {
+        self.bytes_sent += byte_count as u64;
     }
 
     fn elapsed_ms(&self) -> u64 {
@@ -253,7 +253,8 @@ impl RequestRecord {
             bytes_out: self.bytes_sent,
             duration: self.started_at.elapsed(),
             user_agent: user_agent.as_deref(),
-            is_shed: response.is_some_and(|response| response.audit_unavailable),
+            is_rejected_for_audit: response
+                .is_some_and(|response| response.is_audit_log_unavailable),
         };
         self.audit
             .write_entries(&record, &self.context.trail().entries());
@@ -270,16 +271,16 @@ impl RequestRecord {
         let (method, query) = (request.method.as_str(), request.uri.query());
         let verdict = self.context.verdict();
         let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
-        let (signature_version, authentication) = request.signature_version_and_auth_type();
+        let (signature_version, authentication_type) = request.signature_version_and_auth_type();
         let object_size = response
             .and_then(|response| response.object_size)
             .filter(|_| !key.is_empty());
-        let loggable_key = response.and_then(|response| response.access_key.as_deref());
-        let url = redact_secrets(&request.uri.to_string(), loggable_key);
+        let loggable_access_key = response.and_then(|response| response.access_key.as_deref());
+        let url = redact_secrets(&request.uri.to_string(), loggable_access_key);
         log.write(&buckets::AccessLogEntry {
             time_ms: self.time_ms,
             client_ip: self.context.address,
-            requester: principal.or(loggable_key),
+            requester: principal.or(loggable_access_key),
             request_id: &self.context.id,
             operation: &buckets::operation_name(method, !key.is_empty(), query, request.is_copy),
             key: Some(key),
@@ -289,19 +290,20 @@ impl RequestRecord {
             bytes_sent: self.bytes_sent,
             object_size,
             total_ms: self.elapsed_ms(),
-            // Omitted for requests with a body, since the arrival time of its last byte is unknown.
+            // Omit the turn-around time for a request with a body, since the arrival time of the
+            // body's last byte is unknown.
             turn_around_ms: response
                 .map(|response| response.first_byte_ms)
                 .filter(|_| request.content_length.unwrap_or(0) == 0),
             referer: header_text(request.referer.as_ref())
-                .map(|text| redact_secrets(&text, loggable_key))
+                .map(|text| redact_secrets(&text, loggable_access_key))
                 .as_deref(),
             user_agent: header_text(request.user_agent.as_ref()).as_deref(),
             version_id: header_text(response.and_then(|response| response.version_id.as_ref()))
                 .as_deref(),
             signature_version,
             cipher: self.tls.as_ref().map(|(_, cipher)| cipher.as_str()),
-            authentication,
+            authentication_type,
             host: header_text(request.host.as_ref()).as_deref(),
             tls_version: self.tls.as_ref().map(|(version, _)| *version),
         });
@@ -330,11 +332,11 @@ impl LoggedRequest {
             Some(text) if text.starts_with("AWS ") => {
                 Some(text[4..].rsplit_once(':')?.0.to_owned())
             }
-            Some(text) => {
-                key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?)
-            }
+            Some(text) => access_key_from_credential(
+                text.split_once("Credential=")?.1.split([',', ' ']).next()?,
+            ),
             None => query_pairs(self.uri.query()?)
-                .find_map(|(name, value)| key_from_parameter(&name, value)),
+                .find_map(|(name, value)| access_key_from_parameter(&name, value)),
         }
     }
 
@@ -357,29 +359,29 @@ impl LoggedRequest {
 
 /// Extracts the access key from a SigV4 credential. Keys may contain slashes; the scope that
 /// follows has four parts.
-fn key_from_credential(credential: &str) -> Option<String> {
+fn access_key_from_credential(credential: &str) -> Option<String> {
     let key_end = credential.rmatch_indices('/').nth(3)?.0;
     Some(credential[..key_end].to_owned())
 }
 
 /// Extracts the access key from a query parameter, if it carries one.
-fn key_from_parameter(name: &str, value: &str) -> Option<String> {
+fn access_key_from_parameter(name: &str, value: &str) -> Option<String> {
     match name {
-        "X-Amz-Credential" => key_from_credential(&percent_decode(value, true)?),
+        "X-Amz-Credential" => access_key_from_credential(&percent_decode(value, true)?),
         "AWSAccessKeyId" => percent_decode(value, true),
         _ => None,
     }
 }
 
-/// Returns whether a key is safe to log: a known or temporary access key. Any other value could be
-/// a secret key sent by mistake.
-fn is_safe_to_log(key: &str, config: &Config) -> bool {
+/// Returns whether a claimed access key is safe to log: it belongs to a user, or has the form of a
+/// temporary access key. Any other value could be a secret key sent by mistake.
+fn is_safe_to_log(access_key: &str, config: &Config) -> bool {
     let is_temporary = || {
-        key.len() == 20
-            && key.starts_with("ASIA")
-            && key.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        access_key.len() == 20
+            && access_key.starts_with("ASIA")
+            && access_key.bytes().all(|byte| byte.is_ascii_alphanumeric())
     };
-    config.users.contains_key(key) || is_temporary()
+    config.users.contains_key(access_key) || is_temporary()
 }
 
 /// Splits a query into decoded names and raw values.
@@ -393,14 +395,15 @@ fn query_pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
     })
 }
 
-/// Redacts signatures, tokens and all access keys other than `loggable_key` from a URL's query.
-fn redact_secrets(url: &str, loggable_key: Option<&str>) -> String {
+/// Redacts signatures, tokens and all access keys other than `loggable_access_key` from a URL's
+/// query.
+fn redact_secrets(url: &str, loggable_access_key: Option<&str>) -> String {
     let Some((path, query)) = url.split_once('?') else {
         return url.to_owned();
     };
     let is_secret = |name: &str, value: &str| {
-        let key = key_from_parameter(name, value);
-        if key.is_some() && key.as_deref() == loggable_key {
+        let access_key = access_key_from_parameter(name, value);
+        if access_key.is_some() && access_key.as_deref() == loggable_access_key {
             return false;
         }
         let name = name.to_ascii_lowercase();
@@ -433,7 +436,8 @@ fn redact_secrets(url: &str, loggable_key: Option<&str>) -> String {
 pub fn error_code(response: &HttpResponse) -> Option<String> {
     let body = response.body().bytes()?;
     let text = std::str::from_utf8(&body).ok()?;
-    // Check for JSON first, because its message may echo client input that contains `<Code>`.
+    // Check for JSON first, because a JSON error's message may echo client input that contains
+    // `<Code>`.
     let code_and_rest = match text.strip_prefix("{\"code\":\"") {
         Some(rest) => rest.split_once('"')?,
         None => text.split_once("<Code>")?.1.split_once("</Code>")?,

@@ -1,8 +1,8 @@
 //! A client socket with stall detection. A client that stops reading is disconnected if other
-//! connections are waiting. Otherwise it may pause for a long time, as training jobs do while they
-//! checkpoint.
+//! connections are waiting to be served. Otherwise the client may pause for a long time, as
+//! training jobs do while they checkpoint.
 //!
-//! Only time spent blocked on writes counts.
+//! Only time spent blocked on writes counts toward a stall.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,10 +17,12 @@ use tokio_rustls::rustls::ServerConnection;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-/// Writes may always block for this long, even if other connections are waiting.
+/// A client is stalled once writes have blocked for this long in total while it has accepted fewer
+/// than `WINDOW_BYTES_MIN` bytes. No client is disconnected sooner, even if other connections are
+/// waiting.
 const STALL_WINDOW: Duration = Duration::from_secs(20);
-/// Minimum progress per window. The window is long because the kernel reports progress in large
-/// steps, each a fraction of the send buffer.
+/// Bytes that a client must accept to restart the stall window. The window is long because the
+/// kernel reports progress in large steps, each a fraction of the send buffer.
 const WINDOW_BYTES_MIN: usize = 640 << 10;
 /// Maximum time that writes may block when no other connection is waiting.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -28,7 +30,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3600);
 const CHECKS_PER_WINDOW: u32 = 20;
 
 /// How long to read and discard the remainder of a request after the response is sent.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client connection, with or without TLS.
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
@@ -45,26 +47,26 @@ pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
 pub struct Socket {
     stream: Stream,
     connection_shortage: Shortage,
-    window: Duration,
+    stall_window: Duration,
     pause_max: Duration,
     timer: Pin<Box<Sleep>>,
     blocked_since: Option<Instant>,
     blocked_time: Duration,
-    window_bytes: usize,
+    bytes_written_in_window: usize,
 }
 
 impl Socket {
-    /// Wraps `stream`. `shortage` signals that other connections are waiting.
+    /// Wraps `stream`. `shortage` signals that other connections are waiting to be served.
     pub fn new(stream: Stream, shortage: Shortage) -> Self {
         Self {
             stream,
             connection_shortage: shortage,
-            window: STALL_WINDOW.scaled(),
+            stall_window: STALL_WINDOW.scaled(),
             pause_max: PAUSE_MAX.scaled(),
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             blocked_since: None,
             blocked_time: Duration::ZERO,
-            window_bytes: 0,
+            bytes_written_in_window: 0,
         }
     }
 
@@ -72,9 +74,9 @@ impl Socket {
         if let Some(blocked_since) = self.blocked_since.take() {
             self.blocked_time += blocked_since.elapsed();
         }
-        self.window_bytes += bytes;
-        if self.window_bytes >= WINDOW_BYTES_MIN {
-            (self.window_bytes, self.blocked_time) = (0, Duration::ZERO);
+        self.bytes_written_in_window += bytes;
+        if self.bytes_written_in_window >= WINDOW_BYTES_MIN {
+            (self.bytes_written_in_window, self.blocked_time) = (0, Duration::ZERO);
         }
     }
 
@@ -83,17 +85,17 @@ impl Socket {
         let now = Instant::now();
         let blocked_since = *self.blocked_since.get_or_insert(now);
         let total_blocked = self.blocked_time + now.duration_since(blocked_since);
-        let is_stalled = total_blocked >= self.window;
+        let is_stalled = total_blocked >= self.stall_window;
         if is_stalled && (self.connection_shortage.is_active() || total_blocked >= self.pause_max) {
             let message = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)));
         }
-        let next_check = if is_stalled {
-            self.window / CHECKS_PER_WINDOW
+        let next_check_delay = if is_stalled {
+            self.stall_window / CHECKS_PER_WINDOW
         } else {
-            self.window - total_blocked
+            self.stall_window - total_blocked
         };
-        self.timer.as_mut().reset(now + next_check);
+        self.timer.as_mut().reset(now + next_check_delay);
         ready!(self.timer.as_mut().poll(context));
         context.waker().wake_by_ref();
         Poll::Pending
@@ -113,7 +115,7 @@ impl Socket {
         }
     }
 
-    /// A flush can block too, because TLS buffers written data.
+    /// Like `track_write`, for a flush. A flush can block too, because TLS buffers written data.
     fn track_flush(
         &mut self,
         context: &mut Context<'_>,
@@ -168,8 +170,8 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Shuts down the sending side, and discards input until the client closes or the linger time
-/// passes.
+/// Shuts down the sending side, and discards input until the client closes the connection or
+/// `LINGER_TIMEOUT` expires.
 pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drain = async {
         stream.shutdown().await?;
@@ -177,7 +179,7 @@ pub async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
         while stream.read(&mut discarded).await? > 0 {}
         io::Result::Ok(())
     };
-    let _ = tokio::time::timeout(LINGER.scaled(), drain).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT.scaled(), drain).await;
 }
 
 #[cfg(test)]
@@ -195,7 +197,7 @@ mod tests {
         let socket = Socket::new(Stream::Left(stream), shortage.clone());
         (
             Socket {
-                window: Duration::from_millis(300),
+                stall_window: Duration::from_millis(300),
                 ..socket
             },
             client,
@@ -219,7 +221,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             let (mut socket, mut client) = socket_pair(&shortage).await;
-            let short_window = std::mem::replace(&mut socket.window, STALL_WINDOW);
+            let short_window = std::mem::replace(&mut socket.stall_window, STALL_WINDOW);
             let reader = tokio::spawn(async move {
                 let mut buffer = vec![0; 1 << 20];
                 let mut total_read = 0;
@@ -233,7 +235,7 @@ mod tests {
             }
             let _client = reader.await.unwrap();
             // The client now stops reading.
-            socket.window = short_window;
+            socket.stall_window = short_window;
             assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
         };
         tokio::select! {
@@ -273,7 +275,7 @@ mod tests {
         let (server, _client) = super::super::tls::tests::connected_pair().await;
         let socket = Socket::new(Stream::Right(Box::new(server)), Shortage::default());
         let mut socket = Socket {
-            window: Duration::from_millis(300),
+            stall_window: Duration::from_millis(300),
             pause_max: Duration::from_millis(600),
             ..socket
         };

@@ -59,7 +59,7 @@ pub enum TlsError {
 
 /// The contents of the certificate and key files.
 #[derive(PartialEq)]
-struct Pem {
+struct PemContents {
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
@@ -73,16 +73,16 @@ pub struct Tls {
 /// The configuration for new connections, and the file contents that it was built from.
 struct LoadedConfig {
     config: Arc<ServerConfig>,
-    pem: Pem,
+    pem: PemContents,
 }
 
 impl Tls {
     /// Loads the certificate and key.
     pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
-        let loaded = files.read()?.into_config(&files)?;
+        let loaded_config = files.read()?.into_config(&files)?;
         Ok(Self {
             files,
-            current: ArcSwap::from_pointee(loaded),
+            current: ArcSwap::from_pointee(loaded_config),
         })
     }
 
@@ -93,7 +93,8 @@ impl Tls {
             match self.reload().await {
                 Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
-                // One file may have been updated before the other.
+                // This may be temporary: one of the two files may have been updated before the
+                // other.
                 Err(error) => {
                     warn!(
                         %error,
@@ -104,8 +105,8 @@ impl Tls {
         }
     }
 
-    /// Reloads the files, and returns whether they changed. They are read on a blocking thread, so
-    /// that a hung network file system stalls only this task.
+    /// Reloads the files, and returns whether they changed. The files are read on a blocking
+    /// thread, so that a hung network file system stalls only this task.
     async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let read_task = tokio::task::spawn_blocking(move || files.read());
@@ -163,21 +164,21 @@ impl TlsFiles {
         self.read()?.into_config(self).map(drop)
     }
 
-    fn read(&self) -> Result<Pem, TlsError> {
-        let read = |path: &Path| {
+    fn read(&self) -> Result<PemContents, TlsError> {
+        let read_file = |path: &Path| {
             std::fs::read(path).map_err(|source| TlsError::Read {
                 path: path.to_owned(),
                 source,
             })
         };
-        Ok(Pem {
-            certificate: read(&self.certificate)?,
-            key: read(&self.key)?,
+        Ok(PemContents {
+            certificate: read_file(&self.certificate)?,
+            key: read_file(&self.key)?,
         })
     }
 }
 
-impl Pem {
+impl PemContents {
     fn into_config(self, files: &TlsFiles) -> Result<LoadedConfig, TlsError> {
         let missing_block_error = |path: &Path, block_kind| TlsError::Missing {
             path: path.to_owned(),
@@ -339,7 +340,7 @@ pub mod tests {
                 .success()
         );
         let (sender, receiver) = std::sync::mpsc::channel();
-        let unblocker = std::thread::spawn(move || {
+        let fifo_writer = std::thread::spawn(move || {
             let was_served = receiver.recv_timeout(Duration::from_secs(60)).is_ok();
             std::fs::write(&files.certificate, "no certificate").unwrap();
             was_served
@@ -356,7 +357,7 @@ pub mod tests {
                 .contains("contains no PEM-encoded certificate")
         );
         assert!(
-            unblocker.join().unwrap(),
+            fifo_writer.join().unwrap(),
             "the handshake was blocked by the file read"
         );
     }

@@ -1,5 +1,5 @@
-//! Tracks a request from its headers to the last response byte. Always updates the metrics, and
-//! feeds the logs and trace if they are enabled.
+//! Tracks a request from its headers to the last response byte. Always updates the metrics. Also
+//! writes the request's log record and trace, if those are enabled.
 
 use super::request_log::{RequestRecord, error_code};
 use crate::body::progress::BodyProgress;
@@ -18,10 +18,10 @@ use tenfour_ops::counters::{
     SlowRequest,
 };
 use tenfour_ops::now_ms;
-use tenfour_ops::trace::{self, FinishedRequest, TRACEPARENT, Trace, TraceParent, Tracer};
+use tenfour_ops::trace::{self, FinishedRequest, TRACEPARENT_HEADER, Trace, TraceParent, Tracer};
 use tenfour_types::BucketName;
 
-/// Prefix of the gateway's own endpoints, which are not objects.
+/// Path prefix of the gateway's own endpoints, which are not S3 resources.
 const INTERNAL_PATH_PREFIX: &str = "/-/";
 
 /// Request metrics and tracing.
@@ -58,15 +58,15 @@ struct ResponseSummary {
 }
 
 impl Telemetry {
-    /// Starts tracking a request that arrived at `started`. `log_record` is set if the request is
-    /// being logged.
+    /// Starts tracking a request that arrived at `started_at`. `log_record` is set if the request
+    /// is being logged.
     pub fn track(
         &self,
         parts: &Parts,
-        id: &Arc<str>,
+        request_id: &Arc<str>,
         log_record: Option<Box<RequestRecord>>,
         (rules, config): (&RequestRules, &Config),
-        started: Instant,
+        started_at: Instant,
     ) -> RequestTracker {
         let find_bucket_counters = || {
             let (name, _) =
@@ -78,14 +78,14 @@ impl Telemetry {
                 .then(|| self.requests.bucket_counters(name.as_str(), exists))
                 .flatten()
         };
-        let length = parts
+        let content_length = parts
             .headers
             .get(CONTENT_LENGTH)
             .and_then(|length| length.to_str().ok()?.parse().ok());
         let parse_trace_parent = || {
             parts
                 .headers
-                .get(TRACEPARENT)
+                .get(TRACEPARENT_HEADER)
                 .and_then(|value| TraceParent::parse(value.as_bytes()))
         };
         RequestTracker {
@@ -98,9 +98,9 @@ impl Telemetry {
             operation: classify_operation(parts, rules),
             method: parts.method.clone(),
             path: parts.uri.path().to_owned(),
-            id: id.clone(),
-            started,
-            content_length: length.unwrap_or(0),
+            id: request_id.clone(),
+            started: started_at,
+            content_length: content_length.unwrap_or(0),
             response: None,
             bytes_sent: 0,
             log_record,
@@ -149,8 +149,8 @@ impl RequestTracker {
         &mut self,
         response: &HttpResponse,
         progress: &BodyProgress,
-        audit_unavailable: bool,
-        config: impl FnOnce() -> Arc<Config>,
+        is_audit_unavailable: bool,
+        load_config: impl FnOnce() -> Arc<Config>,
     ) {
         let status = response.status();
         let is_error = status.is_client_error() || status.is_server_error();
@@ -172,12 +172,12 @@ impl RequestTracker {
             },
         });
         if let Some(log_record) = &mut self.log_record {
-            log_record.record_response(response, audit_unavailable, &config());
+            log_record.record_response(response, is_audit_unavailable, &load_config());
         }
     }
 
     /// Runs `work`, which produces response bytes, within the request's trace.
-    pub fn in_trace<T>(&self, work: impl FnOnce() -> T) -> T {
+    pub fn run_in_trace<T>(&self, work: impl FnOnce() -> T) -> T {
         trace::sync_scope(self.trace.as_ref(), work)
     }
 

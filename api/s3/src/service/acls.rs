@@ -44,13 +44,13 @@ impl Operations {
         request: S3Request<PutBucketAclInput>,
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let (requested_acl_spec, named_owner) =
-            requested_acl_and_owner(&request.headers, request.input.access_control_policy)
+        let (requested_acl_spec, requested_owner_id) =
+            parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
         let acl = acls::resolve_bucket_acl(&*self.backend, &access, &requested_acl_spec)
             .await
             .map_err(to_s3_error)?;
-        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(to_s3_error)?;
+        check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
         let change = BucketChange::Document {
             name: ACL_DOCUMENT.to_owned(),
             text: acl.to_text(),
@@ -93,8 +93,8 @@ impl Operations {
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(request.input.version_id.as_deref())
             .map_err(to_s3_error)?;
-        let (requested_acl_spec, named_owner) =
-            requested_acl_and_owner(&request.headers, request.input.access_control_policy)
+        let (requested_acl_spec, requested_owner_id) =
+            parse_acl_and_owner(&request.headers, request.input.access_control_policy)
                 .map_err(to_s3_error)?;
         let object = open(&*self.backend, &access, &key, version, ReadRange::Head)
             .await
@@ -107,7 +107,7 @@ impl Operations {
         )
         .await
         .map_err(to_s3_error)?;
-        check_owner_unchanged(named_owner.as_deref(), &acl).map_err(to_s3_error)?;
+        check_owner_unchanged(requested_owner_id.as_deref(), &acl).map_err(to_s3_error)?;
         let change = AttributeChange::Grants(acl.to_text());
         amend::change_attributes(&*self.backend, &access, &key, version, change)
             .await
@@ -118,14 +118,19 @@ impl Operations {
     /// Adds the ACL that the request specifies to the new object's stored headers.
     pub(super) async fn apply_acl(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         request_headers: &HeaderMap,
-        headers: &mut Headers,
+        stored_headers: &mut Headers,
     ) -> S3Result<()> {
         let requested_acl_spec = requested_acl(request_headers).map_err(to_s3_error)?;
-        acls::apply_new_object_acl(&*self.backend, access, &requested_acl_spec, headers)
-            .await
-            .map_err(to_s3_error)
+        acls::apply_new_object_acl(
+            &*self.backend,
+            access_request,
+            &requested_acl_spec,
+            stored_headers,
+        )
+        .await
+        .map_err(to_s3_error)
     }
 
     /// Converts an ACL to the owner and grants of a response.
@@ -141,12 +146,12 @@ impl Operations {
             )
         };
         let grant_to_dto = |grant: &Grant| {
-            let (kind, user, uri) = match &grant.grantee {
+            let (grantee_type, user, uri) = match &grant.grantee {
                 Grantee::User(id) => (Type::CANONICAL_USER, Some(user_to_dto(id)), None),
                 Grantee::Group(group) => (Type::GROUP, None, Some(group.uri().to_owned())),
             };
             let (id, display_name) = user.map_or((None, None), |user| (user.id, user.display_name));
-            let type_ = Type::from_static(kind);
+            let type_ = Type::from_static(grantee_type);
             dto::Grant {
                 grantee: Some(dto::Grantee {
                     type_,
@@ -165,9 +170,9 @@ impl Operations {
     }
 }
 
-/// Parses the requested ACL from the headers or the XML body. Also returns the owner that the body
-/// names.
-fn requested_acl_and_owner(
+/// Parses the requested ACL from the headers or the XML body. Also returns the owner id in the
+/// body, if there is a body.
+fn parse_acl_and_owner(
     headers: &HeaderMap,
     document: Option<AccessControlPolicy>,
 ) -> Result<(RequestedAcl, Option<String>), Rejection> {
@@ -220,11 +225,11 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
 }
 
 /// Rejects an ACL that names a different owner, since an ACL cannot transfer ownership.
-fn check_owner_unchanged(named_owner: Option<&str>, acl: &Acl) -> Result<(), Rejection> {
-    match named_owner {
+fn check_owner_unchanged(requested_owner_id: Option<&str>, acl: &Acl) -> Result<(), Rejection> {
+    match requested_owner_id {
         Some(named_owner) if named_owner != acl.owner => Err(errors::rejection(
             S3ErrorCode::AccessDenied,
-            "Access Denied: the ACL names a different owner.",
+            "Access Denied: the Owner in the ACL is not the current owner. An ACL cannot transfer ownership.",
         )),
         _ => Ok(()),
     }

@@ -9,7 +9,7 @@ use s3s::dto::{
     ObjectAttributes, ObjectPart, StorageClass,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_ops::attributes::STANDARD;
+use tenfour_ops::attributes::STANDARD_STORAGE_CLASS;
 use tenfour_ops::encryption::{ReadScope, unlock};
 use tenfour_ops::reading;
 use tenfour_ops::reading::open;
@@ -28,7 +28,7 @@ const ATTRIBUTE_NAMES: [&str; 5] = [
 
 /// The requested page of an object's parts.
 #[derive(Clone, Copy)]
-struct PartsPage {
+struct PartsPageRequest {
     part_number_marker: u32,
     limit: u32,
 }
@@ -45,7 +45,7 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        let parts_page = PartsPage {
+        let parts_page = PartsPageRequest {
             part_number_marker: input
                 .part_number_marker
                 .map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
@@ -77,12 +77,13 @@ impl Operations {
             manifest,
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             ..
         } = object;
-        let object_parts = match parts.filter(|_| is_requested(ObjectAttributes::OBJECT_PARTS)) {
+        let object_parts = match part_count.filter(|_| is_requested(ObjectAttributes::OBJECT_PARTS))
+        {
             Some(total_parts) => Some(
-                self.object_parts(
+                self.list_object_parts(
                     &access,
                     &key,
                     (&manifest, attributes.id),
@@ -95,7 +96,7 @@ impl Operations {
         };
         let storage_class = attributes
             .storage_class
-            .unwrap_or_else(|| STANDARD.to_owned());
+            .unwrap_or_else(|| STANDARD_STORAGE_CLASS.to_owned());
         let output = GetObjectAttributesOutput {
             checksum: is_requested(ObjectAttributes::CHECKSUM)
                 .then(|| checksum_to_dto(&manifest))
@@ -116,22 +117,22 @@ impl Operations {
         Ok(response)
     }
 
-    async fn object_parts(
+    async fn list_object_parts(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
-        (manifest, id): (&Manifest, VersionId),
+        (manifest, version_id): (&Manifest, VersionId),
         total_parts: u32,
-        PartsPage {
+        PartsPageRequest {
             part_number_marker: marker,
             limit,
-        }: PartsPage,
+        }: PartsPageRequest,
     ) -> S3Result<GetObjectAttributesParts> {
         let page = reading::list_parts(
             &*self.backend,
-            access,
+            access_request,
             key,
-            (manifest.version, id),
+            (manifest.version, version_id),
             marker,
             limit,
         );
@@ -160,14 +161,15 @@ impl Operations {
     }
 }
 
-/// Parses the requested attribute names. s3s would treat a comma-separated list as one name.
+/// Parses the requested attribute names from the raw header. The names parsed by s3s are not used,
+/// because s3s treats a comma-separated list as one name.
 fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
-    let headers = request
+    let header_values = request
         .headers
         .get_all(ATTRIBUTES_HEADER)
         .iter()
         .filter_map(|value| value.to_str().ok());
-    let requested_names: Vec<&str> = headers
+    let requested_names: Vec<&str> = header_values
         .flat_map(|list| list.split(','))
         .map(str::trim)
         .collect();

@@ -4,7 +4,7 @@ use super::encryption::to_header_map;
 use super::operations::{Operations, access_request, header, owner_dto, requester};
 use super::ownership::parse_ownership;
 use super::settings::parse_document;
-use super::tagging::{TAGGING, parse_tags, serialize_bucket_tags};
+use super::tagging::{TAGGING_SETTING, parse_tags, serialize_bucket_tags};
 use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::request::auth::parse_bucket_name;
@@ -29,8 +29,8 @@ use tenfour_types::Versioning;
 /// The region that is represented by an empty `LocationConstraint`.
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// Returns the settings requested for a new bucket. Object Lock requires versioning, so it enables
-/// that too.
+/// Returns the settings requested for a new bucket. Object Lock requires versioning, so requesting
+/// Object Lock enables both.
 fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings, Rejection> {
     let mut settings = BucketSettings::default();
     if request.input.object_lock_enabled_for_bucket == Some(true) {
@@ -41,7 +41,7 @@ fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSett
         let tags = serialize_bucket_tags(parse_document(document)?)?;
         settings
             .documents
-            .extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
+            .extend(tags.map(|tags| (TAGGING_SETTING.to_owned(), tags)));
     }
     Ok(settings)
 }
@@ -50,12 +50,12 @@ fn arn_header(bucket: &str) -> HeaderMap {
     to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
-/// Returns the condition keys supplied by the body of a `CreateBucket` request.
+/// Returns the policy condition keys supplied by the body of a `CreateBucket` request.
 fn condition_keys(
     request: &S3Request<CreateBucketInput>,
 ) -> Result<Vec<ConditionValue>, Rejection> {
     let mut keys = match request.extensions.get() {
-        Some(BucketTags(document)) => condition_keys::from_resource_tags(
+        Some(BucketTags(document)) => condition_keys::from_bucket_tags(
             parse_tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter(),
         ),
         None => Vec::new(),
@@ -145,38 +145,39 @@ impl Operations {
             .map_err(to_s3_error)?;
         let location = Some(format!("/{name}"));
         let mut settings = initial_settings(&request).map_err(to_s3_error)?;
-        let without_object_lock = settings.object_lock.is_none();
-        let caller = requester(&request)?
+        let is_object_lock_off = settings.object_lock.is_none();
+        let bucket_creator = requester(&request)?
             .with_condition_keys(condition_keys(&request).map_err(to_s3_error)?);
         let acl_request = requested_acl(&request.headers).map_err(to_s3_error)?;
         let ownership =
             parse_ownership(header(&request, "x-amz-object-ownership")).map_err(to_s3_error)?;
         let init_result = acls::init_bucket(
             &*self.backend,
-            (&caller, &name),
+            (&bucket_creator, &name),
             ownership,
             &acl_request,
             &mut settings,
         )
         .await;
         init_result.map_err(to_s3_error)?;
-        if settings.documents.contains_key(TAGGING) {
+        if settings.documents.contains_key(TAGGING_SETTING) {
             let config = self.backend.refresh_config().await.map_err(to_s3_error)?;
-            caller
+            bucket_creator
                 .authorize(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}"))
                 .map_err(to_s3_error)?;
         }
-        match buckets::create(&*self.backend, &caller, name.clone(), settings).await {
+        match buckets::create(&*self.backend, &bucket_creator, name.clone(), settings).await {
             Ok(_) => {}
-            // In us-east-1, recreating one's own bucket succeeds. A request for Object Lock fails
-            // instead, because Object Lock would silently stay disabled.
+            // As in S3, recreating one's own bucket succeeds in us-east-1. A request that asks for
+            // Object Lock still fails, because a success would wrongly suggest that Object Lock is
+            // now enabled.
             Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
-                if without_object_lock && &*self.region == DEFAULT_REGION =>
+                if is_object_lock_off && &*self.region == DEFAULT_REGION =>
             {
-                let access = caller
+                let access_request = bucket_creator
                     .access_request(name.clone(), None)
                     .for_actions(&["s3:CreateBucket"], None);
-                self.check_not_deleting(&access).await?;
+                self.check_not_deleting(&access_request).await?;
             }
             Err(error) => return Err(to_s3_error(error)),
         }
@@ -187,8 +188,8 @@ impl Operations {
     }
 
     /// Fails if the bucket is being deleted.
-    async fn check_not_deleting(&self, access: &AccessRequest) -> S3Result<()> {
-        match buckets::find(&*self.backend, access)
+    async fn check_not_deleting(&self, access_request: &AccessRequest) -> S3Result<()> {
+        match buckets::find(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?
             .state
@@ -204,7 +205,7 @@ impl Operations {
         }
         let message = format!(
             "The {constraint} location constraint is incompatible for the region this request was \
-             sent to: it is {}.",
+             sent to. The gateway's region is {}.",
             self.region
         );
         Err(to_s3_error(errors::rejection(

@@ -4,8 +4,8 @@ use super::operations::{Operations, access_request};
 use super::settings::malformed_xml;
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use crate::request::headers::joined_values;
+use crate::request::normalize::canonical_headers;
 use crate::request::normalize::document::BlockedEncryptionTypes;
-use crate::request::normalize::original_headers;
 use crate::response::xml::InsertedElement;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -20,21 +20,24 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
-use tenfour_ops::encryption::bucket_default::{BLOCKED_TYPES_LEVEL, DOCUMENT_NAME, Rule};
+use tenfour_ops::encryption::bucket_default::{
+    BLOCKED_ENCRYPTION_TYPES_LEVEL, DOCUMENT_NAME, Rule,
+};
 use tenfour_ops::encryption::request_headers::{
-    self, AES256, BUCKET_KEY_HEADER, CustomerKeyHeaders, KMS, METHOD_HEADER, OBJECT_KEY_HEADERS,
+    self, AES256, AWS_KMS, BUCKET_KEY_HEADER, CustomerKeyHeaders, METHOD_HEADER, OBJECT_KEY_HEADERS,
 };
 use tenfour_ops::encryption::response_headers::Header;
-use tenfour_ops::encryption::{cluster_default, validate_default};
+use tenfour_ops::encryption::{cluster_default, validate_default_rule};
 use tenfour_ops::requester::{AccessRequest, RequestContext};
 
-/// Values of `<EncryptionType>`.
-const SSE_C: &str = "SSE-C";
-const NONE: &str = "NONE";
+/// Values of `<EncryptionType>` inside `<BlockedEncryptionTypes>`.
+const BLOCKED_TYPE_SSE_C: &str = "SSE-C";
+const BLOCKED_TYPE_NONE: &str = "NONE";
 
 impl Operations {
-    /// Returns whether SSE-C keys are accepted: over TLS, or if plaintext is explicitly allowed.
-    /// Behind a trusted proxy, this depends on the client's connection to the proxy.
+    /// Returns whether the request may carry an SSE-C key: either the request uses TLS, or the
+    /// configuration allows SSE-C over plain HTTP. Behind a trusted proxy, the TLS check applies to
+    /// the client's connection to the proxy.
     fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
         let is_tls = extensions
             .get::<RequestContext>()
@@ -53,11 +56,14 @@ impl Operations {
             self.may_accept_customer_keys(extensions),
         );
         let mut encryption = parse_result.map_err(to_s3_error)?;
-        if let Some(EncryptionRequest::Kms { bucket_key, .. }) = &mut encryption
+        if let Some(EncryptionRequest::Kms {
+            is_bucket_key_enabled: bucket_key,
+            ..
+        }) = &mut encryption
             && !headers.contains_key(BUCKET_KEY_HEADER)
-            && let Some(access) = extensions.get::<AccessRequest>()
+            && let Some(access_request) = extensions.get::<AccessRequest>()
         {
-            *bucket_key = Rule::for_bucket(&self.backend.config(), access.bucket())
+            *bucket_key = Rule::for_bucket(&self.backend.config(), access_request.bucket())
                 .is_some_and(|rule| rule.bucket_key);
         }
         Ok(encryption)
@@ -69,14 +75,14 @@ impl Operations {
         request: &S3Request<T>,
         header_names: CustomerKeyHeaders,
     ) -> S3Result<Option<CustomerKey>> {
-        let (headers, is_secure) = (
-            original_headers(request),
+        let (headers, accepts_customer_keys) = (
+            canonical_headers(request),
             self.may_accept_customer_keys(&request.extensions),
         );
         request_headers::parse_customer_key(
             |name| joined_values(headers, name),
             header_names,
-            is_secure,
+            accepts_customer_keys,
         )
         .map_err(to_s3_error)
     }
@@ -87,7 +93,7 @@ impl Operations {
         &self,
         request: &S3Request<T>,
     ) -> S3Result<Option<CustomerKey>> {
-        if original_headers(request).contains_key(METHOD_HEADER) {
+        if canonical_headers(request).contains_key(METHOD_HEADER) {
             let message = format!("{METHOD_HEADER} header is not supported for this operation.");
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
@@ -114,9 +120,13 @@ impl Operations {
                 message,
             )));
         };
-        let blocked_type = rule
-            .blocks_customer_keys
-            .map(|blocks| if blocks { SSE_C } else { NONE });
+        let blocked_type = rule.blocks_customer_keys.map(|blocks_sse_c| {
+            if blocks_sse_c {
+                BLOCKED_TYPE_SSE_C
+            } else {
+                BLOCKED_TYPE_NONE
+            }
+        });
         let configuration = Some(ServerSideEncryptionConfiguration {
             rules: vec![rule_to_dto(rule)],
         });
@@ -148,11 +158,11 @@ impl Operations {
             .map(blocks_customer_keys)
             .transpose()
             .map_err(to_s3_error)?;
-        if self.backend.feature_level() >= BLOCKED_TYPES_LEVEL {
+        if self.backend.feature_level() >= BLOCKED_ENCRYPTION_TYPES_LEVEL {
             rule.blocks_customer_keys = blocks_sse_c;
         } else if blocks_sse_c == Some(true) {
             let message = format!(
-                "Blocking SSE-C needs cluster level {BLOCKED_TYPES_LEVEL}: finish the upgrade \
+                "Blocking SSE-C needs cluster level {BLOCKED_ENCRYPTION_TYPES_LEVEL}: finish upgrading the cluster \
                  first."
             );
             return Err(to_s3_error(errors::rejection(
@@ -160,7 +170,7 @@ impl Operations {
                 message,
             )));
         }
-        validate_default(&*self.backend, &rule)
+        validate_default_rule(&*self.backend, &rule)
             .await
             .map_err(to_s3_error)?;
         self.set_setting(&access, DOCUMENT_NAME, rule.to_text())
@@ -201,14 +211,14 @@ fn blocks_customer_keys(
     BlockedEncryptionTypes(xml): &BlockedEncryptionTypes,
 ) -> Result<bool, Rejection> {
     let elements = xml.trim().split_terminator("</EncryptionType>");
-    let types: Vec<_> = elements
+    let blocked_types: Vec<_> = elements
         .map(|element| element.trim().strip_prefix("<EncryptionType>"))
         .collect();
-    match [NONE, SSE_C]
+    match [BLOCKED_TYPE_NONE, BLOCKED_TYPE_SSE_C]
         .into_iter()
-        .find(|candidate| types.iter().all(|value| *value == Some(*candidate)))
+        .find(|candidate| blocked_types.iter().all(|value| *value == Some(*candidate)))
     {
-        Some(blocked_type) => Ok(blocked_type == SSE_C),
+        Some(blocked_type) => Ok(blocked_type == BLOCKED_TYPE_SSE_C),
         None => Err(malformed_xml(
             "the blocked EncryptionType must be NONE or SSE-C",
         )),
@@ -225,7 +235,7 @@ fn rule_to_dto(
 ) -> ServerSideEncryptionRule {
     let default_encryption = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
-        sse_algorithm: ServerSideEncryption::from_static(if is_kms { KMS } else { AES256 }),
+        sse_algorithm: ServerSideEncryption::from_static(if is_kms { AWS_KMS } else { AES256 }),
     };
     ServerSideEncryptionRule {
         apply_server_side_encryption_by_default: Some(default_encryption),
@@ -250,7 +260,7 @@ fn parse_rule(configuration: ServerSideEncryptionConfiguration) -> Result<Rule, 
         .kms_master_key_id
         .filter(|id| !id.is_empty());
     match default_encryption.sse_algorithm.as_str() {
-        KMS => Ok(Rule {
+        AWS_KMS => Ok(Rule {
             is_kms: true,
             key_id,
             bucket_key,

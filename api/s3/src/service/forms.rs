@@ -8,7 +8,7 @@ use super::translate;
 use crate::body::expected::{ExpectedDigests, to_header_value};
 use crate::body::payload::BodySource;
 use crate::errors::{self, Rejection, to_s3_error};
-use crate::request::form::{self, Fields, FormUpload, PendingUpload};
+use crate::request::form::{self, FormFields, FormUpload, PendingFormUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required_field;
 use crate::request::headers::{joined_values, reject_unsupported, stored_headers};
@@ -33,8 +33,8 @@ use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
 use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
-    /// Takes the form, whose signature is already verified, from the request's extensions. s3s was
-    /// given only [`form::placeholder_request`] as the body.
+    /// Takes the form from the request's extensions; its signature is already verified. The form is
+    /// not in the body, because s3s was given only [`form::placeholder_request`].
     pub(super) async fn on_post_object(
         &self,
         request: S3Request<PostObjectInput>,
@@ -42,8 +42,8 @@ impl Operations {
         let bucket = &request.input.bucket;
         let upload = request
             .extensions
-            .get::<PendingUpload>()
-            .and_then(PendingUpload::take);
+            .get::<PendingFormUpload>()
+            .and_then(PendingFormUpload::take);
         let FormUpload { fields, file } =
             upload.ok_or_else(|| to_s3_error(form::malformed_form_error()))?;
         let key = required_field(&fields, "key").map_err(to_s3_error)?;
@@ -55,11 +55,11 @@ impl Operations {
         }
         let allowed_sizes = form_policy::enforce(&fields, bucket).map_err(to_s3_error)?;
         let request_headers = form_headers(&fields).map_err(to_s3_error)?;
-        let access = upload_access(&access_request(&request, bucket)?, key, &request_headers)
+        let access = form_access_request(&access_request(&request, bucket)?, key, &request_headers)
             .with_event_kind(EventKind::Post);
         if access.requester().is_anonymous() {
-            // Authorize from the cache, so that anonymous forms cannot put load on the metadata
-            // service.
+            // Authorize from the cached configuration first, so that anonymous forms cannot put
+            // load on the metadata service.
             access
                 .resolve_bucket(&*self.backend)
                 .await
@@ -68,22 +68,22 @@ impl Operations {
         let _permit = self.acquire_upload_permit(&access)?;
         let expected_digests =
             ExpectedDigests::from_headers(&request_headers).map_err(to_s3_error)?;
-        let mut headers = stored_headers(&request_headers).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access, &headers)
+        let mut object_headers = stored_headers(&request_headers).map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, &request_headers, &mut headers)
+        self.apply_acl(&access, &request_headers, &mut object_headers)
             .await?;
         let requested_encryption =
             self.requested_encryption(&request.extensions, &request_headers)?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
-        encryption.add_to_headers(&mut headers);
+        encryption.add_to_headers(&mut object_headers);
         let object_key = translate::parse_key(key).map_err(to_s3_error)?;
         let destination = Destination::Object {
             key: object_key.clone(),
-            headers,
+            headers: object_headers,
             precondition: Precondition::None,
         };
         let checksum_kinds = if expected_digests.kind().is_some() {
@@ -114,16 +114,17 @@ impl Operations {
                 ("x-amz-checksum-type", "FULL_OBJECT".into()),
             ]);
         }
-        let mut headers = headers::transport_headers(stored_object.transports);
-        headers.extend(to_header_map(response_headers));
-        headers.extend(self.expiration_headers(&access, &object_key).await);
-        let mut response = S3Response::with_headers(PostObjectOutput::default(), headers);
+        let mut response_header_map = headers::transport_headers(stored_object.transports);
+        response_header_map.extend(to_header_map(response_headers));
+        response_header_map.extend(self.expiration_headers(&access, &object_key).await);
+        let mut response =
+            S3Response::with_headers(PostObjectOutput::default(), response_header_map);
         response.extensions.insert(PostedObject {
             url: self.request_url(&request),
             bucket: bucket.clone(),
             key: key.to_owned(),
             etag: format!("\"{}\"", stored_object.summary.etag),
-            redirect: fields
+            success_action_redirect: fields
                 .get("success_action_redirect")
                 .or_else(|| fields.get("redirect"))
                 .cloned(),
@@ -140,16 +141,17 @@ fn map_upload_error(
     source: &dyn Source,
     allowed_sizes: &RangeInclusive<u64>,
 ) -> Rejection {
-    let (min, max) = (allowed_sizes.start(), allowed_sizes.end());
+    let (min_bytes, max_bytes) = (allowed_sizes.start(), allowed_sizes.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {
-            let message =
-                format!("Your proposed upload exceeds the maximum allowed size of {max} bytes.");
+            let message = format!(
+                "Your proposed upload exceeds the maximum allowed size of {max_bytes} bytes."
+            );
             errors::rejection(S3ErrorCode::EntityTooLarge, message)
         }
-        WriteError::Source(SourceError::Truncated) if source.size() < *min => {
+        WriteError::Source(SourceError::Truncated) if source.size() < *min_bytes => {
             let message = format!(
-                "Your proposed upload is smaller than the minimum allowed size of {min} bytes."
+                "Your proposed upload is smaller than the minimum allowed size of {min_bytes} bytes."
             );
             errors::rejection(S3ErrorCode::EntityTooSmall, message)
         }
@@ -159,28 +161,35 @@ fn map_upload_error(
 }
 
 /// Builds the access request for a form, treating its fields like the headers of a PUT.
-fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> AccessRequest {
+fn form_access_request(
+    access_request: &AccessRequest,
+    key: &str,
+    fields: &HeaderMap,
+) -> AccessRequest {
     let field_value = |name: &str| joined_values(fields, name);
     let actions = [
         &[actions::PUT_OBJECT][..],
         &actions::for_put_headers(field_value),
     ]
     .concat();
-    access.for_actions(&actions, Some(key)).with_condition_keys(
-        [
-            condition_keys::from_headers(field_value),
-            condition_keys::from_operation("PostObject"),
-        ]
-        .concat(),
-    )
+    access_request
+        .for_actions(&actions, Some(key))
+        .with_condition_keys(
+            [
+                condition_keys::from_headers(field_value),
+                condition_keys::from_operation("PostObject"),
+            ]
+            .concat(),
+        )
 }
 
-/// Converts the XML of the field `tagging` to the value of `x-amz-tagging`.
+/// Converts the XML in a form's `tagging` field to the value of an `x-amz-tagging` header.
 fn tagging_header(document: &str) -> Result<String, Rejection> {
     let xml = normalize(document.as_bytes())?;
     let tagging = parse_document(std::str::from_utf8(&xml).unwrap_or_default());
-    let tagging = tagging
-        .map_err(|_| super::settings::malformed_xml("the field 'tagging' is not a tag set"))?;
+    let tagging = tagging.map_err(|_| {
+        super::settings::malformed_xml("the form field 'tagging' is not a valid Tagging document")
+    })?;
     Ok(attributes::encode_tags(&parse_tags(
         tagging,
         OBJECT_TAGS_MAX,
@@ -188,13 +197,13 @@ fn tagging_header(document: &str) -> Result<String, Rejection> {
 }
 
 /// Converts form fields to the headers of the equivalent PUT.
-fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
-    let (mut headers, mut other_headers) = (HeaderMap::new(), HeaderMap::new());
+fn form_headers(fields: &FormFields) -> Result<HeaderMap, Rejection> {
+    let (mut headers, mut ignored_headers) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
             "acl" => parse_header(CANNED_ACL_HEADER, value)?,
-            "tagging" => parse_header(attributes::TAGGING, &tagging_header(value)?)?,
+            "tagging" => parse_header(attributes::TAGGING_HEADER, &tagging_header(value)?)?,
             "x-amz-checksum-algorithm" => parse_header("x-amz-sdk-checksum-algorithm", value)?,
             name if name == "content-md5" || name.starts_with("x-amz-checksum-") => {
                 parse_header(name, value)?
@@ -203,13 +212,14 @@ fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
                 parse_header(name, value)?
             }
             name => {
-                other_headers.extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
+                ignored_headers
+                    .extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
                 continue;
             }
         };
         headers.insert(name, value);
     }
     let headers = canonicalize_headers(&headers).unwrap_or(headers);
-    reject_unsupported(&headers).and_then(|()| reject_unsupported(&other_headers))?;
+    reject_unsupported(&headers).and_then(|()| reject_unsupported(&ignored_headers))?;
     Ok(headers)
 }

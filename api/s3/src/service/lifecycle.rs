@@ -8,7 +8,7 @@ use crate::body::payload::RawBody;
 use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
 use crate::request::headers::stored_headers;
-use crate::request::normalize::original_headers;
+use crate::request::normalize::canonical_headers;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
 use s3s::dto::{
@@ -22,17 +22,18 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::http_date;
 use tenfour_ops::lifecycle::{DOCUMENT_NAME, Expiry, Lifecycle, LifecycleObject};
-use tenfour_ops::requester::{AccessRequest, LookupAccess};
+use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{attributes, buckets};
 use tenfour_types::{ObjectKey, VersionRef};
 
-const EXPIRATION: &str = "x-amz-expiration";
+const EXPIRATION_HEADER: &str = "x-amz-expiration";
 
 /// Reported as `TransitionDefaultMinimumObjectSize` if the client did not set it.
-const DEFAULT_MINIMUM_SIZE: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
-const VALID_MINIMUM_SIZES: [&str; 2] = [
-    DEFAULT_MINIMUM_SIZE,
+const DEFAULT_TRANSITION_MINIMUM: &str =
+    TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
+const VALID_TRANSITION_MINIMUMS: [&str; 2] = [
+    DEFAULT_TRANSITION_MINIMUM,
     TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS,
 ];
 
@@ -59,7 +60,7 @@ impl Operations {
         let minimum_size = lifecycle
             .transition_minimum
             .clone()
-            .unwrap_or_else(|| DEFAULT_MINIMUM_SIZE.to_owned());
+            .unwrap_or_else(|| DEFAULT_TRANSITION_MINIMUM.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
             rules: Some(lifecycle_rules::rules_to_dto(&lifecycle)),
             transition_default_minimum_object_size: Some(minimum_size.into()),
@@ -82,11 +83,11 @@ impl Operations {
         let minimum_size = minimum_size
             .as_ref()
             .map_or(
-                DEFAULT_MINIMUM_SIZE,
+                DEFAULT_TRANSITION_MINIMUM,
                 TransitionDefaultMinimumObjectSize::as_str,
             )
             .to_owned();
-        if !VALID_MINIMUM_SIZES.contains(&minimum_size.as_str()) {
+        if !VALID_TRANSITION_MINIMUMS.contains(&minimum_size.as_str()) {
             let message =
                 format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum_size}");
             return Err(to_s3_error(errors::rejection(
@@ -134,26 +135,27 @@ impl Operations {
     }
 
     /// Returns the lifecycle rules of the request's bucket, if it has any.
-    fn lifecycle_rules(&self, access: &AccessRequest) -> Option<Arc<Lifecycle>> {
+    fn lifecycle_rules(&self, access_request: &AccessRequest) -> Option<Arc<Lifecycle>> {
         let config = self.backend.config();
         if config.settings.is_empty() {
             return None;
         }
-        let bucket_id = config.buckets.get(access.bucket())?.id;
+        let bucket_id = config.buckets.get(access_request.bucket())?.id;
         self.lifecycle_cache
             .get(bucket_id, config.settings.get(&bucket_id)?)
     }
 
-    /// Adds `x-amz-expiration` for the current version. Omits it if a version was requested by id.
+    /// Adds `x-amz-expiration` if a lifecycle rule will expire the object. The header is omitted if
+    /// the request names a version.
     pub(super) fn add_expiration_header(
         &self,
         headers: &mut HeaderMap,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         version: Option<VersionRef>,
         object: &LifecycleObject<'_>,
     ) {
         let rules = if version.is_none() {
-            self.lifecycle_rules(access)
+            self.lifecycle_rules(access_request)
         } else {
             None
         };
@@ -161,7 +163,7 @@ impl Operations {
             .as_ref()
             .and_then(|rules| rules.object_expiry(object, self.backend.lifecycle_day()));
         if let Some(value) = expiry.and_then(expiration_header_value) {
-            headers.insert(EXPIRATION, value);
+            headers.insert(EXPIRATION_HEADER, value);
         }
     }
 
@@ -169,11 +171,11 @@ impl Operations {
     pub(super) fn add_expiration_header_for_put(
         &self,
         headers: &mut HeaderMap,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         request: &S3Request<PutObjectInput>,
         modified_ms: u64,
     ) {
-        if self.lifecycle_rules(access).is_none() {
+        if self.lifecycle_rules(access_request).is_none() {
             return;
         }
         let body_size = request
@@ -184,25 +186,30 @@ impl Operations {
             Ok(BodyTransport::Rdma(memory)) if body_size == 0 => memory.bytes,
             _ => body_size,
         };
-        let attributes = stored_headers(original_headers(request))
+        let attributes = stored_headers(canonical_headers(request))
             .map(|headers| attributes::split(headers).1)
             .unwrap_or_default();
         let object = LifecycleObject::new(&request.input.key, size, &attributes, modified_ms);
-        self.add_expiration_header(headers, access, None, &object);
+        self.add_expiration_header(headers, access_request, None, &object);
     }
 
-    /// Returns the expiration header for the object just stored under `key`. Looks the object up
-    /// only in buckets with rules.
+    /// Returns the expiration header for the object just stored under `key`. The object is looked
+    /// up only if the bucket has lifecycle rules.
     pub(super) async fn expiration_headers(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
     ) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        if self.lifecycle_rules(access).is_some()
+        if self.lifecycle_rules(access_request).is_some()
             && let Ok(open_object) = self
                 .backend
-                .get(&LookupAccess(access), key, None, ReadRange::Head)
+                .get(
+                    &LookupAuthorizer(access_request),
+                    key,
+                    None,
+                    ReadRange::Head,
+                )
                 .await
         {
             let object = LifecycleObject::new(
@@ -211,30 +218,33 @@ impl Operations {
                 &open_object.attributes,
                 open_object.manifest.modified_ms,
             );
-            self.add_expiration_header(&mut headers, access, None, &object);
+            self.add_expiration_header(&mut headers, access_request, None, &object);
         }
         headers
     }
 
-    /// Returns when an incomplete upload will be aborted, and the rule's id if that is a valid
-    /// header value.
+    /// Returns the time at which a lifecycle rule will abort an incomplete upload. Also returns the
+    /// rule's id, if the id is a valid header value.
     pub(super) fn abort_date_and_rule(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
         created_ms: u64,
     ) -> Option<(Timestamp, Option<String>)> {
-        let rules = self.lifecycle_rules(access)?;
+        let rules = self.lifecycle_rules(access_request)?;
         let expiry = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
         let rule_id = HeaderValue::from_bytes(expiry.rule_id.as_bytes())
             .is_ok()
             .then(|| expiry.rule_id.to_owned());
-        Some((timestamp_to_dto(expiry.at_ms), rule_id))
+        Some((timestamp_to_dto(expiry.expires_at_ms), rule_id))
     }
 }
 
 /// Formats the `x-amz-expiration` value, with the rule id percent-encoded as in S3.
 fn expiration_header_value(expiry: Expiry<'_>) -> Option<HeaderValue> {
-    let (date, rule_id) = (http_date(expiry.at_ms), percent_encode(expiry.rule_id));
+    let (date, rule_id) = (
+        http_date(expiry.expires_at_ms),
+        percent_encode(expiry.rule_id),
+    );
     HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule_id}\"")).ok()
 }

@@ -1,5 +1,5 @@
-//! Converts and validates lifecycle rules in S3's format. Where the S3 documentation is silent,
-//! this follows the service's actual behaviour.
+//! Validates lifecycle rules, and converts them between S3's format and the stored format. Where
+//! the S3 documentation is silent, this module follows Amazon S3's actual behaviour.
 
 use super::translate::timestamp_to_dto;
 use crate::errors::{self, Rejection};
@@ -10,7 +10,9 @@ use s3s::dto::{
     NoncurrentVersionExpiration, Tag, Timestamp,
 };
 use std::collections::BTreeSet;
-use tenfour_ops::lifecycle::{Expiration, Filter, FilterForm, Lifecycle, Noncurrent, Rule};
+use tenfour_ops::lifecycle::{
+    Expiration, Filter, FilterForm, Lifecycle, NoncurrentExpiration, Rule,
+};
 use tenfour_types::limits::KEY_BYTES_MAX;
 use time::OffsetDateTime;
 
@@ -18,7 +20,7 @@ use time::OffsetDateTime;
 const RULES_MAX: usize = 1000;
 /// Maximum length of a rule id, in characters.
 const RULE_ID_CHARS_MAX: usize = 255;
-/// Maximum object size in a filter, in bytes.
+/// Largest object size that a filter may specify, in bytes.
 const FILTER_SIZE_MAX: u64 = 1_099_511_627_776_000;
 const DAY_SECONDS: i64 = 86_400;
 
@@ -209,15 +211,19 @@ fn parse_tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, Strin
     input.into_iter().map(parse_tag).collect()
 }
 
-fn parse_size(input: Option<i64>, field_name: &str, min: u64) -> Result<Option<u64>, Rejection> {
+fn parse_size(
+    input: Option<i64>,
+    field_name: &str,
+    min_bytes: u64,
+) -> Result<Option<u64>, Rejection> {
     let Some(input) = input else { return Ok(None) };
     let size = u64::try_from(input)
         .ok()
-        .filter(|size| (min..=FILTER_SIZE_MAX).contains(size));
+        .filter(|size| (min_bytes..=FILTER_SIZE_MAX).contains(size));
     match size {
         Some(size) => Ok(Some(size)),
         None => Err(invalid_request(format!(
-            "'{field_name}' should be between {min} and {FILTER_SIZE_MAX}."
+            "'{field_name}' should be between {min_bytes} and {FILTER_SIZE_MAX}."
         ))),
     }
 }
@@ -246,8 +252,8 @@ fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects tag and size filters for actions that apply to delete markers or uploads, which have no
-/// tags or size.
+/// Rejects a filter on tags or size. Used for actions that apply to delete markers or incomplete
+/// uploads, since those have neither tags nor a size.
 fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid_request(format!(
@@ -310,7 +316,7 @@ fn parse_midnight_ms(date: Timestamp) -> Result<u64, Rejection> {
 fn parse_noncurrent_expiration(
     input: &NoncurrentVersionExpiration,
     filter: &Filter,
-) -> Result<Noncurrent, Rejection> {
+) -> Result<NoncurrentExpiration, Rejection> {
     const ACTION: &str = "NoncurrentVersionExpiration";
     let days = input
         .noncurrent_days
@@ -320,11 +326,11 @@ fn parse_noncurrent_expiration(
             "NewerNoncurrentVersions element can only be used in Lifecycle V2.",
         ));
     }
-    let newer_versions = input.newer_noncurrent_versions;
-    Ok(Noncurrent {
+    let retained_version_count = input.newer_noncurrent_versions;
+    Ok(NoncurrentExpiration {
         days: parse_positive(days, "NoncurrentDays", ACTION)?,
-        newer: newer_versions
-            .map(|newer_versions| parse_positive(newer_versions, "NewerNoncurrentVersions", ACTION))
+        newer: retained_version_count
+            .map(|count| parse_positive(count, "NewerNoncurrentVersions", ACTION))
             .transpose()?,
     })
 }
@@ -342,8 +348,9 @@ fn parse_abort_days(
     parse_positive(days, "DaysAfterInitiation", ACTION)
 }
 
-/// Checks that legacy (V1) rules are not mixed with filter rules, and that no two legacy rules
-/// apply the same action to overlapping prefixes.
+/// Checks that legacy (V1) rules, which have a top-level `Prefix`, are not mixed with rules that
+/// have a `Filter`. Also checks that no two legacy rules apply the same action to overlapping
+/// prefixes.
 fn check_legacy_rules(rules: &[Rule]) -> Result<(), Rejection> {
     let is_legacy = |rule: &Rule| rule.filter.form == FilterForm::Rule;
     let first_is_legacy = rules.first().is_some_and(is_legacy);
@@ -432,7 +439,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
         }
         FilterForm::And => {
             let tags = Some(tags.collect::<Vec<_>>()).filter(|tags| !tags.is_empty());
-            let and = LifecycleRuleAndOperator {
+            let and_operator = LifecycleRuleAndOperator {
                 prefix,
                 tags,
                 object_size_greater_than,
@@ -441,7 +448,7 @@ fn rule_to_dto(rule: &Rule) -> LifecycleRule {
             (
                 None,
                 Some(LifecycleRuleFilter {
-                    and: Some(and),
+                    and: Some(and_operator),
                     ..LifecycleRuleFilter::default()
                 }),
             )
@@ -544,7 +551,7 @@ mod tests {
         let rule_with_filter =
             |inner: &str| rule_xml(&format!("<Filter>{inner}</Filter>{EXPIRE_AFTER_ONE_DAY}"));
         let rule_with_action = |inner: &str| rule_xml(&format!("{EMPTY_FILTER}{inner}"));
-        let tag = "<Tag><Key>k</Key><Value>v</Value></Tag>";
+        let tag_xml = "<Tag><Key>k</Key><Value>v</Value></Tag>";
         let size_filter = "<ObjectSizeGreaterThan>5</ObjectSizeGreaterThan>";
         let abort_action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
         let delete_marker_action =
@@ -591,22 +598,22 @@ mod tests {
                 "must have a Filter",
             ),
             (
-                rule_with_filter(&format!("<Prefix/>{tag}")),
+                rule_with_filter(&format!("<Prefix/>{tag_xml}")),
                 malformed_xml,
                 "combine several with And",
             ),
             (
-                rule_with_filter(&format!("<And>{tag}</And>")),
+                rule_with_filter(&format!("<And>{tag_xml}</And>")),
                 malformed_xml,
                 "two conditions",
             ),
             (
-                rule_with_filter(&format!("{tag}<And>{tag}{size_filter}</And>")),
+                rule_with_filter(&format!("{tag_xml}<And>{tag_xml}{size_filter}</And>")),
                 malformed_xml,
                 "combine several with And",
             ),
             (
-                rule_with_filter(&format!("<And>{tag}{tag}</And>")),
+                rule_with_filter(&format!("<And>{tag_xml}{tag_xml}</And>")),
                 invalid_request,
                 "Duplicate Tag Keys",
             ),
@@ -666,7 +673,7 @@ mod tests {
                 "'Date' must be at midnight GMT",
             ),
             (
-                rule_xml(&format!("<Filter>{tag}</Filter>{delete_marker_action}")),
+                rule_xml(&format!("<Filter>{tag_xml}</Filter>{delete_marker_action}")),
                 invalid_request,
                 "ExpiredObjectDeleteMarker cannot be specified with Tags.",
             ),
@@ -678,7 +685,7 @@ mod tests {
                 "with Object Size.",
             ),
             (
-                rule_xml(&format!("<Filter>{tag}</Filter>{abort_action}")),
+                rule_xml(&format!("<Filter>{tag_xml}</Filter>{abort_action}")),
                 invalid_request,
                 "AbortIncompleteMultipartUpload cannot be specified with Tags.",
             ),

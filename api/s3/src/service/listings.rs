@@ -6,7 +6,7 @@ use super::translate::{
 };
 use crate::errors::{self, to_s3_error};
 use crate::query::percent_encode;
-use crate::response::xml::echoable;
+use crate::response::xml::if_valid_in_xml;
 use s3s::dto::{
     CommonPrefix, EncodingType, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, ListPartsInput,
@@ -14,7 +14,7 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
-use tenfour_ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
+use tenfour_ops::attributes::{STANDARD_STORAGE_CLASS, STORAGE_CLASS_HEADER, encryption, split};
 use tenfour_ops::encryption::check_checksum_access;
 use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::{upload, upload_listing};
@@ -58,16 +58,20 @@ impl KeyEncoding {
 }
 
 /// A listing page converted for the response.
-struct RenderedPage {
+struct ResponsePage {
     contents: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
     /// The marker for the next page, if the listing is truncated.
     next_marker: Option<String>,
 }
 
-fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>) -> RenderedPage {
+fn to_response_page(
+    page: ListPage,
+    key_encoding: KeyEncoding,
+    owner: Option<&Owner>,
+) -> ResponsePage {
     let last_key = page.entries.last().map(|entry| entry.sort_key().to_owned());
-    let mut rendered_page = RenderedPage {
+    let mut response_page = ResponsePage {
         contents: Vec::new(),
         prefixes: Vec::new(),
         next_marker: if page.has_more { last_key } else { None },
@@ -90,19 +94,19 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
                 class,
             } => (key, size, etag, modified_ms, checksums, Some(class)),
             ListEntry::CommonPrefix(prefix) => {
-                rendered_page.prefixes.push(CommonPrefix {
+                response_page.prefixes.push(CommonPrefix {
                     prefix: Some(key_encoding.encode(&prefix)),
                 });
                 continue;
             }
         };
-        rendered_page.contents.push(Object {
+        response_page.contents.push(Object {
             key: Some(key_encoding.encode(&key)),
             size: i64::try_from(size).ok(),
             e_tag: Some(etag_to_dto(object_etag)),
             last_modified: Some(timestamp_to_dto(modified_ms)),
             storage_class: Some(ObjectStorageClass::from(
-                storage_class.unwrap_or_else(|| STANDARD.to_owned()),
+                storage_class.unwrap_or_else(|| STANDARD_STORAGE_CLASS.to_owned()),
             )),
             checksum_type: translate::listed_checksum_type(object_etag, &checksums),
             checksum_algorithm: non_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
@@ -110,7 +114,7 @@ fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>)
             ..Object::default()
         });
     }
-    rendered_page
+    response_page
 }
 
 pub(super) fn non_empty_string(value: Option<&String>) -> Option<String> {
@@ -140,16 +144,16 @@ impl Operations {
             .await
             .map_err(to_s3_error)?;
         let owner = self.bucket_owner(&access).await?;
-        let rendered = render_page(page, key_encoding, Some(&owner));
+        let response_page = to_response_page(page, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
             prefix: Some(key_encoding.encode(&page_request.prefix)),
             marker: Some(key_encoding.encode(input.marker.as_deref().unwrap_or_default())),
             max_keys: i32::try_from(limit).ok(),
-            is_truncated: Some(rendered.next_marker.is_some()),
-            next_marker: key_encoding.encode_optional(rendered.next_marker.as_ref()),
-            contents: non_empty(rendered.contents),
-            common_prefixes: non_empty(rendered.prefixes),
+            is_truncated: Some(response_page.next_marker.is_some()),
+            next_marker: key_encoding.encode_optional(response_page.next_marker.as_ref()),
+            contents: non_empty(response_page.contents),
+            common_prefixes: non_empty(response_page.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             request_charged: None,
@@ -187,17 +191,21 @@ impl Operations {
         } else {
             None
         };
-        let rendered = render_page(page, key_encoding, owner.as_ref());
+        let response_page = to_response_page(page, key_encoding, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket),
             prefix: Some(key_encoding.encode(&page_request.prefix)),
             max_keys: i32::try_from(limit).ok(),
-            key_count: i32::try_from(rendered.contents.len() + rendered.prefixes.len()).ok(),
+            key_count: i32::try_from(response_page.contents.len() + response_page.prefixes.len())
+                .ok(),
             continuation_token: input.continuation_token,
-            is_truncated: Some(rendered.next_marker.is_some()),
-            next_continuation_token: rendered.next_marker.as_deref().map(listing::encode_token),
-            contents: non_empty(rendered.contents),
-            common_prefixes: non_empty(rendered.prefixes),
+            is_truncated: Some(response_page.next_marker.is_some()),
+            next_continuation_token: response_page
+                .next_marker
+                .as_deref()
+                .map(listing::encode_token),
+            contents: non_empty(response_page.contents),
+            common_prefixes: non_empty(response_page.prefixes),
             delimiter: key_encoding.encode_optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             start_after: key_encoding.encode_optional(input.start_after.as_ref()),
@@ -207,9 +215,9 @@ impl Operations {
 
     async fn bucket_owner(
         &self,
-        access: &tenfour_ops::requester::AccessRequest,
+        access_request: &tenfour_ops::requester::AccessRequest,
     ) -> S3Result<Owner> {
-        let bucket = access
+        let bucket = access_request
             .resolve_bucket(&*self.backend)
             .await
             .map_err(to_s3_error)?;
@@ -218,14 +226,14 @@ impl Operations {
 
     /// Returns the user who will own the uploaded object. With ACLs disabled, that is the bucket's
     /// owner.
-    fn uploader(
+    fn upload_owner(
         &self,
-        access: &tenfour_ops::requester::AccessRequest,
+        access_request: &tenfour_ops::requester::AccessRequest,
         upload: &UploadView,
         bucket_owner: &Owner,
     ) -> Owner {
         let config = self.backend.config();
-        let bucket = config.buckets.get(access.bucket());
+        let bucket = config.buckets.get(access_request.bucket());
         let has_acls = bucket.is_some_and(|bucket| {
             tenfour_ops::stored_acls::are_enabled(&config.bucket_settings(bucket.id))
         });
@@ -236,10 +244,10 @@ impl Operations {
             .map_or_else(|| bucket_owner.clone(), |id| self.user_dto(id))
     }
 
-    /// Returns the user who started an upload. The initiator is stored only if it differs from the
-    /// upload's owner.
+    /// Returns the user who started an upload, or `owner` if the upload's headers record no
+    /// initiator.
     fn initiator(&self, upload_headers: &tenfour_types::Headers, owner: &Owner) -> Initiator {
-        let Owner { id, display_name } = upload::initiator(upload_headers)
+        let Owner { id, display_name } = upload::initiator_id(upload_headers)
             .map_or_else(|| owner.clone(), |id| self.user_dto(&id));
         Initiator { id, display_name }
     }
@@ -253,8 +261,8 @@ impl Operations {
         let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
         let limit =
             translate::parse_list_limit(input.max_uploads, "max-uploads").map_err(to_s3_error)?;
-        let upload_marker = non_empty_string(input.upload_id_marker.as_ref());
-        let upload_id_marker = upload_marker
+        let upload_id_marker_text = non_empty_string(input.upload_id_marker.as_ref());
+        let upload_id_marker = upload_id_marker_text
             .map(|text| translate::parse_upload_id(&text))
             .transpose()
             .map_err(to_s3_error)?;
@@ -272,7 +280,7 @@ impl Operations {
         let uploads = page
             .uploads
             .into_iter()
-            .map(|upload| (self.uploader(&access, &upload, &owner), upload));
+            .map(|upload| (self.upload_owner(&access, &upload, &owner), upload));
         let uploads = uploads.map(|(owner, upload)| MultipartUpload {
             key: Some(key_encoding.encode(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
@@ -282,14 +290,14 @@ impl Operations {
             storage_class: Some(StorageClass::from(
                 upload
                     .headers
-                    .get(STORAGE_CLASS)
-                    .unwrap_or(STANDARD)
+                    .get(STORAGE_CLASS_HEADER)
+                    .unwrap_or(STANDARD_STORAGE_CLASS)
                     .to_owned(),
             )),
             checksum_algorithm: upload.checksum.map(|(kind, _)| algorithm_to_dto(kind)),
             checksum_type: upload
                 .checksum
-                .map(|(_, full_object)| checksum_type_to_dto(full_object)),
+                .map(|(_, is_full_object_checksum)| checksum_type_to_dto(is_full_object_checksum)),
         });
         let prefixes = page.prefixes.iter().map(|prefix| CommonPrefix {
             prefix: Some(key_encoding.encode(prefix)),
@@ -341,7 +349,7 @@ impl Operations {
                 .await
                 .map_err(to_s3_error)?;
         }
-        let owner = self.uploader(
+        let owner = self.upload_owner(
             &access,
             &parts_page.upload,
             &self.bucket_owner(&access).await?,
@@ -356,8 +364,8 @@ impl Operations {
         let storage_class = parts_page
             .upload
             .headers
-            .get(STORAGE_CLASS)
-            .unwrap_or(STANDARD)
+            .get(STORAGE_CLASS_HEADER)
+            .unwrap_or(STANDARD_STORAGE_CLASS)
             .to_owned();
         let parts = parts_page.parts.into_iter().map(|part| {
             let checksums = ChecksumFields::new(&part.checksums);
@@ -375,7 +383,7 @@ impl Operations {
         });
         Ok(S3Response::new(ListPartsOutput {
             bucket: Some(input.bucket),
-            key: echoable(&input.key),
+            key: if_valid_in_xml(&input.key),
             upload_id: Some(input.upload_id),
             parts: non_empty(parts.collect()),
             is_truncated: Some(parts_page.has_more),
@@ -392,7 +400,7 @@ impl Operations {
             checksum_type: parts_page
                 .upload
                 .checksum
-                .map(|(_, full_object)| checksum_type_to_dto(full_object)),
+                .map(|(_, is_full_object_checksum)| checksum_type_to_dto(is_full_object_checksum)),
             abort_date,
             abort_rule_id: abort_rule_id.flatten(),
             request_charged: None,

@@ -14,15 +14,16 @@ use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::actions::PUT_OBJECT;
 use tenfour_ops::audit::buckets::{LOGGING_DOCUMENT, LogKeyFormat, LogTarget};
-use tenfour_ops::requester::{AccessRequest, LogDelivery};
+use tenfour_ops::requester::{AccessRequest, LogDeliveryDecision};
 use tenfour_ops::transfer::Authorize as _;
 use tenfour_ops::{OpError, buckets, condition_keys, now_ms};
 
-/// Leaves space in the key for the timestamp that follows the prefix.
+/// Maximum length of `TargetPrefix`. The limit leaves space in a log object's key for the timestamp
+/// that follows the prefix.
 const PREFIX_BYTES_MAX: usize = 800;
 
 impl Operations {
-    /// Returns an empty status if logging is disabled.
+    /// Returns the bucket's logging configuration, which is empty if logging is disabled.
     pub(super) async fn on_get_bucket_logging(
         &self,
         request: S3Request<GetBucketLoggingInput>,
@@ -37,7 +38,7 @@ impl Operations {
         }))
     }
 
-    /// An empty status disables logging.
+    /// Sets the bucket's logging configuration. An empty configuration disables logging.
     pub(super) async fn on_put_bucket_logging(
         &self,
         request: S3Request<PutBucketLoggingInput>,
@@ -69,25 +70,28 @@ impl Operations {
     }
 
     /// Refreshes the cached configuration, so that this gateway applies a changed setting at once.
-    /// Other gateways pick up the change with their next request. Failure is harmless.
+    /// A failure is ignored: this gateway then picks up the change with its next request, as the
+    /// other gateways do.
     pub(super) async fn refresh_config(&self) {
         drop(self.backend.refresh_config().await);
     }
 }
 
-/// Validates the target bucket, which must have the same owner as the source bucket and must not
-/// deny log delivery. The root user owns the buckets of all IAM users, so the same-owner check
-/// alone would let one team write into another's bucket. Therefore the target must also allow log
-/// delivery, or the requester must be allowed to write the logs.
+/// Validates the target bucket for access logs. The target must have the same owner as the source
+/// bucket, and must not deny log delivery.
+///
+/// The root user owns the buckets of all IAM users, so the same-owner check alone would let one
+/// team write into another team's bucket. Therefore either the target must also grant log delivery,
+/// or the requester must be allowed to write the log objects.
 fn check_target(
     config: &Config,
-    access: &AccessRequest,
+    access_request: &AccessRequest,
     target: &LogTarget,
     region: &str,
 ) -> Result<(), Rejection> {
     let invalid_target =
         |message: &'static str| custom_rejection("InvalidTargetBucketForLogging", 400, message);
-    let source_bucket = access.check(config).map_err(OpError::from)?;
+    let source_bucket = access_request.check(config).map_err(OpError::from)?;
     let target_bucket = config.buckets.get(&parse_bucket_name(&target.bucket)?);
     let target_bucket = target_bucket
         .ok_or_else(|| invalid_target("The target bucket for logging does not exist"))?;
@@ -99,12 +103,13 @@ fn check_target(
     let key = target.generate_key(&source_bucket.name, region, now_ms());
     let key =
         key.ok_or_else(|| invalid_target("TargetPrefix does not produce valid object keys."))?;
-    let write_access = access
+    let log_write_request = access_request
         .requester()
         .access_request(target_bucket.name.clone(), None)
         .for_actions(&[PUT_OBJECT], Some(key.as_str()));
-    // This request's headers do not apply to the log objects.
-    let write_access = write_access.replacing_condition_keys(
+    // Drop the condition keys derived from this request's headers, since they do not apply to the
+    // log objects.
+    let log_write_request = log_write_request.replacing_condition_keys(
         &[
             "s3:x-amz-",
             "s3:requestobjecttag",
@@ -113,15 +118,17 @@ fn check_target(
         ],
         condition_keys::from_operation("PutObject"),
     );
-    match LogDelivery::evaluate(config, &source_bucket.name, target_bucket, &key) {
-        LogDelivery::Denied => Err(invalid_target(
+    match LogDeliveryDecision::evaluate(config, &source_bucket.name, target_bucket, &key) {
+        LogDeliveryDecision::Denied => Err(invalid_target(
             "The policy of the target bucket denies s3:PutObject to logging.s3.amazonaws.com.",
         )),
-        LogDelivery::Unspecified if write_access.check(config).is_err() => Err(invalid_target(
-            "You must have s3:PutObject permission for the target prefix, or the target bucket \
+        LogDeliveryDecision::Unspecified if log_write_request.check(config).is_err() => {
+            Err(invalid_target(
+                "You must have s3:PutObject permission for the target prefix, or the target bucket \
              must grant it to logging.s3.amazonaws.com.",
-        )),
-        LogDelivery::Granted | LogDelivery::Unspecified => Ok(()),
+            ))
+        }
+        LogDeliveryDecision::Granted | LogDeliveryDecision::Unspecified => Ok(()),
     }
 }
 
@@ -149,9 +156,9 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
         }) => LogKeyFormat::Simple,
         Some(TargetObjectKeyFormat {
             simple_prefix: None,
-            partitioned_prefix: Some(partitioned),
+            partitioned_prefix: Some(partitioned_prefix),
         }) => {
-            match partitioned
+            match partitioned_prefix
                 .partition_date_source
                 .as_ref()
                 .map(PartitionDateSource::as_str)

@@ -1,5 +1,5 @@
-//! Implements the s3s `S3` trait by delegating each operation to a handler in a submodule. s3s
-//! responds with 501 to operations that are not listed here.
+//! Implements the `S3` trait of s3s by delegating each operation to a handler in a submodule. For
+//! operations that are not listed here, s3s responds with 501.
 
 mod acls;
 mod attributes;
@@ -32,8 +32,8 @@ pub use operations::Operations;
 use s3s::dto;
 use s3s::{S3, S3Request, S3Response, S3Result};
 
-/// Defines one trait method per line, from its name, handler, input and output, in the form that
-/// `async_trait` generates.
+/// Defines one `S3` trait method per line of the form `name = handler(argument): Input -> Output`.
+/// Each method has the signature that `async_trait` would generate.
 macro_rules! operations {
     ($($name:ident = $method:ident($($handler:expr)?): $input:ident -> $output:ident;)*) => {$(
         fn $name<'this, 'response>(

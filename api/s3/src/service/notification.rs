@@ -40,8 +40,8 @@ impl Operations {
         Ok(S3Response::new(output))
     }
 
-    /// As in S3, each target must first accept a test event, unless the client skips destination
-    /// validation.
+    /// Sets the bucket's notification rules. As in S3, each target must first accept a test event,
+    /// unless the client skips destination validation.
     pub(super) async fn on_put_bucket_notification_configuration(
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
@@ -91,7 +91,9 @@ impl Operations {
     ) -> Result<BTreeSet<String>, Rejection> {
         let configured_targets = self.backend.event_targets();
         let resolve_target = |rule: &Rule| match parse_arn(&rule.arn) {
-            Some((name, kind)) if configured_targets.has_kind(name, kind) => Ok(name.to_owned()),
+            Some((name, kind)) if configured_targets.has_target_of_kind(name, kind) => {
+                Ok(name.to_owned())
+            }
             Some((name, kind)) => {
                 let reason =
                     format!("the gateway's configuration has no target {name:?} of type {kind:?}");
@@ -149,8 +151,8 @@ fn parse_rules(input: NotificationConfiguration) -> Result<NotificationRules, Re
             .is_some_and(|list| !list.is_empty())
         || input.event_bridge_configuration.is_some();
     if has_unsupported_destination {
-        let message = "Only QueueConfigurations are supported. Use one that names a target configured on \
-             the gateways, as arn:tenfour:sqs::NAME:KIND.";
+        let message = "Only QueueConfigurations are supported. The queue ARN must name a target configured on \
+             the gateways, in the form arn:tenfour:sqs::NAME:KIND.";
         return Err(invalid_argument(message));
     }
     input
@@ -176,11 +178,11 @@ fn parse_rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
             .collect(),
         ..Rule::default()
     };
-    let filters = input
+    let filter_rules = input
         .filter
         .and_then(|filter| filter.key)
         .and_then(|key| key.filter_rules);
-    for FilterRule { name, value } in filters.unwrap_or_default() {
+    for FilterRule { name, value } in filter_rules.unwrap_or_default() {
         let name = name
             .as_ref()
             .map_or("", FilterRuleName::as_str)

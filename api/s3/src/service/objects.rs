@@ -4,14 +4,14 @@ use super::encryption::to_header_map;
 use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, header, requester};
 use super::retention::require_checksum;
 use super::translate::{self, ChecksumFields, etag_to_dto, timestamp_to_dto};
-use crate::body::expected::{ExpectedDigests, reject_transient};
+use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
 use crate::errors::{self, Rejection, to_s3_error};
 use crate::query::percent_encode;
 use crate::request::auth::parse_bucket_name;
 use crate::request::headers::stored_headers;
-use crate::request::normalize::original_headers;
+use crate::request::normalize::canonical_headers;
 use crate::response::headers;
-use crate::response::xml::echoable;
+use crate::response::xml::if_valid_in_xml;
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput,
@@ -21,7 +21,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::DeleteConditions;
-use tenfour_ops::copy::{CopyOrigin, CopyTarget, with_source_tags};
+use tenfour_ops::copy::{CopySourceSpec, CopyTarget, with_source_tags};
 use tenfour_ops::delete::{self, DeleteOutcome, Deletion};
 use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
 use tenfour_ops::encryption::{WriteEncryption, bucket_default};
@@ -38,31 +38,33 @@ impl Operations {
     ) -> S3Result<S3Response<PutObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let _permit = self.acquire_upload_permit(&access)?;
-        let mut headers = stored_headers(original_headers(&request)).map_err(to_s3_error)?;
-        if attributes::requests_lock(&headers) {
+        let mut object_headers =
+            stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+        if attributes::requests_object_lock(&object_headers) {
             require_checksum(&request.headers).map_err(to_s3_error)?;
         }
-        retention::validate_lock_headers(&*self.backend, &access, &headers)
+        retention::validate_lock_headers(&*self.backend, &access, &object_headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, original_headers(&request), &mut headers)
+        self.apply_acl(&access, canonical_headers(&request), &mut object_headers)
             .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, original_headers(&request))?;
+            self.requested_encryption(&request.extensions, canonical_headers(&request))?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
-        encryption.add_to_headers(&mut headers);
+        encryption.add_to_headers(&mut object_headers);
         let (key, precondition) = (
             translate::parse_key(&request.input.key).map_err(to_s3_error)?,
             parse_precondition(&request.input)?,
         );
-        let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
-            .await
-            .map_err(to_s3_error)?;
+        let access_request =
+            reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
+                .await
+                .map_err(to_s3_error)?;
         let destination = Destination::Object {
             key,
-            headers,
+            headers: object_headers,
             precondition,
         };
         let default_checksum_kinds = if has_checksum_header(&request.headers) {
@@ -70,16 +72,21 @@ impl Operations {
         } else {
             &[DEFAULT_CHECKSUM]
         };
-        let (put_result, mut headers) = self
+        let (put_result, mut response_headers) = self
             .store(
                 &request,
-                &access,
+                &access_request,
                 (destination, &encryption),
                 default_checksum_kinds,
             )
             .await?;
-        headers.extend(to_header_map(encryption.response_headers()));
-        self.add_expiration_header_for_put(&mut headers, &access, &request, put_result.modified_ms);
+        response_headers.extend(to_header_map(encryption.response_headers()));
+        self.add_expiration_header_for_put(
+            &mut response_headers,
+            &access_request,
+            &request,
+            put_result.modified_ms,
+        );
         let checksums = ChecksumFields::new(&put_result.summary.checksums);
         let output = PutObjectOutput {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
@@ -92,7 +99,7 @@ impl Operations {
             version_id: put_result.version_id.map(|id| id.to_string()),
             ..PutObjectOutput::default()
         };
-        Ok(S3Response::with_headers(output, headers))
+        Ok(S3Response::with_headers(output, response_headers))
     }
 
     pub(super) async fn on_delete_object(
@@ -135,10 +142,9 @@ impl Operations {
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let identifiers = request.input.delete.objects;
-        let quiet = request.input.delete.quiet == Some(true);
+        let is_quiet = request.input.delete.quiet == Some(true);
         if identifiers.is_empty() || identifiers.len() > LIST_KEYS_MAX {
-            let message =
-                "The XML you provided was not well-formed: it must list 1 to 1,000 objects.";
+            let message = "The XML you provided was not well-formed: a DeleteObjects request must list 1 to 1,000 objects.";
             return Err(to_s3_error(errors::rejection(
                 S3ErrorCode::MalformedXML,
                 message,
@@ -162,14 +168,14 @@ impl Operations {
         if access.requester().is_anonymous() && deletions.is_empty() {
             return Err(to_s3_error(AccessError::Denied));
         }
-        let to_delete = deletions
+        let requested_deletions = deletions
             .iter()
             .map(|(deletion, _)| deletion.clone())
             .collect();
-        let outcomes = delete::delete_many(&*self.backend, &access, to_delete).await;
+        let outcomes = delete::delete_many(&*self.backend, &access, requested_deletions).await;
         for ((_, identifier), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
-                Ok(_) if quiet => {}
+                Ok(_) if is_quiet => {}
                 Ok(outcome) => deleted_objects.push(to_deleted_object(identifier, outcome)),
                 Err(error) => failures.push(to_delete_error(&identifier, error.into())),
             }
@@ -188,7 +194,7 @@ impl Operations {
         request: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        reject_transient(&request.headers).map_err(to_s3_error)?;
+        reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let conditions = translate::parse_conditions(
@@ -198,13 +204,13 @@ impl Operations {
             input.copy_source_if_unmodified_since.clone(),
         );
         let source_customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
-        let origin = CopyOrigin {
+        let copy_source = CopySourceSpec {
             conditions,
             customer_key: source_customer_key,
             ..parse_copy_origin(&request, &input.copy_source)?
         };
         let requested_encryption =
-            self.requested_encryption(&request.extensions, original_headers(&request))?;
+            self.requested_encryption(&request.extensions, canonical_headers(&request))?;
         let replaces_metadata = match input
             .metadata_directive
             .as_ref()
@@ -232,11 +238,12 @@ impl Operations {
         let has_changes = replaces_metadata
             || replaces_tags
             || input.storage_class.is_some()
-            || origin.version.is_some();
+            || copy_source.version.is_some();
         let has_changes =
             has_changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
-        let is_in_place = origin.key == key && origin.access.bucket() == access.bucket();
-        // As in S3, the bucket's default encryption counts as if the request had specified it.
+        let is_in_place = copy_source.key == key && copy_source.access.bucket() == access.bucket();
+        // As in S3, copying an object onto itself is allowed if the bucket has default encryption,
+        // which counts as a change.
         if !has_changes
             && is_in_place
             && self
@@ -257,28 +264,34 @@ impl Operations {
         let source_tags = if replaces_tags {
             None
         } else {
-            Some(origin.tags(&*self.backend).await)
+            Some(copy_source.fetch_tags(&*self.backend).await)
         };
-        let access = source_tags
+        let access_request = source_tags
             .as_ref()
             .map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
-        access
+        access_request
             .resolve_bucket(&*self.backend)
             .await
             .map_err(to_s3_error)?;
-        let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
-            .await
-            .map_err(to_s3_error)?;
+        let access_request =
+            reading::with_conditional_access(&*self.backend, &access_request, &key, &precondition)
+                .await
+                .map_err(to_s3_error)?;
         let mut stored_metadata =
-            stored_headers(original_headers(&request)).map_err(to_s3_error)?;
-        retention::validate_lock_headers(&*self.backend, &access, &stored_metadata)
+            stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+        retention::validate_lock_headers(&*self.backend, &access_request, &stored_metadata)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, original_headers(&request), &mut stored_metadata)
-            .await?;
-        let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
-            .await
-            .map_err(to_s3_error)?;
+        self.apply_acl(
+            &access_request,
+            canonical_headers(&request),
+            &mut stored_metadata,
+        )
+        .await?;
+        let encryption =
+            WriteEncryption::new(&*self.backend, &access_request, requested_encryption)
+                .await
+                .map_err(to_s3_error)?;
         encryption.add_to_headers(&mut stored_metadata);
         let (new_headers, new_attributes) = attributes::split(stored_metadata);
         let requested_checksum =
@@ -295,18 +308,20 @@ impl Operations {
             } else {
                 manifest.headers.clone()
             };
-            // The source may have changed since its tags were read.
-            let access = if replaces_tags {
-                access.clone()
+            // Authorize again with the source's actual tags, since the source may have changed
+            // after its tags were first read.
+            let access_request = if replaces_tags {
+                access_request.clone()
             } else {
-                with_source_tags(&access, &source_attributes.tags)
+                with_source_tags(&access_request, &source_attributes.tags)
             };
-            access.check(&self.backend.config())?;
+            access_request.check(&self.backend.config())?;
             let is_tagged = !replaces_tags && !source_attributes.tags.is_empty();
-            if is_tagged && !self.may_copy_tags(&origin, source_attributes, &access) {
+            if is_tagged && !self.may_copy_tags(&copy_source, source_attributes, &access_request) {
                 return Err(OpError::Access(AccessError::Denied));
             }
-            // Locks and the storage class are never copied.
+            // Only the tags come from the source. Object Lock settings and the storage class are
+            // never copied.
             let tags = if replaces_tags {
                 new_attributes.tags.clone()
             } else {
@@ -331,11 +346,17 @@ impl Operations {
         };
         let copy_result = self
             .copy_limiter
-            .run(&*self.backend, &origin, &access, &encryption, build_target)
+            .run(
+                &*self.backend,
+                &copy_source,
+                &access_request,
+                &encryption,
+                build_target,
+            )
             .await;
         let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
         let checksums = ChecksumFields::new(&put_result.summary.checksums);
-        let result = CopyObjectResult {
+        let copy_object_result = CopyObjectResult {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
             last_modified: Some(timestamp_to_dto(put_result.modified_ms)),
             checksum_crc32: checksums.crc32,
@@ -346,57 +367,63 @@ impl Operations {
             checksum_type: checksums.checksum_type,
         };
         let output = CopyObjectOutput {
-            copy_object_result: Some(result),
+            copy_object_result: Some(copy_object_result),
             copy_source_version_id: source_version_id.map(|id| id.to_string()),
             version_id: put_result.version_id.map(|id| id.to_string()),
             ..CopyObjectOutput::default()
         };
         let mut headers = headers::transport_headers(put_result.transports);
         headers.extend(to_header_map(encryption.response_headers()));
-        headers.extend(self.expiration_headers(&access, &key).await);
+        headers.extend(self.expiration_headers(&access_request, &key).await);
         Ok(S3Response::with_headers(output, headers))
     }
 
-    /// Returns whether the cached policies allow a deletion. Used to pre-check anonymous requests,
-    /// since each denial in [`delete::delete_many`] may query the metadata service.
-    fn may_delete(&self, access: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
+    /// Returns whether the cached policies allow a deletion. Anonymous requests are checked with
+    /// this function first, because each denial in [`delete::delete_many`] may query the metadata
+    /// service.
+    fn may_delete(&self, access_request: &AccessRequest, identifier: &ObjectIdentifier) -> bool {
         let actions = actions::for_operation("DeleteObject", identifier.version_id.is_some())
             .unwrap_or_default();
-        let access = access
+        let access_request = access_request
             .for_actions(actions, Some(&identifier.key))
             .with_condition_keys(condition_keys::from_version(
                 identifier.version_id.as_deref(),
             ));
-        access.check(&self.backend.config()).is_ok()
+        access_request.check(&self.backend.config()).is_ok()
     }
 
-    /// Copying tags requires permission to read them on the source and to write them on the
-    /// destination.
+    /// Whether the requester may copy the tags, which requires permission to read them on the
+    /// source and to write them on the destination.
     fn may_copy_tags(
         &self,
-        origin: &CopyOrigin,
+        copy_source: &CopySourceSpec,
         source_attributes: &Attributes,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
     ) -> bool {
         let config = self.backend.config();
-        let read_actions = actions::for_operation("GetObjectTagging", origin.version.is_some())
-            .unwrap_or_default();
-        let source_access = origin.access.with_object(Some(source_attributes.clone()));
-        // The tags belong to the new object, so ignore any existing destination object.
+        let read_actions =
+            actions::for_operation("GetObjectTagging", copy_source.version.is_some())
+                .unwrap_or_default();
+        let source_access_request = copy_source
+            .access
+            .with_object(Some(source_attributes.clone()));
+        // The tags belong to the new object, so ignore any existing destination object when
+        // authorizing.
         read_actions
             .iter()
-            .all(|action| source_access.also_allows(&config, action))
-            && access
+            .all(|action| source_access_request.also_allows(&config, action))
+            && access_request
                 .with_object(None)
                 .also_allows(&config, "s3:PutObjectTagging")
     }
 }
 
-/// Describes the source of a copy, initially as the whole object and without conditions.
+/// Parses the source of a copy. The result covers the whole object and has no conditions; the
+/// caller sets the range and conditions.
 pub(super) fn parse_copy_origin<T>(
     request: &S3Request<T>,
     source: &CopySource,
-) -> S3Result<CopyOrigin> {
+) -> S3Result<CopySourceSpec> {
     let CopySource::Bucket {
         bucket,
         key,
@@ -409,13 +436,13 @@ pub(super) fn parse_copy_origin<T>(
     };
     let expected_owner = header(request, "x-amz-source-expected-bucket-owner");
     let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
-    let access = requester(request)?.access_request(
+    let access_request = requester(request)?.access_request(
         parse_bucket_name(bucket).map_err(to_s3_error)?,
         expected_owner,
     );
-    let access = access.with_separate_audit_entry(version_id.as_deref());
-    Ok(CopyOrigin {
-        access: access
+    let access_request = access_request.with_separate_audit_entry(version_id.as_deref());
+    Ok(CopySourceSpec {
+        access: access_request
             .for_actions(actions, Some(key))
             .with_condition_keys(condition_keys::from_version(version_id.as_deref())),
         key: translate::parse_key(key).map_err(to_s3_error)?,
@@ -471,7 +498,7 @@ fn to_deleted_object(
     }: DeleteOutcome,
 ) -> DeletedObject {
     DeletedObject {
-        key: echoable(&identifier.key),
+        key: if_valid_in_xml(&identifier.key),
         version_id: identifier.version_id,
         delete_marker: is_marker.then_some(true),
         delete_marker_version_id: version_id.filter(|_| is_marker).map(|id| id.to_string()),
@@ -480,7 +507,7 @@ fn to_deleted_object(
 
 fn to_delete_error(identifier: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
     let key = identifier.key.as_str();
-    let (echoed_key, message) = (echoable(key), error.message());
+    let (echoed_key, message) = (if_valid_in_xml(key), error.message());
     let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
         message: Some(if echoed_key.is_some() {

@@ -24,8 +24,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// The checksum stored with an object if the client specifies none.
 pub(super) const DEFAULT_CHECKSUM: ChecksumKind = ChecksumKind::Crc64Nvme;
 
-/// Maximum number of concurrent anonymous uploads. Limited because anyone can upload to a bucket
-/// whose policy allows it.
+/// Maximum number of concurrent anonymous uploads. They have a separate limit because anyone can
+/// start one if a bucket's policy allows it.
 const ANONYMOUS_UPLOADS_MAX: usize = 32;
 
 /// The S3 operation handlers. Clones share the limit on concurrent copies.
@@ -38,7 +38,7 @@ pub struct Operations {
     pub(super) copy_limiter: Arc<CopyLimiter>,
     pub(super) token_service: Arc<TokenService>,
     pub(super) lifecycle_cache: Arc<RulesCache>,
-    anonymous_uploads: Arc<Semaphore>,
+    anonymous_upload_permits: Arc<Semaphore>,
 }
 
 impl Operations {
@@ -50,7 +50,7 @@ impl Operations {
         let copy_limiter = Arc::new(CopyLimiter::new(backend.memory_bytes()));
         let (region, is_tls) = (rules.region.as_str().into(), rules.is_tls);
         let domain = rules.domain.as_deref().map(Arc::from);
-        let anonymous_uploads = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
+        let anonymous_upload_permits = Arc::new(Semaphore::new(ANONYMOUS_UPLOADS_MAX));
         Self {
             backend,
             region,
@@ -59,7 +59,7 @@ impl Operations {
             copy_limiter,
             token_service,
             lifecycle_cache: Arc::default(),
-            anonymous_uploads,
+            anonymous_upload_permits,
         }
     }
 
@@ -67,12 +67,12 @@ impl Operations {
     /// uploads need no permit.
     pub(super) fn acquire_upload_permit(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
     ) -> S3Result<Option<SemaphorePermit<'_>>> {
-        if !access.requester().is_anonymous() {
+        if !access_request.requester().is_anonymous() {
             return Ok(None);
         }
-        self.anonymous_uploads
+        self.anonymous_upload_permits
             .try_acquire()
             .map(Some)
             .map_err(|_| to_s3_error(slow_down()))
@@ -95,8 +95,8 @@ impl Operations {
         )
     }
 
-    /// Reconstructs the URL that the client used, without its query. A proxy may have terminated
-    /// TLS.
+    /// Reconstructs the URL that the client used, without its query. The scheme comes from
+    /// `X-Forwarded-Proto` if present, since a proxy may have terminated TLS.
     pub(super) fn request_url<T>(&self, request: &S3Request<T>) -> String {
         let forwarded_scheme = header(request, "x-forwarded-proto")
             .filter(|scheme| ["http", "https"].contains(scheme));
@@ -128,15 +128,15 @@ pub(super) fn header<'a, T>(request: &'a S3Request<T>, name: &str) -> Option<&'a
         .and_then(|value| value.to_str().ok())
 }
 
-/// Returns the access request that was authorized before the body was read, or builds one for
-/// `bucket`.
+/// Returns the access request that was authorized before the body was read. If there is none for
+/// `bucket`, builds a new one.
 pub(super) fn access_request<T>(request: &S3Request<T>, bucket: &str) -> S3Result<AccessRequest> {
-    if let Some(access) = request
+    if let Some(access_request) = request
         .extensions
         .get::<AccessRequest>()
-        .filter(|access| access.bucket().as_str() == bucket)
+        .filter(|access_request| access_request.bucket().as_str() == bucket)
     {
-        return Ok(access.clone());
+        return Ok(access_request.clone());
     }
     let bucket = parse_bucket_name(bucket).map_err(to_s3_error)?;
     Ok(requester(request)?.access_request(bucket, header(request, "x-amz-expected-bucket-owner")))
@@ -161,7 +161,8 @@ pub(super) fn open_body<T>(
         )?;
         Some((source, body.has_signed_chunks()))
     });
-    // There is no body only if request validation did not recognise the path as an object path.
+    // `RawBody` is missing only if request validation did not recognise the path as an object's
+    // path.
     opened_body.ok_or_else(|| {
         to_s3_error(errors::rejection(
             S3ErrorCode::InvalidURI,

@@ -2,7 +2,7 @@
 //! ACLs are enabled.
 
 use super::operations::{Operations, access_request};
-use super::settings::{REMOVED, malformed_xml};
+use super::settings::{DELETED_SETTING, malformed_xml};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
 use s3s::dto::{
     DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput,
@@ -40,7 +40,7 @@ impl Operations {
         if settings
             .documents
             .get(OWNERSHIP_DOCUMENT)
-            .is_some_and(|text| text == REMOVED)
+            .is_some_and(|text| text == DELETED_SETTING)
         {
             let message = "The bucket ownership controls were not found";
             return Err(to_s3_error(custom_rejection(
@@ -93,7 +93,7 @@ impl Operations {
         request: S3Request<DeleteBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<DeleteBucketOwnershipControlsOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        self.set_setting(&access, OWNERSHIP_DOCUMENT, REMOVED.to_owned())
+        self.set_setting(&access, OWNERSHIP_DOCUMENT, DELETED_SETTING.to_owned())
             .await?;
         Ok(S3Response::new(
             DeleteBucketOwnershipControlsOutput::default(),

@@ -11,7 +11,7 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Policy;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
-use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccess, StoredPolicy, directory};
+use tenfour_ops::requester::{POLICY_DOCUMENT, PublicAccessBlock, StoredPolicy, directory};
 use tenfour_ops::stored_acls;
 use tenfour_ops::transfer::Authorize as _;
 
@@ -19,8 +19,8 @@ use tenfour_ops::transfer::Authorize as _;
 const POLICY_BYTES_MAX: usize = 20 << 10;
 
 impl Operations {
-    /// Returns the policy as submitted, unless one of its principals has since been renamed or
-    /// deleted.
+    /// Returns the policy text as it was submitted, but with updated entries for principals that
+    /// have since been renamed or deleted.
     pub(super) async fn on_get_bucket_policy(
         &self,
         request: S3Request<GetBucketPolicyInput>,
@@ -40,7 +40,7 @@ impl Operations {
             ids: principal_ids,
         } = StoredPolicy::from_settings(&settings).ok_or_else(no_policy_error)?;
         let policy =
-            directory(&self.backend.config()).with_current_principals(text, &principal_ids);
+            directory(&self.backend.config()).render_with_current_principals(text, &principal_ids);
         Ok(S3Response::new(GetBucketPolicyOutput {
             policy: Some(policy),
         }))
@@ -67,7 +67,8 @@ impl Operations {
         }))
     }
 
-    /// The policy is in effect on every gateway by the time the response is sent.
+    /// Sets the bucket's policy. The policy is in effect on every gateway by the time the response
+    /// is sent.
     pub(super) async fn on_put_bucket_policy(
         &self,
         request: S3Request<PutBucketPolicyInput>,
@@ -86,7 +87,7 @@ impl Operations {
         let principal_ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
         let principal_ids =
             principal_ids.map_err(|error| to_s3_error(malformed_policy(error.to_string())))?;
-        if policy.is_public() && PublicAccess::from_settings(&settings).blocks_policy {
+        if policy.is_public() && PublicAccessBlock::from_settings(&settings).block_public_policy {
             let message = "Access Denied: the policy is public, and the bucket's public access block \
                  (BlockPublicPolicy) does not allow public policies.";
             return Err(to_s3_error(errors::rejection(

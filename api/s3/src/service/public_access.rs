@@ -1,7 +1,7 @@
 //! Handlers for a bucket's public access block, which restricts public policies and ACLs.
 
 use super::operations::{Operations, access_request};
-use super::settings::{REMOVED, parse_document, serialize_document};
+use super::settings::{DELETED_SETTING, parse_document, serialize_document};
 use crate::errors::{custom_rejection, to_s3_error};
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
@@ -22,7 +22,7 @@ impl Operations {
             .await?
             .as_deref()
         {
-            Some(REMOVED) => {
+            Some(DELETED_SETTING) => {
                 let message = "The public access block configuration was not found";
                 return Err(to_s3_error(custom_rejection(
                     "NoSuchPublicAccessBlockConfiguration",
@@ -65,13 +65,13 @@ impl Operations {
         request: S3Request<DeletePublicAccessBlockInput>,
     ) -> S3Result<S3Response<DeletePublicAccessBlockOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        self.set_setting(&access, PUBLIC_ACCESS_DOCUMENT, REMOVED.to_owned())
+        self.set_setting(&access, PUBLIC_ACCESS_DOCUMENT, DELETED_SETTING.to_owned())
             .await?;
         Ok(S3Response::new(DeletePublicAccessBlockOutput::default()))
     }
 }
 
-/// The default for a new bucket.
+/// Returns the configuration that blocks all public access, which is the default for a new bucket.
 fn block_all_config() -> PublicAccessBlockConfiguration {
     PublicAccessBlockConfiguration {
         block_public_acls: Some(true),

@@ -4,23 +4,23 @@
 //! Only GetObject, PutObject and UploadPart have an RDMA data path. All other operations ignore the
 //! header.
 //!
-//! Invariant: a PUT or part upload with a memory descriptor and no HTTP body is stored from that
-//! memory, or not at all.
+//! Invariant: a PUT or part upload that has an RDMA descriptor and no HTTP body either stores the
+//! data from the client's memory, or fails. It never stores an empty body instead.
 
 use super::operations::{Operations, map_write_error, open_body, requester};
 use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, to_s3_error};
-use crate::request::normalize::original_headers;
-use crate::request::signature::RDMA_INFO;
-use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for};
+use crate::request::normalize::canonical_headers;
+use crate::request::signature::RDMA_INFO_HEADER;
+use crate::response::headers::{self, TRANSPORT_HEADER, transport_value_for_front_end};
 use aws_lc_rs::digest::{SHA256, digest};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
 use std::sync::atomic::Ordering;
 use tenfour_api_rdma::token::{DeliverError, ExpectedChecksums, TokenMemory, TransferError};
-use tenfour_ops::counters::TokenCounters;
+use tenfour_ops::counters::RdmaTokenCounters;
 use tenfour_ops::encryption::WriteEncryption;
 use tenfour_ops::headers::USER_METADATA_PREFIX;
 use tenfour_ops::requester::AccessRequest;
@@ -40,7 +40,7 @@ const META_TOKEN_HEADER: &str = "x-amz-meta-rdma-token";
 pub(super) enum BodyTransport {
     /// HTTP; the request has no RDMA descriptor.
     Http,
-    /// HTTP, because the RDMA descriptor was declined for this reason.
+    /// HTTP, because the RDMA descriptor was declined. Holds the reason.
     Declined(String),
     /// RDMA, to or from this memory.
     Rdma(TokenMemory),
@@ -55,22 +55,26 @@ pub(super) fn body_transport(headers: &HeaderMap) -> S3Result<BodyTransport> {
         return Ok(BodyTransport::Http);
     };
     Ok(match parse_descriptor(value) {
-        Ok(transport) if name == RDMA_INFO || name == META_TOKEN_HEADER => transport,
+        Ok(transport) if name == RDMA_INFO_HEADER || name == META_TOKEN_HEADER => transport,
         _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
     })
 }
 
-/// Finds another vendor's RDMA header. Clients that send one ignore `x-amz-rdma-reply`, and treat
-/// any successful response as a completed transfer.
+/// Finds another vendor's RDMA header. Clients that send such a header cannot fall back to HTTP:
+/// they ignore `x-amz-rdma-reply`, and treat any successful response as a completed RDMA transfer.
 fn vendor_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
-    let is_rdma = |name: &str| {
+    let is_rdma_header = |name: &str| {
         name == META_TOKEN_HEADER
             || name.contains("-rdma-") && !name.starts_with(USER_METADATA_PREFIX)
     };
-    let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO);
-    rdma_info_header.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
+    let rdma_info_header = headers.iter().find(|(name, _)| *name == RDMA_INFO_HEADER);
+    rdma_info_header.or_else(|| {
+        headers
+            .iter()
+            .find(|(name, _)| is_rdma_header(name.as_str()))
+    })
 }
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
@@ -82,14 +86,14 @@ fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
             Some(memory) => BodyTransport::Rdma(memory),
-            None => BodyTransport::Declined("The descriptor names no memory region: send the body over HTTP.".to_owned()),
+            None => BodyTransport::Declined("The RDMA descriptor names no memory region: send the body over HTTP.".to_owned()),
         },
         Token::Fabric(_) => BodyTransport::Declined(
-            "The descriptor names a libfabric endpoint, but only queue pairs of an RDMA device \
+            "The RDMA descriptor names a libfabric endpoint, but only queue pairs of an RDMA device \
              are supported: send the body over HTTP.".to_owned(),
         ),
         Token::QueuePair(..) => BodyTransport::Declined(
-            "The descriptor names a queue pair that is not connected: connect with POST \
+            "The RDMA descriptor names a queue pair that is not connected: connect with POST \
              /.s3rdma-rc/connect, negotiate a transfer with POST /.hipobj-rc/prepare, or send the \
              body over HTTP."
                 .to_owned(),
@@ -105,28 +109,29 @@ fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
     }
 }
 
-/// Counts a completed RDMA transfer's bytes, and returns its response headers.
+/// Adds a completed RDMA transfer's bytes to the counters, and returns the response headers for the
+/// transfer.
 pub(crate) fn record_transfer(
-    counters: &TokenCounters,
-    status: &'static str,
+    counters: &RdmaTokenCounters,
+    reply_status: &'static str,
     bytes: u64,
     shard_transports: Transports,
 ) -> HeaderMap {
     counters.bytes.fetch_add(bytes, Ordering::Relaxed);
     let mut headers = HeaderMap::new();
-    headers.insert(REPLY, HeaderValue::from_static(status));
+    headers.insert(REPLY, HeaderValue::from_static(reply_status));
     headers.insert(BYTES_TRANSFERRED, bytes.into());
     headers.insert(
         TRANSPORT_HEADER,
-        transport_value_for("http+verbs", shard_transports),
+        transport_value_for_front_end("http+verbs", shard_transports),
     );
     headers
 }
 
 /// Counts a declined or failed RDMA transfer.
-pub(crate) fn count_rejection(counters: &TokenCounters, error: &errors::Rejection) {
+pub(crate) fn count_rejection(counters: &RdmaTokenCounters, error: &errors::Rejection) {
     let counter = match error.code() {
-        "RDMANotSupported" => &counters.declined,
+        "RDMANotSupported" => &counters.declined_requests,
         "RDMATransferFailed" => &counters.failed,
         _ => return,
     };
@@ -140,11 +145,11 @@ impl Operations {
     pub(super) async fn store<T>(
         &self,
         request: &S3Request<T>,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         destination: (Destination, &WriteEncryption),
         default_checksum_kinds: &[ChecksumKind],
     ) -> S3Result<(PutResult, HeaderMap)> {
-        let transport = body_transport(original_headers(request))?;
+        let transport = body_transport(canonical_headers(request))?;
         let has_empty_body = request
             .extensions
             .get::<RawBody>()
@@ -154,7 +159,7 @@ impl Operations {
                 return self
                     .store_by_rdma(
                         request,
-                        access,
+                        access_request,
                         destination,
                         (memory, default_checksum_kinds),
                     )
@@ -167,7 +172,7 @@ impl Operations {
             }
             // cuObject clients may send both a descriptor and a body.
             BodyTransport::Rdma(memory) if !memory.is_connected() => {
-                Some("The request has an HTTP body, which was stored instead.".to_owned())
+                Some("The request has an HTTP body, which was stored instead of the data in the RDMA buffer.".to_owned())
             }
             BodyTransport::Rdma(_) => {
                 let message =
@@ -183,14 +188,14 @@ impl Operations {
         let (mut source, has_signed_chunks) = open_body(request, default_checksum_kinds)?;
         let (destination, encryption) = destination;
         let put_result = encryption
-            .store(&*self.backend, access, destination, &mut source)
+            .store(&*self.backend, access_request, destination, &mut source)
             .await;
         let put_result = put_result.map_err(|error| map_write_error(error, has_signed_chunks))?;
         let mut headers = headers::transport_headers(put_result.transports);
         if let Some(reason) = decline_reason {
             self.token_service
                 .counters()
-                .declined
+                .declined_requests
                 .fetch_add(1, Ordering::Relaxed);
             add_declined_headers(&mut headers, &reason);
         }
@@ -200,7 +205,7 @@ impl Operations {
     async fn store_by_rdma<T>(
         &self,
         request: &S3Request<T>,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         (mut destination, encryption): (Destination, &WriteEncryption),
         (memory, default_checksum_kinds): (TokenMemory, &[ChecksumKind]),
     ) -> S3Result<(PutResult, HeaderMap)> {
@@ -223,7 +228,7 @@ impl Operations {
         let ExpectedDigests {
             md5,
             checksum,
-            transient,
+            transient_checksum: transient,
             sdk_algorithm: algorithm,
             ..
         } = expected_digests;
@@ -235,17 +240,17 @@ impl Operations {
         let expected_checksums = ExpectedChecksums {
             md5,
             checksum,
-            transient,
+            transient_checksum: transient,
             stored_kinds,
         };
         let access_key = requester(request)?.access_key;
         let source = self
             .token_service
-            .pull(&access_key, &memory, expected_checksums)
+            .open_pull_source(&access_key, &memory, expected_checksums)
             .await;
-        let mut source = source.map_err(|rejection| to_s3_error(self.count_error(rejection)))?;
+        let mut source = source.map_err(|error| to_s3_error(self.count_error(error)))?;
         let put_result = encryption
-            .store(&*self.backend, access, destination, &mut source)
+            .store(&*self.backend, access_request, destination, &mut source)
             .await;
         if put_result.is_err() {
             source.drain().await;
@@ -258,9 +263,9 @@ impl Operations {
         Ok((put_result, headers))
     }
 
-    /// Writes an object or range into the client's memory, and adjusts `headers` for an empty body.
-    /// If the transfer is not supported, returns the reason, and the caller must still send the
-    /// data.
+    /// Writes an object or range into the client's memory, and adjusts `headers` for an empty HTTP
+    /// body. If the transfer is not supported, returns the reason; the caller must then send the
+    /// data over HTTP.
     pub(super) async fn deliver_by_rdma<T>(
         &self,
         request: &S3Request<T>,
@@ -271,7 +276,7 @@ impl Operations {
         let access_key = requester(request)?.access_key;
         match self
             .token_service
-            .deliver(&access_key, memory, body, bytes)
+            .write_to_client(&access_key, memory, body, bytes)
             .await
         {
             Ok(()) => {}
@@ -292,8 +297,9 @@ impl Operations {
         Ok(None)
     }
 
-    /// Prepares to serve a GET with an RDMA descriptor over HTTP instead. Fails if the client would
-    /// not notice the fallback.
+    /// Prepares to serve a GET over HTTP even though the request has an RDMA descriptor. Fails if
+    /// the descriptor came in another vendor's header, since such clients would not notice the
+    /// fallback.
     pub(super) fn fall_back_to_http<T>(
         &self,
         request: &S3Request<T>,
@@ -307,7 +313,7 @@ impl Operations {
         }
         self.token_service
             .counters()
-            .declined
+            .declined_requests
             .fetch_add(1, Ordering::Relaxed);
         add_declined_headers(headers, &reason);
         Ok(())
@@ -320,8 +326,8 @@ impl Operations {
     }
 }
 
-/// Checks that the payload is unsigned or has the SHA-256 of an empty body, so that the signature
-/// does not cover bytes that differ from those stored.
+/// Checks that the HTTP payload is unsigned, or is signed as empty. Any other signed hash is
+/// rejected, because it would wrongly suggest that the signature protects the data sent over RDMA.
 fn check_empty_payload<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
         return Err(to_s3_error(errors::rejection(

@@ -1,9 +1,10 @@
 //! Control requests of S3 over RDMA: connect, disconnect, prepare, ready and cancel. Their
 //! arguments are HTTP headers.
 //!
-//! Control paths name no bucket, so a dedicated s3s service accepts any path and routes it here.
-//! That service verifies the signature as usual, over every `x-amz-*` header, and sessions belong
-//! to the signer. The operations are implemented in the `token` module of `api/rdma`.
+//! Control paths contain no bucket name, so a dedicated s3s service accepts any path and routes it
+//! here. That service verifies the signature as usual, and the signature covers every `x-amz-*`
+//! header. A session belongs to the access key that signed the request. The operations are
+//! implemented in the `token` module of `api/rdma`.
 
 use super::rdma_body::{count_rejection, record_transfer};
 use super::translate;
@@ -23,7 +24,7 @@ use std::sync::atomic::Ordering;
 use tenfour_api_rdma::token::{ExpectedChecksums, NegotiatedTransfer, TokenService, TransferError};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
-use tenfour_ops::reading::{authorize_early, open};
+use tenfour_ops::reading::{authorize_before_body, open};
 use tenfour_ops::requester::{AccessRequest, Requester};
 use tenfour_ops::transfer::{Destination, ReadError, ReadRange};
 use tenfour_ops::{Backend, actions, condition_keys, upload};
@@ -60,9 +61,9 @@ struct ControlResponse {
 }
 
 impl ControlResponse {
-    fn new(status: StatusCode, fields: HeaderList) -> Self {
+    fn new(status: StatusCode, header_list: HeaderList) -> Self {
         let mut headers = HeaderMap::new();
-        for (name, value) in fields {
+        for (name, value) in header_list {
             if let Ok(value) = HeaderValue::from_str(&value) {
                 headers.insert(HeaderName::from_static(name), value);
             }
@@ -72,9 +73,9 @@ impl ControlResponse {
 }
 
 /// Header lookup that treats a repeated header as absent.
-struct SingleHeaders<'a>(&'a HeaderMap);
+struct SingleValueHeaders<'a>(&'a HeaderMap);
 
-impl HeaderLookup for SingleHeaders<'_> {
+impl HeaderLookup for SingleValueHeaders<'_> {
     fn header(&self, name: &str) -> Option<&str> {
         let mut values = self.0.get_all(name).iter();
         let value = values.next()?;
@@ -100,9 +101,10 @@ impl S3Route for ControlRoute {
             .with_request_context(request.extensions.get())
             .with_session(request.extensions.get());
         match self.handle_request(&request, &requester).await {
-            Ok(reply) => {
-                let mut response = S3Response::with_headers(Body::empty(), reply.headers);
-                response.status = Some(reply.status);
+            Ok(control_response) => {
+                let mut response =
+                    S3Response::with_headers(Body::empty(), control_response.headers);
+                response.status = Some(control_response.status);
                 Ok(response)
             }
             Err(error) => {
@@ -126,7 +128,7 @@ impl ControlRoute {
         request: &S3Request<Body>,
         requester: &Requester,
     ) -> Result<ControlResponse, Rejection> {
-        let (headers, access_key) = (SingleHeaders(&request.headers), &*requester.access_key);
+        let (headers, access_key) = (SingleValueHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
         if ![
             CONNECT_PATH,
@@ -156,8 +158,7 @@ impl ControlRoute {
                 "An RDMA control request must not have a body.",
             ));
         }
-        // The body is empty, so a checksum header must match empty data; it does not describe the
-        // RDMA memory.
+        // A checksum header describes the empty HTTP body, not the data in RDMA memory.
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
@@ -180,8 +181,11 @@ impl ControlRoute {
                 check_hipobj_protocol(&headers).map_err(control_error)?;
                 self.token_service
                     .cancel(access_key, parse_session(&headers).map_err(control_error)?);
-                let fields = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
-                Ok(ControlResponse::new(StatusCode::NO_CONTENT, fields))
+                let response_headers = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
+                Ok(ControlResponse::new(
+                    StatusCode::NO_CONTENT,
+                    response_headers,
+                ))
             }
             PREPARE_PATH => self
                 .handle_prepare(requester, &headers)
@@ -197,13 +201,18 @@ impl ControlRoute {
     async fn handle_prepare(
         &self,
         requester: &Requester,
-        headers: &SingleHeaders<'_>,
+        headers: &SingleValueHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
         let prepare_request = Prepare::from_headers(headers).map_err(control_error)?;
         let target = TransferTarget::from_prepare(&prepare_request)?;
-        let access = target.access_request(requester, prepare_request.op)?;
-        let access =
-            authorize_early(&*self.backend, access, Some(&target.key), target.version).await?;
+        let access_request = target.access_request(requester, prepare_request.op)?;
+        let access_request = authorize_before_body(
+            &*self.backend,
+            access_request,
+            Some(&target.key),
+            target.version,
+        )
+        .await?;
         if let Some(reason) = self.token_service.unavailable_reason() {
             return Err(TransferError::NotSupported(reason).into());
         }
@@ -211,7 +220,7 @@ impl ControlRoute {
             (Op::Get, _) => {
                 let mut object = open(
                     &*self.backend,
-                    &access,
+                    &access_request,
                     &target.key,
                     target.version,
                     ReadRange::Head,
@@ -219,7 +228,7 @@ impl ControlRoute {
                 .await?;
                 unlock(
                     &*self.backend,
-                    &access,
+                    &access_request,
                     &mut object,
                     None,
                     ReadScope::Metadata,
@@ -230,14 +239,15 @@ impl ControlRoute {
                     return Err(ReadError::InvalidRange { size }.into());
                 }
             }
-            (Op::Put, Some((upload, _))) => {
-                self.part_settings(&access, &target.key, upload).await?;
+            (Op::Put, Some((upload_id, _))) => {
+                self.part_settings(&access_request, &target.key, upload_id)
+                    .await?;
             }
             (Op::Put, None) => {}
         }
         let prepare_response = self
             .token_service
-            .params(&requester.access_key, prepare_request)
+            .prepare_transfer(&requester.access_key, prepare_request)
             .await?;
         Ok(ControlResponse::new(
             StatusCode::OK,
@@ -248,7 +258,7 @@ impl ControlRoute {
     async fn handle_ready(
         &self,
         requester: &Requester,
-        headers: &SingleHeaders<'_>,
+        headers: &SingleValueHeaders<'_>,
     ) -> Result<ControlResponse, Rejection> {
         let ready_request = Ready::from_headers(headers).map_err(control_error)?;
         let mut transfer = self
@@ -256,13 +266,16 @@ impl ControlRoute {
             .mark_ready(&requester.access_key, &ready_request)
             .await?;
         let target = TransferTarget::from_prepare(transfer.params())?;
-        let access = target.access_request(requester, transfer.params().op)?;
+        let access_request = target.access_request(requester, transfer.params().op)?;
         let (extra_headers, etag) = match transfer.params().op {
-            Op::Get => self.handle_get(&access, &target, &transfer).await?,
-            Op::Put => self.handle_put(&access, target, &mut transfer).await?,
+            Op::Get => self.handle_get(&access_request, &target, &transfer).await?,
+            Op::Put => {
+                self.handle_put(&access_request, target, &mut transfer)
+                    .await?
+            }
         };
         transfer.finish();
-        let mut reply = ControlResponse::new(
+        let mut response = ControlResponse::new(
             StatusCode::OK,
             vec![
                 (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
@@ -270,27 +283,41 @@ impl ControlRoute {
                 (ETAG, etag),
             ],
         );
-        reply.headers.extend(extra_headers);
-        Ok(reply)
+        response.headers.extend(extra_headers);
+        Ok(response)
     }
 
     async fn handle_get(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         target: &TransferTarget,
         transfer: &NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
         let Prepare { bytes, offset, .. } = *transfer.params();
         let range = ReadRange::From(offset, Some(offset + bytes));
-        let mut object = open(&*self.backend, access, &target.key, target.version, range).await?;
+        let mut object = open(
+            &*self.backend,
+            access_request,
+            &target.key,
+            target.version,
+            range,
+        )
+        .await?;
         if object.range != (offset, offset + bytes) {
             return Err(ReadError::InvalidRange {
                 size: object.manifest.size,
             }
             .into());
         }
-        unlock(&*self.backend, access, &mut object, None, ReadScope::Bytes).await?;
-        transfer.deliver(&mut *object.body, bytes).await?;
+        unlock(
+            &*self.backend,
+            access_request,
+            &mut object,
+            None,
+            ReadScope::Bytes,
+        )
+        .await?;
+        transfer.write_to_client(&mut *object.body, bytes).await?;
         let counters = self.token_service.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", object.manifest.etag);
@@ -302,26 +329,28 @@ impl ControlRoute {
 
     async fn handle_put(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         target: TransferTarget,
         transfer: &mut NegotiatedTransfer,
     ) -> Result<(HeaderMap, String), Rejection> {
         let bytes = transfer.params().bytes;
         let (destination, checksum_kind, encryption) = match target.part {
-            Some((upload, number)) => {
-                let (kind, encryption) = self.part_settings(access, &target.key, upload).await?;
+            Some((upload_id, part_number)) => {
+                let (kind, encryption) = self
+                    .part_settings(access_request, &target.key, upload_id)
+                    .await?;
                 (
                     Destination::Part {
                         key: target.key,
-                        upload,
-                        number,
+                        upload: upload_id,
+                        number: part_number,
                     },
                     kind,
                     encryption,
                 )
             }
             None => {
-                let encryption = WriteEncryption::new(&*self.backend, access, None).await?;
+                let encryption = WriteEncryption::new(&*self.backend, access_request, None).await?;
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
                 encryption.add_to_headers(&mut headers);
                 let destination = Destination::Object {
@@ -339,7 +368,7 @@ impl ControlRoute {
             })
             .await?;
         let put_result = encryption
-            .store(&*self.backend, access, destination, &mut source)
+            .store(&*self.backend, access_request, destination, &mut source)
             .await;
         let put_result = put_result.map_err(|error| source.map_error(error))?;
         let counters = self.token_service.counters();
@@ -354,17 +383,18 @@ impl ControlRoute {
     /// Returns the checksum kind and encryption for parts of an upload.
     async fn part_settings(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
         upload_id: UploadId,
     ) -> Result<(ChecksumKind, WriteEncryption), Rejection> {
-        let upload_view = upload::list_parts(&*self.backend, access, key, upload_id, 0, 1)
+        let upload_view = upload::list_parts(&*self.backend, access_request, key, upload_id, 0, 1)
             .await?
             .upload;
         let checksum_kind = upload::part_checksum_kind(&upload_view, None)?;
         Ok((
             checksum_kind,
-            WriteEncryption::for_part(&*self.backend, access, &upload_view.headers, None).await?,
+            WriteEncryption::for_part(&*self.backend, access_request, &upload_view.headers, None)
+                .await?,
         ))
     }
 }
@@ -381,15 +411,15 @@ struct TransferTarget {
 }
 
 impl TransferTarget {
-    fn from_prepare(prepare: &Prepare) -> Result<Self, Rejection> {
+    fn from_prepare(prepare_request: &Prepare) -> Result<Self, Rejection> {
         let invalid_argument =
             |message: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, message);
         let malformed_target =
             || invalid_argument("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
-        let (path, query) = prepare
+        let (path, query) = prepare_request
             .target
             .split_once('?')
-            .unwrap_or((&prepare.target, ""));
+            .unwrap_or((&prepare_request.target, ""));
         let (bucket, key) = path
             .strip_prefix('/')
             .and_then(|path| path.split_once('/'))
@@ -400,27 +430,31 @@ impl TransferTarget {
                 .ok_or_else(malformed_target)
         };
         let query = Query::parse(Some(query)).ok_or_else(malformed_target)?;
-        let part = match (prepare.op, query.get("uploadId"), query.get("partNumber")) {
+        let part = match (
+            prepare_request.op,
+            query.get("uploadId"),
+            query.get("partNumber"),
+        ) {
             (_, None, None) => None,
-            (Op::Put, Some(upload), Some(number)) => {
+            (Op::Put, Some(upload_id), Some(number)) => {
                 let number = number
                     .parse()
                     .map_err(|_| invalid_argument("partNumber is not a number."))?;
                 Some((
-                    translate::parse_upload_id(upload)?,
+                    translate::parse_upload_id(upload_id)?,
                     translate::parse_part_number(number)?,
                 ))
             }
             _ => {
                 return Err(invalid_argument(
-                    "To name a part, x-amz-rdma-target must have both uploadId and partNumber, \
+                    "To upload a part, x-amz-rdma-target must have both uploadId and partNumber, \
                      and the operation must be a PUT.",
                 ));
             }
         };
         let version_id = query
             .get("versionId")
-            .filter(|_| prepare.op == Op::Get)
+            .filter(|_| prepare_request.op == Op::Get)
             .map(str::to_owned);
         let version = translate::parse_version_id(version_id.as_deref())?;
         if query.count()
@@ -434,7 +468,7 @@ impl TransferTarget {
                 "x-amz-rdma-target has unsupported query parameters.",
             ));
         }
-        if prepare.op == Op::Put && prepare.offset != 0 {
+        if prepare_request.op == Op::Put && prepare_request.offset != 0 {
             return Err(invalid_argument(
                 "x-amz-rdma-offset must be 0 for a PUT: writing at an offset is not supported.",
             ));
@@ -455,15 +489,15 @@ impl TransferTarget {
             (Op::Put, None) => "PutObject",
         };
         let actions = actions::for_operation(operation, self.version.is_some()).unwrap_or_default();
-        let access = requester.access_request(parse_bucket_name(&self.bucket)?, None);
-        let keys = [
+        let access_request = requester.access_request(parse_bucket_name(&self.bucket)?, None);
+        let condition_values = [
             condition_keys::from_operation(operation),
             condition_keys::from_version(self.version_id.as_deref()),
         ]
         .concat();
-        Ok(access
+        Ok(access_request
             .for_actions(actions, Some(self.key.as_str()))
-            .with_condition_keys(keys))
+            .with_condition_keys(condition_values))
     }
 }
 
@@ -482,7 +516,8 @@ fn control_error(error: ControlError) -> Rejection {
     }
 }
 
-/// Adds the header by which `hipobj-rc-v2` clients recognise a 501 as "unsupported".
+/// Marks a 501 error with the header that tells `hipobj-rc-v2` clients that the transfer is
+/// unsupported.
 fn with_unsupported_marker(error: Rejection) -> Rejection {
     if error.status() == Some(501) {
         error.with_header(PROTOCOL_STATUS, "unsupported")

@@ -7,7 +7,7 @@ use super::translate;
 use crate::body::expected::to_header_value;
 use crate::errors::{self, to_s3_error};
 use crate::query::Query;
-use crate::request::normalize::original_headers;
+use crate::request::normalize::canonical_headers;
 use crate::response::headers::{ObjectResponse, PartialContent, transport_headers};
 use bytes::Bytes;
 use http_body_util::StreamBody;
@@ -40,13 +40,14 @@ const OVERRIDABLE_HEADERS: [(&str, &str); 6] = [
 fn build_read_request<T>(
     request: &S3Request<T>,
     range: Option<Range>,
-    part: Option<i32>,
-    version: Option<&String>,
+    part_number: Option<i32>,
+    version_id: Option<&String>,
     conditions: Conditions,
     customer_key: Option<CustomerKey>,
 ) -> S3Result<ReadRequest> {
-    let version = translate::parse_version_id(version.map(String::as_str)).map_err(to_s3_error)?;
-    let requested_range = translate::parse_read_range(range, part).map_err(to_s3_error)?;
+    let version =
+        translate::parse_version_id(version_id.map(String::as_str)).map_err(to_s3_error)?;
+    let requested_range = translate::parse_read_range(range, part_number).map_err(to_s3_error)?;
     let if_range = range
         .and_then(|_| header(request, "if-range"))
         .map(translate::parse_if_range);
@@ -84,16 +85,16 @@ impl Operations {
             input.if_unmodified_since.clone(),
         );
         let customer_key = self.customer_key_for_read(&request)?;
-        let version = input.version_id.as_ref();
+        let requested_version_id = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
             input.range,
             input.part_number,
-            version,
+            requested_version_id,
             conditions,
             customer_key,
         )?;
-        let requested_transport = body_transport(original_headers(&request))?;
+        let requested_transport = body_transport(canonical_headers(&request))?;
         let (requested_range, object) = object_or_not_modified(
             read_request
                 .get(&*self.backend, &access, &key)
@@ -104,7 +105,7 @@ impl Operations {
             manifest,
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             range,
             transports,
             mut body,
@@ -113,7 +114,7 @@ impl Operations {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
-            part_count: input.part_number.and(parts),
+            part_count: input.part_number.and(part_count),
             range: response_range(requested_range, range, manifest.size),
             include_checksums: input.checksum_mode.is_some(),
             overrides: &overrides,
@@ -132,7 +133,8 @@ impl Operations {
             &lifecycle_object,
         );
         headers.extend(transport_headers(transports));
-        // s3s responds with 206 if this output field is set, so copy our header into it.
+        // s3s responds with 206 only if the output's `content_range` is set, so copy the header
+        // there.
         let content_range = headers
             .get("content-range")
             .and_then(|value| value.to_str().ok())
@@ -157,8 +159,8 @@ impl Operations {
         if let Some(reason) = decline_reason {
             self.fall_back_to_http(&request, &mut headers, reason)?;
         }
-        let is_empty = is_delivered || range.0 == range.1;
-        let blob = if is_empty {
+        let has_empty_body = is_delivered || range.0 == range.1;
+        let blob = if has_empty_body {
             StreamingBlob::from(Body::empty())
         } else {
             prefetched_stream(body).await?
@@ -186,12 +188,12 @@ impl Operations {
             input.if_unmodified_since.clone(),
         );
         let customer_key = self.customer_key_for_read(&request)?;
-        let version = input.version_id.as_ref();
+        let requested_version_id = input.version_id.as_ref();
         let read_request = build_read_request(
             &request,
             input.range,
             input.part_number,
-            version,
+            requested_version_id,
             conditions,
             customer_key,
         )?;
@@ -209,7 +211,7 @@ impl Operations {
             manifest,
             attributes,
             version_id,
-            part_count: parts,
+            part_count,
             range,
             body,
             ..
@@ -229,7 +231,7 @@ impl Operations {
             manifest: &manifest,
             attributes: &access.visible_attributes(&self.backend.config(), &attributes),
             version_id,
-            part_count: input.part_number.and(parts),
+            part_count: input.part_number.and(part_count),
             range,
             include_checksums: read_request.wants_checksums,
             overrides: &overrides,
@@ -258,11 +260,11 @@ impl Operations {
         Ok(response)
     }
 
-    /// Returns the checksum headers for one part of an object with a composite checksum. The
-    /// manifest of such a read lists only that part.
+    /// Returns the checksum headers for a read of one part of an object with a composite checksum.
+    /// For such a read, `response.manifest` lists only the requested part.
     async fn part_checksum_headers(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
         response: &ObjectResponse<'_>,
     ) -> S3Result<HeaderMap> {
@@ -285,7 +287,7 @@ impl Operations {
             .map_or(0, |part| part.number.saturating_sub(1));
         let page = reading::list_parts(
             &*self.backend,
-            access,
+            access_request,
             key,
             (manifest.version, attributes.id),
             part_number_marker,
@@ -347,8 +349,8 @@ fn response_range(requested_range: ReadRange, range: (u64, u64), size: u64) -> O
     }
 }
 
-/// Returns the response header overrides in the query. They require a signature; otherwise anyone
-/// could choose how a browser interprets a public object.
+/// Returns the `response-*` header overrides in the query. Only signed requests may use them;
+/// otherwise anyone could choose how a browser interprets a public object.
 fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
     let query_value = |parameter: &str| {
@@ -372,14 +374,15 @@ fn header_overrides(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static 
     Ok(overridden_headers)
 }
 
-/// Returns the body stream after reading its first chunk, so that an unreadable object gets an
-/// error status.
+/// Returns the body as a stream. The first chunk is read in advance, so that an unreadable object
+/// fails with an HTTP error status instead of a truncated response.
 async fn prefetched_stream(mut body: Box<dyn BodyStream>) -> S3Result<StreamingBlob> {
     let first_chunk = body.next().await.transpose().map_err(to_s3_error)?;
     Ok(stream_body(first_chunk, body))
 }
 
-/// Streams the body. An error closes the connection, since the length has already been sent.
+/// Streams the body. A read error closes the connection, since the status and `Content-Length` have
+/// already been sent.
 fn stream_body(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> StreamingBlob {
     let frames = futures::stream::unfold(
         (first_chunk, Some(body)),
@@ -394,7 +397,7 @@ fn stream_body(first_chunk: Option<Bytes>, body: Box<dyn BodyStream>) -> Streami
                 Err(error) => {
                     tracing::warn!(
                         %error,
-                        "read failed in the middle of a response; closing the connection"
+                        "failed to read the object after the GET response had started; closing the connection"
                     );
                     Some((Err(error), (None, None)))
                 }

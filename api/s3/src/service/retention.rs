@@ -72,7 +72,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
         let retention = self
-            .lock_attributes(&access, key, version)
+            .load_lock_attributes(&access, key, version)
             .await?
             .retention
             .ok_or_else(|| to_s3_error(not_locked_error()))?;
@@ -92,19 +92,21 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let retention = parse_retention(input.retention.unwrap_or_default());
-        let access = match &retention {
+        let access_request = match &retention {
             Ok(Some(Retention { mode, until_ms })) => {
-                let (mode, retain_until) =
-                    (attributes::mode_name(*mode), dates::iso_date(*until_ms));
+                let (mode, retain_until) = (
+                    attributes::retention_mode_name(*mode),
+                    dates::iso_date(*until_ms),
+                );
                 access.with_condition_keys(condition_keys::from_headers(|name| match name {
-                    attributes::LOCK_MODE => Some(mode),
-                    attributes::LOCK_UNTIL => Some(&*retain_until),
+                    attributes::LOCK_MODE_HEADER => Some(mode),
+                    attributes::RETAIN_UNTIL_HEADER => Some(&*retain_until),
                     _ => None,
                 }))
             }
             _ => access,
         };
-        retention::require_object_lock(&*self.backend, &access)
+        retention::require_object_lock(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let retention = retention.map_err(to_s3_error)?;
@@ -114,7 +116,7 @@ impl Operations {
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
         retention::set_retention(
             &*self.backend,
-            &access,
+            &access_request,
             &key,
             version,
             retention,
@@ -131,7 +133,7 @@ impl Operations {
     ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
-        let version_attributes = self.lock_attributes(&access, key, version).await?;
+        let version_attributes = self.load_lock_attributes(&access, key, version).await?;
         if !version_attributes.legal_hold && !version_attributes.hold_was_set {
             return Err(to_s3_error(not_locked_error()));
         }
@@ -152,10 +154,10 @@ impl Operations {
         let input = request.input;
         let status = input.legal_hold.and_then(|hold| hold.status);
         let status_text = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
-        let access = access.with_condition_keys(condition_keys::from_headers(|name| {
-            status_text.filter(|_| name == attributes::LEGAL_HOLD)
+        let access_request = access.with_condition_keys(condition_keys::from_headers(|name| {
+            status_text.filter(|_| name == attributes::LEGAL_HOLD_HEADER)
         }));
-        retention::require_object_lock(&*self.backend, &access)
+        retention::require_object_lock(&*self.backend, &access_request)
             .await
             .map_err(to_s3_error)?;
         let legal_hold =
@@ -165,32 +167,39 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let version =
             translate::parse_version_id(input.version_id.as_deref()).map_err(to_s3_error)?;
-        amend::change_attributes(&*self.backend, &access, &key, version, change)
+        amend::change_attributes(&*self.backend, &access_request, &key, version, change)
             .await
             .map_err(to_s3_error)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
     /// Returns a version's attributes. Fails unless the bucket has Object Lock.
-    async fn lock_attributes(
+    async fn load_lock_attributes(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &str,
         version: Option<&str>,
     ) -> S3Result<Attributes> {
-        retention::require_object_lock(&*self.backend, access)
+        retention::require_object_lock(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?;
         let key = translate::parse_key(key).map_err(to_s3_error)?;
         let version = translate::parse_version_id(version).map_err(to_s3_error)?;
-        let object = open(&*self.backend, access, &key, version, ReadRange::Head)
-            .await
-            .map_err(to_s3_error)?;
+        let object = open(
+            &*self.backend,
+            access_request,
+            &key,
+            version,
+            ReadRange::Head,
+        )
+        .await
+        .map_err(to_s3_error)?;
         Ok(object.attributes)
     }
 }
 
-/// Requires a checksum, as S3 does: a locked object that arrived corrupted could not be replaced.
+/// Requires a checksum on a PUT with Object Lock parameters, as S3 does. Without one, an object
+/// corrupted in transit would be locked and could not be replaced.
 pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     let is_checksum = |name: &str| name.starts_with("x-amz-checksum-") || name == "content-md5";
     let trailer = headers
@@ -216,11 +225,11 @@ fn malformed_xml() -> Rejection {
 }
 
 fn mode_to_dto(mode: RetentionMode) -> ObjectLockRetentionMode {
-    ObjectLockRetentionMode::from_static(attributes::mode_name(mode))
+    ObjectLockRetentionMode::from_static(attributes::retention_mode_name(mode))
 }
 
 fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection> {
-    attributes::parse_mode(mode.as_str()).map_err(|_| malformed_xml())
+    attributes::parse_retention_mode(mode.as_str()).map_err(|_| malformed_xml())
 }
 
 /// Parses the requested retention. An empty `Retention` element removes the current retention.
@@ -270,20 +279,20 @@ fn parse_object_lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejec
     let Some(rule) = input.rule else {
         return Ok(ObjectLock::default());
     };
-    let input = rule.default_retention.ok_or_else(malformed_xml)?;
-    let mode = parse_mode(input.mode.as_ref().ok_or_else(malformed_xml)?)?;
-    let (count, max_count, is_years) = match (input.days, input.years) {
+    let default_retention = rule.default_retention.ok_or_else(malformed_xml)?;
+    let mode = parse_mode(default_retention.mode.as_ref().ok_or_else(malformed_xml)?)?;
+    let (period, max_period, is_years) = match (default_retention.days, default_retention.years) {
         (Some(days), None) => (days, RETENTION_DAYS_MAX, false),
         (None, Some(years)) => (years, RETENTION_YEARS_MAX, true),
         _ => return Err(malformed_xml()),
     };
     let invalid_period =
         |message: String| Err(custom_rejection("InvalidRetentionPeriod", 400, message));
-    match u32::try_from(count) {
+    match u32::try_from(period) {
         Err(_) | Ok(0) => {
             invalid_period("Default retention period must be a positive integer value.".to_owned())
         }
-        Ok(_) if count > max_count => invalid_period(format!(
+        Ok(_) if period > max_period => invalid_period(format!(
             "Default retention period must be at most {RETENTION_DAYS_MAX} days or {RETENTION_YEARS_MAX} years."
         )),
         Ok(count) => Ok(ObjectLock {

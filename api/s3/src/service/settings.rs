@@ -1,6 +1,8 @@
-//! Handlers for bucket settings that have no effect in this server. A setting that requires nothing
-//! of the server is stored and returned; any other is rejected. Reading an unset setting returns
-//! the same response as S3, because bucket management tools query every setting.
+//! Handlers for the bucket settings that this server does not act on.
+//!
+//! A value that requires no action from the server is stored and returned. Any other value is
+//! rejected. Reading an unset setting returns the same response as in S3, because bucket management
+//! tools query every setting.
 
 use super::operations::{Operations, access_request};
 use crate::errors::{self, Rejection, custom_rejection, to_s3_error};
@@ -19,8 +21,9 @@ use tenfour_ops::requester::AccessRequest;
 
 const ACCELERATE_SETTING: &str = "accelerate";
 const PAYMENT_SETTING: &str = "requestPayment";
-/// Stored value that marks a default setting as deleted from this bucket.
-pub(super) const REMOVED: &str = "";
+/// Marks a setting as explicitly deleted from a bucket. Unlike an absent setting, a deleted one
+/// does not fall back to its default.
+pub(super) const DELETED_SETTING: &str = "";
 
 /// A constant error response: code, status and message.
 pub(super) type FixedError = (&'static str, u16, &'static str);
@@ -82,10 +85,10 @@ impl Operations {
 
     pub(super) async fn get_setting(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         name: &str,
     ) -> S3Result<Option<String>> {
-        let settings = buckets::settings(&*self.backend, access)
+        let settings = buckets::settings(&*self.backend, access_request)
             .await
             .map_err(to_s3_error)?;
         Ok(settings.documents.get(name).cloned())
@@ -93,7 +96,7 @@ impl Operations {
 
     pub(super) async fn set_setting(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         name: &str,
         text: String,
     ) -> S3Result<()> {
@@ -101,7 +104,7 @@ impl Operations {
             name: name.to_owned(),
             text: Some(text),
         };
-        buckets::change_settings(&*self.backend, access, change)
+        buckets::change_settings(&*self.backend, access_request, change)
             .await
             .map_err(to_s3_error)
     }
@@ -177,7 +180,7 @@ impl Operations {
         }))
     }
 
-    /// The setting is only stored, since there is no billing.
+    /// Stores the setting. It has no effect, since there is no billing.
     pub(super) async fn on_put_bucket_request_payment(
         &self,
         request: S3Request<PutBucketRequestPaymentInput>,

@@ -19,8 +19,8 @@ use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{amend, buckets, condition_keys};
 
-/// Name of the bucket setting that holds its tags.
-pub(super) const TAGGING: &str = "tagging";
+/// Key under which a bucket's tags are stored in its settings.
+pub(super) const TAGGING_SETTING: &str = "tagging";
 
 impl Operations {
     pub(super) async fn on_get_object_tagging(
@@ -51,9 +51,15 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let tags = parse_tags(input.tagging, OBJECT_TAGS_MAX).map_err(to_s3_error)?;
-        let access = access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
+        let access_request =
+            access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
         let version_id = self
-            .set_object_tags(&access, &input.key, input.version_id.as_deref(), tags)
+            .set_object_tags(
+                &access_request,
+                &input.key,
+                input.version_id.as_deref(),
+                tags,
+            )
             .await?;
         Ok(S3Response::new(PutObjectTaggingOutput { version_id }))
     }
@@ -72,7 +78,7 @@ impl Operations {
 
     async fn set_object_tags(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &str,
         version: Option<&str>,
         tags: Vec<(String, String)>,
@@ -81,7 +87,7 @@ impl Operations {
         let version = translate::parse_version_id(version).map_err(to_s3_error)?;
         let result = amend::change_attributes(
             &*self.backend,
-            access,
+            access_request,
             &key,
             version,
             AttributeChange::Tags(tags),
@@ -98,7 +104,7 @@ impl Operations {
         let settings = buckets::settings(&*self.backend, &access)
             .await
             .map_err(to_s3_error)?;
-        let text = settings.documents.get(TAGGING).ok_or_else(|| {
+        let text = settings.documents.get(TAGGING_SETTING).ok_or_else(|| {
             to_s3_error(errors::rejection(
                 S3ErrorCode::NoSuchTagSet,
                 "The TagSet does not exist",
@@ -129,14 +135,14 @@ impl Operations {
 
     async fn store_bucket_tags(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         text: Option<String>,
     ) -> S3Result<()> {
         let change = BucketChange::Document {
-            name: TAGGING.to_owned(),
+            name: TAGGING_SETTING.to_owned(),
             text,
         };
-        buckets::change_settings(&*self.backend, access, change)
+        buckets::change_settings(&*self.backend, access_request, change)
             .await
             .map_err(to_s3_error)
     }
@@ -145,7 +151,7 @@ impl Operations {
 /// Validates a tag set, and converts it to key-value pairs.
 pub(super) fn parse_tags(
     tagging: Tagging,
-    limit: usize,
+    max_tags: usize,
 ) -> Result<Vec<(String, String)>, Rejection> {
     let to_pair = |tag: Tag| Some((tag.key?, tag.value?));
     let tags: Option<Vec<_>> = tagging.tag_set.into_iter().map(to_pair).collect();
@@ -155,7 +161,7 @@ pub(super) fn parse_tags(
             "The XML you provided was not well-formed: each tag must have <Key> and <Value>.",
         )
     })?;
-    check_tags(&tags, limit)?;
+    check_tags(&tags, max_tags)?;
     Ok(tags)
 }
 

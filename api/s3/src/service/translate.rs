@@ -54,11 +54,11 @@ pub fn parse_part_number(number: i32) -> Result<u32, Rejection> {
 }
 
 /// Validates a listing's page size, and caps it at 1,000.
-pub fn parse_list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
+pub fn parse_list_limit(value: Option<i32>, parameter_name: &str) -> Result<u32, Rejection> {
     let limit = u32::try_from(value.unwrap_or(1000));
     limit.map(|limit| limit.min(1000)).map_err(|_| {
         invalid_argument(format!(
-            "Argument {name} must be an integer between 0 and 2147483647"
+            "Argument {parameter_name} must be an integer between 0 and 2147483647"
         ))
     })
 }
@@ -67,10 +67,11 @@ pub fn etag_to_dto(etag: ETag) -> dto::ETag {
     dto::ETag::Strong(etag.to_string())
 }
 
-/// Converts a time for a response body, truncated to whole seconds as in headers. Clients that
-/// compare the body's time with the header's treat any difference as a changed object.
-pub fn timestamp_to_dto(ms: u64) -> Timestamp {
-    Timestamp::from(datetime_from_ms(ms / 1000 * 1000))
+/// Converts a timestamp for a response body, truncating it to whole seconds to match the HTTP
+/// headers. Some clients compare the time in the body with the one in the headers, and treat any
+/// difference as a change to the object.
+pub fn timestamp_to_dto(unix_ms: u64) -> Timestamp {
+    Timestamp::from(datetime_from_ms(unix_ms / 1000 * 1000))
 }
 
 /// Converts a modification time condition to Unix seconds. A time before 1970 matches no object.
@@ -87,17 +88,23 @@ fn unix_seconds(time: Timestamp) -> i64 {
     OffsetDateTime::from(time).unix_timestamp()
 }
 
-/// Parses the ETags of a condition. s3s treats a list as one ETag with embedded quotes; splitting
-/// at commas is safe because our ETags contain none.
+/// Parses the ETags of a condition. s3s returns a list of ETags as one ETag with embedded quotes,
+/// so the list is split here. Splitting at commas is safe because our ETags contain none.
 fn parse_etag_condition(condition: &ETagCondition) -> ETagMatch {
     let Some(etag_list) = condition.as_etag() else {
         return ETagMatch::Any;
     };
-    let parse_one = |text: &str| {
+    let parse_list_item = |text: &str| {
         let text = text.trim();
         parse_etag(text.strip_prefix("W/").unwrap_or(text).trim_matches('"'))
     };
-    ETagMatch::OneOf(etag_list.value().split(',').filter_map(parse_one).collect())
+    ETagMatch::OneOf(
+        etag_list
+            .value()
+            .split(',')
+            .filter_map(parse_list_item)
+            .collect(),
+    )
 }
 
 /// Converts `If-Match` and `If-None-Match` to a write precondition.
@@ -124,7 +131,7 @@ pub fn parse_precondition(
     }
 }
 
-/// Parses a write precondition from the headers, for operations where s3s does not.
+/// Parses a write precondition from the raw headers, for operations whose s3s input omits it.
 pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Rejection> {
     let parse_condition =
         |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
@@ -149,8 +156,8 @@ pub fn parse_conditions(
     Conditions {
         if_match: if_match.map(parse_etag_condition),
         if_none_match: if_none_match.map(parse_etag_condition),
-        modified_since: modified_since.map(unix_seconds),
-        unmodified_since: unmodified_since.map(unix_seconds),
+        modified_since_s: modified_since.map(unix_seconds),
+        unmodified_since_s: unmodified_since.map(unix_seconds),
     }
 }
 
@@ -172,15 +179,18 @@ pub fn parse_if_range(text: &str) -> IfRange {
 }
 
 /// Converts `Range` or `partNumber` to a read range.
-pub fn parse_read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, Rejection> {
-    match (range, part) {
+pub fn parse_read_range(
+    range: Option<Range>,
+    part_number: Option<i32>,
+) -> Result<ReadRange, Rejection> {
+    match (range, part_number) {
         (None, None) => Ok(ReadRange::All),
         (Some(Range::Int { first, last }), None) => Ok(ReadRange::From(
             first,
             last.map(|last| last.saturating_add(1)),
         )),
         (Some(Range::Suffix { length }), None) => Ok(ReadRange::Suffix(length)),
-        (None, Some(part)) => parse_part_number(part).map(ReadRange::Part),
+        (None, Some(part_number)) => parse_part_number(part_number).map(ReadRange::Part),
         (Some(_), Some(_)) => Err(errors::rejection(
             S3ErrorCode::InvalidRequest,
             "Cannot specify both Range header and partNumber query parameter",
@@ -268,16 +278,16 @@ impl ChecksumFields {
     }
 }
 
-pub fn checksum_type_to_dto(full_object: bool) -> dto::ChecksumType {
-    dto::ChecksumType::from_static(if full_object {
+pub fn checksum_type_to_dto(is_full_object: bool) -> dto::ChecksumType {
+    dto::ChecksumType::from_static(if is_full_object {
         dto::ChecksumType::FULL_OBJECT
     } else {
         dto::ChecksumType::COMPOSITE
     })
 }
 
-/// Returns the checksum type of a listed object. Index entries do not record it, so it is unknown
-/// for CRC32 and CRC32C of multipart uploads.
+/// Infers the checksum type of a listed object, since listing entries do not record it. Returns
+/// `None` for a multipart object with CRC32 or CRC32C, which may have either type.
 pub fn listed_checksum_type(etag: ETag, kinds: &[ChecksumKind]) -> Option<dto::ChecksumType> {
     match kinds.first()? {
         _ if etag.parts.is_none() => Some(checksum_type_to_dto(true)),
@@ -292,8 +302,8 @@ pub fn algorithm_to_dto(kind: ChecksumKind) -> dto::ChecksumAlgorithm {
     dto::ChecksumAlgorithm::from(checksum::name(kind).to_uppercase())
 }
 
-/// Validates the checksum algorithm and type of CreateMultipartUpload. Returns the kind, and
-/// whether it is a full-object checksum.
+/// Validates the checksum algorithm and type of CreateMultipartUpload. Returns the algorithm, and
+/// whether the checksum is a full-object checksum.
 pub fn parse_upload_checksum(
     algorithm_name: Option<&dto::ChecksumAlgorithm>,
     requested_type: Option<&dto::ChecksumType>,
@@ -313,7 +323,7 @@ pub fn parse_upload_checksum(
              SHA256.";
         errors::rejection(S3ErrorCode::InvalidRequest, message)
     })?;
-    let full_object = match requested_type.map(dto::ChecksumType::as_str) {
+    let is_full_object = match requested_type.map(dto::ChecksumType::as_str) {
         None => kind == ChecksumKind::Crc64Nvme,
         Some(dto::ChecksumType::FULL_OBJECT) => true,
         Some(dto::ChecksumType::COMPOSITE) => false,
@@ -323,21 +333,21 @@ pub fn parse_upload_checksum(
             ));
         }
     };
-    let is_supported = if full_object {
+    let is_supported = if is_full_object {
         checksum::is_combinable(kind)
     } else {
         kind != ChecksumKind::Crc64Nvme
     };
     if is_supported {
-        return Ok(Some((kind, full_object)));
+        return Ok(Some((kind, is_full_object)));
     }
-    let requested_type = if full_object {
+    let type_name = if is_full_object {
         "FULL_OBJECT"
     } else {
         "COMPOSITE"
     };
     let message = format!(
-        "The {requested_type} checksum type cannot be used with the {} checksum algorithm.",
+        "The {type_name} checksum type cannot be used with the {} checksum algorithm.",
         checksum::name(kind)
     );
     Err(errors::rejection(S3ErrorCode::InvalidRequest, message))
@@ -389,7 +399,7 @@ mod tests {
         assert_eq!(
             parse_precondition(Some(&condition(&list)), None).unwrap(),
             Precondition::Match(listed_etags.to_vec()),
-            "a list"
+            "every valid ETag in a list must be parsed"
         );
         assert!(parse_precondition(None, Some(&condition(&etag))).is_err());
         assert!(parse_precondition(Some(&condition("*")), Some(&condition("*"))).is_err());
@@ -435,28 +445,29 @@ mod tests {
 
     #[test]
     fn invalid_checksum_combinations_are_rejected() {
-        let check = |algorithm_name: &'static str, check: Option<&'static str>| {
-            parse_upload_checksum(
-                Some(&dto::ChecksumAlgorithm::from_static(algorithm_name)),
-                check.map(dto::ChecksumType::from_static).as_ref(),
-            )
-        };
+        let parse_checksum_options =
+            |algorithm_name: &'static str, checksum_type: Option<&'static str>| {
+                parse_upload_checksum(
+                    Some(&dto::ChecksumAlgorithm::from_static(algorithm_name)),
+                    checksum_type.map(dto::ChecksumType::from_static).as_ref(),
+                )
+            };
         assert_eq!(parse_upload_checksum(None, None).unwrap(), None);
         assert_eq!(
-            check("CRC32", None).unwrap(),
+            parse_checksum_options("CRC32", None).unwrap(),
             Some((ChecksumKind::Crc32, false))
         );
         assert_eq!(
-            check("CRC64NVME", None).unwrap(),
+            parse_checksum_options("CRC64NVME", None).unwrap(),
             Some((ChecksumKind::Crc64Nvme, true))
         );
         assert_eq!(
-            check("CRC32", Some("FULL_OBJECT")).unwrap(),
+            parse_checksum_options("CRC32", Some("FULL_OBJECT")).unwrap(),
             Some((ChecksumKind::Crc32, true))
         );
-        assert!(check("SHA256", Some("FULL_OBJECT")).is_err());
-        assert!(check("CRC64NVME", Some("COMPOSITE")).is_err());
-        assert!(check("MD4", None).is_err());
+        assert!(parse_checksum_options("SHA256", Some("FULL_OBJECT")).is_err());
+        assert!(parse_checksum_options("CRC64NVME", Some("COMPOSITE")).is_err());
+        assert!(parse_checksum_options("MD4", None).is_err());
     }
 
     #[test]

@@ -7,13 +7,13 @@ use super::translate::{
     self, ChecksumFields, algorithm_to_dto, checksum_type_to_dto, etag_to_dto,
     parse_upload_checksum, timestamp_to_dto,
 };
-use crate::body::expected::{ExpectedDigests, reject_transient};
+use crate::body::expected::{ExpectedDigests, reject_transient_checksums};
 use crate::errors::{self, to_s3_error};
 use crate::request::headers::stored_headers;
-use crate::request::normalize::original_headers;
+use crate::request::normalize::canonical_headers;
 use crate::response::headers;
 use crate::response::xml::EarlyResponse;
-use crate::response::xml::echoable;
+use crate::response::xml::if_valid_in_xml;
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, CopyPartResult, CreateMultipartUploadInput,
@@ -24,20 +24,21 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::time::Duration;
 use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::copy::{CopyOrigin, CopyTarget};
+use tenfour_ops::copy::{CopySourceSpec, CopyTarget};
 use tenfour_ops::encryption::request_headers::{
     BUCKET_KEY_HEADER, COPY_SOURCE_KEY_HEADERS, KEY_ID_HEADER, METHOD_HEADER,
 };
 use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
-use tenfour_ops::requester::{AccessRequest, LookupAccess};
+use tenfour_ops::requester::{AccessRequest, LookupAuthorizer};
 use tenfour_ops::transfer::{Destination, ReadRange};
 use tenfour_ops::upload::{self, CompletedUpload, Completion, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
-/// A completion that takes longer than this gets an early 200 response, whose body is kept alive
-/// until the completion finishes. As in S3, any error is then reported in that body.
-const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(5);
+/// If CompleteMultipartUpload takes longer than this, the gateway sends a 200 status early and
+/// keeps the response body open until the operation finishes. As in S3, any error is then reported
+/// in the body.
+const EARLY_RESPONSE_DELAY: Duration = Duration::from_secs(5);
 
 impl Operations {
     pub(super) async fn on_create_multipart_upload(
@@ -45,15 +46,15 @@ impl Operations {
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        let mut headers = stored_headers(original_headers(&request)).map_err(to_s3_error)?;
-        reject_transient(&request.headers).map_err(to_s3_error)?;
+        let mut headers = stored_headers(canonical_headers(&request)).map_err(to_s3_error)?;
+        reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         retention::validate_lock_headers(&*self.backend, &access, &headers)
             .await
             .map_err(to_s3_error)?;
-        self.apply_acl(&access, original_headers(&request), &mut headers)
+        self.apply_acl(&access, canonical_headers(&request), &mut headers)
             .await?;
         let requested_encryption =
-            self.requested_encryption(&request.extensions, original_headers(&request))?;
+            self.requested_encryption(&request.extensions, canonical_headers(&request))?;
         let encryption = WriteEncryption::new(&*self.backend, &access, requested_encryption)
             .await
             .map_err(to_s3_error)?;
@@ -77,10 +78,11 @@ impl Operations {
         let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
-            key: echoable(&input.key),
+            key: if_valid_in_xml(&input.key),
             upload_id: Some(upload_id.to_string()),
             checksum_algorithm: checksum.map(|(kind, _)| algorithm_to_dto(kind)),
-            checksum_type: checksum.map(|(_, full_object)| checksum_type_to_dto(full_object)),
+            checksum_type: checksum
+                .map(|(_, is_full_object_checksum)| checksum_type_to_dto(is_full_object_checksum)),
             abort_date,
             abort_rule_id: abort_rule_id.flatten(),
             ..CreateMultipartUploadOutput::default()
@@ -141,11 +143,11 @@ impl Operations {
 
     async fn find_upload(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
         upload_id: UploadId,
     ) -> S3Result<UploadView> {
-        let parts_page = upload::list_parts(&*self.backend, access, key, upload_id, 0, 1)
+        let parts_page = upload::list_parts(&*self.backend, access_request, key, upload_id, 0, 1)
             .await
             .map_err(to_s3_error)?;
         Ok(parts_page.upload)
@@ -156,7 +158,7 @@ impl Operations {
         request: S3Request<UploadPartCopyInput>,
     ) -> S3Result<S3Response<UploadPartCopyOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
-        reject_transient(&request.headers).map_err(to_s3_error)?;
+        reject_transient_checksums(&request.headers).map_err(to_s3_error)?;
         let input = &request.input;
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
@@ -177,7 +179,7 @@ impl Operations {
             ReadRange::From(first, Some(end))
         });
         let customer_key = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
-        let origin = CopyOrigin {
+        let copy_source = CopySourceSpec {
             conditions,
             range: source_range,
             customer_key,
@@ -209,11 +211,17 @@ impl Operations {
         };
         let copy_result = self
             .copy_limiter
-            .run(&*self.backend, &origin, &access, &encryption, build_target)
+            .run(
+                &*self.backend,
+                &copy_source,
+                &access,
+                &encryption,
+                build_target,
+            )
             .await;
         let (put_result, source_version_id) = copy_result.map_err(to_s3_error)?;
         let checksums = ChecksumFields::new(&put_result.summary.checksums);
-        let result = CopyPartResult {
+        let copy_part_result = CopyPartResult {
             e_tag: Some(etag_to_dto(put_result.summary.etag)),
             last_modified: Some(timestamp_to_dto(put_result.modified_ms)),
             checksum_crc32: checksums.crc32,
@@ -223,7 +231,7 @@ impl Operations {
             checksum_sha256: checksums.sha256,
         };
         let output = UploadPartCopyOutput {
-            copy_part_result: Some(result),
+            copy_part_result: Some(copy_part_result),
             copy_source_version_id: source_version_id.map(|id| id.to_string()),
             ..UploadPartCopyOutput::default()
         };
@@ -242,17 +250,18 @@ impl Operations {
         let key = translate::parse_key(&input.key).map_err(to_s3_error)?;
         let upload_id = translate::parse_upload_id(&input.upload_id).map_err(to_s3_error)?;
         let completion = parse_completion(&input)?;
-        let this = self.clone();
+        let operations = self.clone();
         let mut completion_future = Box::pin(async move {
             let mut completion_result =
-                upload::complete(&*this.backend, &access, &key, upload_id, &completion)
+                upload::complete(&*operations.backend, &access, &key, upload_id, &completion)
                     .await
                     .map_err(to_s3_error)?;
             if completion_result.checksum.is_none() {
-                this.fill_from_object(&access, &key, &mut completion_result)
+                operations
+                    .fill_encryption_and_checksum(&access, &key, &mut completion_result)
                     .await;
             }
-            let expiration = this.expiration_headers(&access, &key).await;
+            let expiration = operations.expiration_headers(&access, &key).await;
             let expiration = expiration
                 .values()
                 .next()
@@ -265,7 +274,7 @@ impl Operations {
                 ..output
             })
         });
-        match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completion_future).await {
+        match tokio::time::timeout(EARLY_RESPONSE_DELAY.scaled(), &mut completion_future).await {
             Ok(output) => output.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput {
@@ -279,18 +288,23 @@ impl Operations {
         }
     }
 
-    /// Fills in the encryption and checksum for a retried completion. They are read from the
-    /// object, since the upload no longer exists.
-    async fn fill_from_object(
+    /// Fills in the encryption and checksum for a retried CompleteMultipartUpload. Both are read
+    /// from the completed object, since the upload no longer exists.
+    async fn fill_encryption_and_checksum(
         &self,
-        access: &AccessRequest,
+        access_request: &AccessRequest,
         key: &ObjectKey,
         completion_result: &mut CompletedUpload,
     ) {
         let version = completion_result.version_id.map(VersionRef::Id);
         let object = self
             .backend
-            .get(&LookupAccess(access), key, version, ReadRange::Head)
+            .get(
+                &LookupAuthorizer(access_request),
+                key,
+                version,
+                ReadRange::Head,
+            )
             .await;
         if let Some(object) = object
             .ok()
@@ -299,7 +313,7 @@ impl Operations {
             completion_result.encryption = object.attributes.encryption;
             if may_reveal_checksums(
                 &*self.backend,
-                access,
+                access_request,
                 completion_result.encryption.as_deref(),
             ) {
                 completion_result.checksum = object.manifest.checksums.first().cloned();
@@ -315,11 +329,12 @@ impl Operations {
         let key = translate::parse_key(&request.input.key).map_err(to_s3_error)?;
         let upload_id =
             translate::parse_upload_id(&request.input.upload_id).map_err(to_s3_error)?;
-        if let Some(initiated_s) = request
+        if let Some(expected_initiated_secs) = request
             .input
             .if_match_initiated_time
             .map(translate::modified_time_condition)
-            && self.find_upload(&access, &key, upload_id).await?.created_ms / 1000 != initiated_s
+            && self.find_upload(&access, &key, upload_id).await?.created_ms / 1000
+                != expected_initiated_secs
         {
             return Err(to_s3_error(OpError::PreconditionFailed));
         }
@@ -348,7 +363,7 @@ fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion
         sha256: input.checksum_sha256.clone(),
         checksum_type: None,
     };
-    let full_object = input
+    let is_full_object_checksum = input
         .checksum_type
         .as_ref()
         .map(|checksum_type| checksum_type.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
@@ -365,7 +380,7 @@ fn parse_completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion
             .map_err(to_s3_error)?
             .into_iter()
             .next(),
-        full_object,
+        is_full_object_checksum,
         size: size.map_err(|_| {
             to_s3_error(errors::rejection(
                 S3ErrorCode::InvalidArgument,
@@ -413,7 +428,7 @@ fn completion_to_dto(
     };
     CompleteMultipartUploadOutput {
         bucket: Some(bucket),
-        key: echoable(key),
+        key: if_valid_in_xml(key),
         e_tag: Some(etag_to_dto(completion_result.etag)),
         checksum_crc32: checksums.crc32,
         checksum_crc32c: checksums.crc32c,

@@ -90,8 +90,8 @@ impl Operations {
         let input = request.input.clone();
         if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
             let unversioned_response = self.list_unversioned(request).await?;
-            // The listing refreshes a stale configuration, so check whether versioning was enabled
-            // in the meantime.
+            // Listing refreshes the cached configuration if it was stale, so check again that
+            // versioning is off.
             if self.backend.config().bucket_settings(bucket.id).versioning == Versioning::Off {
                 return Ok(unversioned_response);
             }
@@ -132,16 +132,17 @@ impl Operations {
                 VersionListEntry::CommonPrefix(prefix) => (prefix, None),
             });
         let next_marker = next_marker.map(|(key, id)| (key_encoding.encode(key), id));
-        let is_marker = |entry: &VersionListEntry| match entry {
+        let delete_marker_flag = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
         };
-        let order = VersionOrder(page.entries.iter().filter_map(is_marker).collect());
+        let version_order =
+            VersionOrder(page.entries.iter().filter_map(delete_marker_flag).collect());
         let (mut versions, mut delete_markers, mut prefixes) = (Vec::new(), Vec::new(), Vec::new());
         for entry in page.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {
-                    delete_markers.push(marker_to_dto(entry, key_encoding, &owner));
+                    delete_markers.push(delete_marker_to_dto(entry, key_encoding, &owner));
                 }
                 VersionListEntry::Version(entry) => {
                     versions.push(version_to_dto(entry, key_encoding, &owner));
@@ -169,7 +170,7 @@ impl Operations {
             common_prefixes: non_empty(prefixes),
             ..ListObjectVersionsOutput::default()
         });
-        response.extensions.insert(order);
+        response.extensions.insert(version_order);
         Ok(response)
     }
 
@@ -190,7 +191,7 @@ impl Operations {
             ..ListObjectsInput::default()
         });
         let page = self.on_list_objects(list_request).await?.output;
-        let to_version = |object: Object| ObjectVersion {
+        let to_object_version = |object: Object| ObjectVersion {
             key: object.key,
             version_id: Some(VersionId::default().to_string()),
             is_latest: Some(true),
@@ -221,7 +222,7 @@ impl Operations {
             next_key_marker: page.next_marker,
             versions: page
                 .contents
-                .map(|objects| objects.into_iter().map(to_version).collect()),
+                .map(|objects| objects.into_iter().map(to_object_version).collect()),
             common_prefixes: page.common_prefixes,
             ..ListObjectVersionsOutput::default()
         }))
@@ -239,9 +240,9 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         attributes,
         ..
     } = entry;
-    let class = attributes
+    let storage_class = attributes
         .storage_class
-        .unwrap_or_else(|| attributes::STANDARD.to_owned());
+        .unwrap_or_else(|| attributes::STANDARD_STORAGE_CLASS.to_owned());
     ObjectVersion {
         key: Some(key_encoding.encode(&key)),
         version_id: Some(attributes.id.to_string()),
@@ -249,7 +250,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
         size: i64::try_from(size).ok(),
         e_tag: Some(etag_to_dto(object_etag)),
         last_modified: Some(timestamp_to_dto(modified_ms)),
-        storage_class: Some(ObjectVersionStorageClass::from(class)),
+        storage_class: Some(ObjectVersionStorageClass::from(storage_class)),
         checksum_type: translate::listed_checksum_type(object_etag, &checksums),
         checksum_algorithm: non_empty(checksums.into_iter().map(algorithm_to_dto).collect()),
         owner: Some(owner.clone()),
@@ -257,7 +258,7 @@ fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner)
     }
 }
 
-fn marker_to_dto(
+fn delete_marker_to_dto(
     entry: VersionEntry,
     key_encoding: KeyEncoding,
     owner: &Owner,

@@ -1,21 +1,21 @@
-//! Simulated clocks: derives each machine's monotonic and wall clock from world time (the
-//! simulation's global time).
+//! Simulated clocks. Each machine's monotonic and wall clocks are derived from world time, the
+//! simulation's global time.
 
 use super::gate::real_syscall;
 use super::threads::is_active;
 use super::world::{Clock, borrow_world};
 
 /// Wall-clock time at which the simulation starts: 1 January 2026.
-const EPOCH_NS: u64 = 1_767_225_600_000_000_000;
+const START_UNIX_TIME_NS: u64 = 1_767_225_600_000_000_000;
 /// Simulated time consumed by reading the clock.
 const READ_COST_NS: u64 = 25;
 
 /// Returns the wall clock's offset from the monotonic clock, in nanoseconds.
-pub fn wall_offset(clock: Clock) -> u64 {
-    EPOCH_NS.saturating_add_signed(clock.wall_offset_ns)
+pub fn wall_clock_offset_ns(clock: Clock) -> u64 {
+    START_UNIX_TIME_NS.saturating_add_signed(clock.wall_offset_ns)
 }
 
-/// Overrides glibc's `clock_gettime`, which makes no system call and so cannot be intercepted.
+/// Overrides glibc's `clock_gettime`, which uses the vDSO and so bypasses system call interception.
 ///
 /// # Safety
 /// Same requirements as `clock_gettime`.
@@ -30,21 +30,21 @@ unsafe extern "C" fn clock_gettime(
             [clock_id as usize, out_time.addr(), 0, 0, 0, 0],
         ) as i32;
     }
-    let time_ns = borrow_world(|world| {
+    let reading_ns = borrow_world(|world| {
         world.threads.spin_detector().reset();
         world.now += READ_COST_NS;
         let clock = world.clock();
         let monotonic_ns = clock.reading_at(world.now);
-        let is_wall = matches!(clock_id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
-        if is_wall {
-            monotonic_ns + wall_offset(clock)
+        let is_wall_clock = matches!(clock_id, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
+        if is_wall_clock {
+            monotonic_ns + wall_clock_offset_ns(clock)
         } else {
             monotonic_ns
         }
     });
     let time = libc::timespec {
-        tv_sec: (time_ns / 1_000_000_000) as i64,
-        tv_nsec: (time_ns % 1_000_000_000) as i64,
+        tv_sec: (reading_ns / 1_000_000_000) as i64,
+        tv_nsec: (reading_ns % 1_000_000_000) as i64,
     };
     // SAFETY: the caller guarantees that `out_time` is valid for writes.
     unsafe { out_time.write(time) };

@@ -1,8 +1,8 @@
 //! File contents, and the loss of unflushed writes on a power cut.
 //!
-//! Contents are stored as sparse pages. Each page written since the last flush has an undo record
-//! with its previous contents. A flush drops the undo records. A power cut applies all, some or
-//! none of them, depending on the seed.
+//! Contents are stored as sparse pages. An undo record holds the previous contents of the pages
+//! written since the last flush. A flush drops the undo records. A power cut restores all, some or
+//! none of the saved pages, depending on the seed.
 
 use super::random::Random;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
 type Page = Option<Box<[u8; PAGE_BYTES]>>;
 
-/// Previous file length and page contents for a set of unflushed changes.
+/// What is needed to undo a set of unflushed changes: the previous file length and page contents.
 #[derive(Default)]
 struct UndoRecord {
     len: u64,
@@ -24,49 +24,48 @@ struct UndoRecord {
 
 #[derive(Default)]
 pub struct FileContent {
-    /// File length.
     pub len: u64,
     pages: Vec<Page>,
     /// Undo records, oldest first. There can be several while a flush is in progress.
     undo_records: Vec<UndoRecord>,
     /// Number of undo records, counted from the oldest, that the flush in progress covers.
-    flushing_records: usize,
+    flushing_record_count: usize,
 }
 
 impl FileContent {
     /// Reads at `offset`, and returns the number of bytes read.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> usize {
         let readable_len = self.len.saturating_sub(offset).min(buffer.len() as u64) as usize;
-        let mut copied = 0;
-        while copied < readable_len {
-            let (page_index, page_offset) = page_and_offset(offset + copied as u64);
-            let chunk_len = (PAGE_BYTES - page_offset).min(readable_len - copied);
-            let buffer = &mut buffer[copied..copied + chunk_len];
+        let mut copied_bytes = 0;
+        while copied_bytes < readable_len {
+            let (page_index, page_offset) = page_and_offset(offset + copied_bytes as u64);
+            let chunk_len = (PAGE_BYTES - page_offset).min(readable_len - copied_bytes);
+            let buffer = &mut buffer[copied_bytes..copied_bytes + chunk_len];
             match self.pages.get(page_index) {
                 Some(Some(page)) => {
                     buffer.copy_from_slice(&page[page_offset..page_offset + chunk_len]);
                 }
                 _ => buffer.fill(0),
             }
-            copied += chunk_len;
+            copied_bytes += chunk_len;
         }
         readable_len
     }
 
     pub fn write(&mut self, offset: u64, data: &[u8]) {
         self.ensure_undo_record();
-        let mut written = 0;
-        while written < data.len() {
-            let (page_index, page_offset) = page_and_offset(offset + written as u64);
-            let chunk_len = (PAGE_BYTES - page_offset).min(data.len() - written);
-            let bytes = &data[written..written + chunk_len];
-            written += chunk_len;
+        let mut written_bytes = 0;
+        while written_bytes < data.len() {
+            let (page_index, page_offset) = page_and_offset(offset + written_bytes as u64);
+            let chunk_len = (PAGE_BYTES - page_offset).min(data.len() - written_bytes);
+            let bytes = &data[written_bytes..written_bytes + chunk_len];
+            written_bytes += chunk_len;
             if self.pages.get(page_index).is_none_or(Option::is_none)
                 && *bytes == ZEROS[..chunk_len]
             {
                 continue;
             }
-            self.save_page(page_index);
+            self.save_page_for_undo(page_index);
             self.pages[page_index].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))
                 [page_offset..page_offset + chunk_len]
                 .copy_from_slice(bytes);
@@ -81,7 +80,7 @@ impl FileContent {
             let (first_page, page_offset) = page_and_offset(new_len);
             for page_index in first_page..self.pages.len() {
                 if self.pages[page_index].is_some() {
-                    self.save_page(page_index);
+                    self.save_page_for_undo(page_index);
                     match &mut self.pages[page_index] {
                         Some(data) if page_index == first_page && page_offset > 0 => {
                             data[page_offset..].fill(0);
@@ -95,7 +94,7 @@ impl FileContent {
     }
 
     fn ensure_undo_record(&mut self) {
-        if self.undo_records.len() == self.flushing_records {
+        if self.undo_records.len() == self.flushing_record_count {
             self.undo_records.push(UndoRecord {
                 len: self.len,
                 pages: BTreeMap::new(),
@@ -103,7 +102,7 @@ impl FileContent {
         }
     }
 
-    fn save_page(&mut self, page_index: usize) {
+    fn save_page_for_undo(&mut self, page_index: usize) {
         if self.pages.len() <= page_index {
             self.pages.resize_with(page_index + 1, || None);
         }
@@ -119,21 +118,21 @@ impl FileContent {
     /// Starts a flush, which does not cover later writes. Returns whether there are unflushed
     /// changes.
     pub fn start_flush(&mut self) -> bool {
-        self.flushing_records = self.undo_records.len();
-        self.flushing_records > 0
+        self.flushing_record_count = self.undo_records.len();
+        self.flushing_record_count > 0
     }
 
     /// Completes all flushes in progress.
     pub fn finish_flush(&mut self) {
-        self.undo_records.drain(..self.flushing_records);
-        self.flushing_records = 0;
+        self.undo_records.drain(..self.flushing_record_count);
+        self.flushing_record_count = 0;
     }
 
-    /// Simulates a power cut: randomly keeps, reverts or tears each unflushed page.
-    pub fn power_cut(&mut self, random: &mut Random) {
+    /// Randomly keeps, reverts or tears each unflushed page.
+    pub fn simulate_power_cut(&mut self, random: &mut Random) {
         for record in std::mem::take(&mut self.undo_records).into_iter().rev() {
-            // An unflushed extension may survive, possibly filled with zeros. An unflushed
-            // truncation is always reverted.
+            // If the file was extended, the new length may survive, in which case the added range
+            // may read as zeros. If the file was truncated, the old length is always restored.
             if self.len < record.len || random.once_in(2) {
                 self.len = record.len;
             }
@@ -141,14 +140,14 @@ impl FileContent {
                 match random.below(8) {
                     0..3 => {}
                     3..7 => self.pages[page_index] = old_page,
-                    _ => tear(&mut self.pages[page_index], &old_page, random),
+                    _ => tear_page(&mut self.pages[page_index], &old_page, random),
                 }
             }
         }
-        self.flushing_records = 0;
+        self.flushing_record_count = 0;
         let (first_page, page_offset) = page_and_offset(self.len);
-        for (page_index, content) in self.pages.iter_mut().enumerate().skip(first_page) {
-            match content {
+        for (page_index, page) in self.pages.iter_mut().enumerate().skip(first_page) {
+            match page {
                 Some(data) if page_index == first_page => data[page_offset..].fill(0),
                 slot => *slot = None,
             }
@@ -157,7 +156,7 @@ impl FileContent {
 }
 
 /// Simulates a torn write by reverting a random subset of the page's sectors.
-fn tear(page: &mut Page, old_page: &Page, random: &mut Random) {
+fn tear_page(page: &mut Page, old_page: &Page, random: &mut Random) {
     let new_page = page.get_or_insert_with(|| Box::new([0; PAGE_BYTES]));
     for sector_offset in (0..PAGE_BYTES).step_by(SECTOR_BYTES) {
         if random.once_in(2) {
@@ -197,17 +196,17 @@ mod tests {
             assert!(content.start_flush());
             content.write(10_000, b"during the flush");
             content.finish_flush();
-            content.power_cut(&mut Random::new(seed));
+            content.simulate_power_cut(&mut Random::new(seed));
             assert!(read_all(&content).starts_with(b"flushed"));
-            let survived = read_all(&content).ends_with(b"during the flush");
+            let has_survived = read_all(&content).ends_with(b"during the flush");
             (lost_count, survived_count) = (
-                lost_count + usize::from(!survived),
-                survived_count + usize::from(survived),
+                lost_count + usize::from(!has_survived),
+                survived_count + usize::from(has_survived),
             );
         }
         assert!(
             lost_count > 8 && survived_count > 8,
-            "{lost_count} {survived_count}"
+            "the unflushed write was lost in {lost_count} runs and survived in {survived_count}"
         );
     }
 

@@ -1,9 +1,10 @@
 //! The file descriptor table, and `epoll` readiness notification.
 //!
-//! Simulated descriptors start at [`FIRST_FD`]; lower descriptors belong to the real kernel, and
+//! Simulated descriptors start at [`FIRST_FD`]. Lower descriptors belong to the real kernel, and
 //! are used only for file-backed memory. As in POSIX, the lowest free descriptor is allocated,
-//! except that a killed machine's descriptors are never reused. Invariant: the last close of a file
-//! removes the file from every epoll set.
+//! except that a killed machine's descriptors are never reused.
+//!
+//! Invariant: the last close of a file removes the file from every epoll set.
 
 use super::killed::DEAD_MACHINE;
 use super::sockets::{Listener, Stream};
@@ -32,9 +33,9 @@ pub enum FileKind {
         /// Opened with `O_APPEND`.
         is_appending: bool,
     },
-    /// `eventfd`.
+    /// An `eventfd`, with its counter.
     EventFd(u64),
-    /// `epoll`.
+    /// An `epoll` instance.
     Epoll(EpollSet),
     /// A listening socket.
     Listener(Listener),
@@ -97,8 +98,8 @@ impl Descriptors {
         FIRST_FD + free_index as i32
     }
 
-    /// Prevents reuse of a descriptor, so that leftover I/O of a killed machine cannot reach
-    /// another machine's file.
+    /// Prevents reuse of a descriptor, so that a killed machine's remaining threads cannot reach
+    /// another machine's file through it.
     pub fn retire(&mut self, fd: i32) {
         self.fds[(fd - FIRST_FD) as usize] = Some((0, DEAD_MACHINE));
     }
@@ -129,7 +130,7 @@ impl Descriptors {
     }
 
     /// Returns the ids of all open streams.
-    pub fn streams(&self) -> Vec<usize> {
+    pub fn stream_ids(&self) -> Vec<usize> {
         let streams = self
             .files
             .iter()
@@ -138,10 +139,10 @@ impl Descriptors {
     }
 
     /// Returns the descriptors held by a machine's processes.
-    pub fn fds_of(&self, machine: Machine) -> Vec<i32> {
+    pub fn machine_fds(&self, machine: Machine) -> Vec<i32> {
         let owned_fds = (FIRST_FD..)
             .zip(&self.fds)
-            .filter(|(_, slot)| slot.is_some_and(|slot| slot.1 == machine));
+            .filter(|(_, entry)| entry.is_some_and(|slot| slot.1 == machine));
         owned_fds.map(|(fd, _)| fd).collect()
     }
 }
@@ -154,7 +155,7 @@ impl World {
         Some(())
     }
 
-    /// Drops one reference to an open file, and closes the file if it was the last.
+    /// Drops one reference to an open file, and closes the file if no reference remains.
     pub fn release(&mut self, file_id: usize) {
         let Some(file) = self.descriptors.files.get_mut(&file_id) else {
             return;

@@ -1,7 +1,7 @@
 //! The simulated file system. Each machine's files are under `/NAME`.
 //!
-//! Like a file, a directory records its changes since the last flush. A power cut reverts the most
-//! recent changes; the seed determines how many. A rename within one directory is atomic.
+//! Like a file, a directory records its changes since the last flush. A power cut reverts some of
+//! the most recent changes; the seed determines how many. A rename within one directory is atomic.
 
 use super::content::FileContent;
 use super::random::Random;
@@ -23,23 +23,22 @@ pub enum InodeKind {
 pub enum DiskFault {
     /// Calls that grow a file fail with `ENOSPC`.
     Full,
-    /// Some calls fail (`EIO`).
+    /// Some calls fail with `EIO`.
     Failing,
 }
 
 /// On a failing disk, one call in this many fails.
-const FAILURE_ONE_IN: u64 = 16;
+const CALLS_PER_FAILURE: u64 = 16;
 
 /// A file or directory.
 pub struct Inode {
     pub kind: InodeKind,
-    /// Hard link count.
-    pub links: u64,
-    /// World time of the last write.
+    pub link_count: u64,
+    /// Simulated time of the last write, in nanoseconds.
     pub modified_at: u64,
     parent: u64,
     open_count: usize,
-    locked_by: Option<usize>,
+    lock_holder_file_id: Option<usize>,
 }
 
 type DirectoryUndoRecord = Vec<(String, Option<u64>)>;
@@ -48,7 +47,7 @@ type DirectoryUndoRecord = Vec<(String, Option<u64>)>;
 pub struct Directory {
     /// Maps entry names to inode numbers.
     pub entries: BTreeMap<String, u64>,
-    /// Previous values of the entries, for each change since the last flush.
+    /// For each change since the last flush, the values that the changed entries had before.
     undo_records: Vec<DirectoryUndoRecord>,
 }
 
@@ -81,18 +80,18 @@ impl Default for Disks {
 
 impl Disks {
     /// Creates an inode without adding a directory entry for it.
-    pub fn create_inode(&mut self, kind: InodeKind, parent: u64) -> u64 {
+    pub fn create_inode(&mut self, kind: InodeKind, parent_inode: u64) -> u64 {
         let inode = self.next_inode;
         self.next_inode += 1;
         self.inodes.insert(
             inode,
             Inode {
                 kind,
-                links: 1,
+                link_count: 1,
                 modified_at: 0,
-                parent,
+                parent: parent_inode,
                 open_count: 0,
-                locked_by: None,
+                lock_holder_file_id: None,
             },
         );
         inode
@@ -102,17 +101,17 @@ impl Disks {
         self.inodes.get_mut(&inode).ok_or(libc::ENOENT)
     }
 
-    /// Fails with an errno if the machine's disk fault affects this call. `is_growing` says whether
-    /// the call needs more space.
+    /// Fails with an errno if the machine's injected disk fault hits this call. `needs_space` says
+    /// whether the call needs additional disk space.
     pub fn inject_fault(
         &self,
         machine: Machine,
-        is_growing: bool,
+        needs_space: bool,
         random: &mut Random,
     ) -> Result<(), i32> {
         match self.faults.get(&machine) {
-            Some(DiskFault::Full) if is_growing => Err(libc::ENOSPC),
-            Some(DiskFault::Failing) if random.once_in(FAILURE_ONE_IN) => Err(libc::EIO),
+            Some(DiskFault::Full) if needs_space => Err(libc::ENOSPC),
+            Some(DiskFault::Failing) if random.once_in(CALLS_PER_FAILURE) => Err(libc::EIO),
             _ => Ok(()),
         }
     }
@@ -138,7 +137,7 @@ impl Disks {
         } else {
             base_dir
         };
-        let mut names = path
+        let mut components = path
             .split('/')
             .filter(|name| !name.is_empty() && *name != ".")
             .peekable();
@@ -147,7 +146,7 @@ impl Disks {
             name: "",
             inode: Some(dir),
         };
-        while let Some(name) = names.next() {
+        while let Some(name) = components.next() {
             let inode = match name {
                 ".." => Some(self.get(dir)?.parent),
                 name => self.dir(dir)?.entries.get(name).copied(),
@@ -155,7 +154,7 @@ impl Disks {
             last_entry = Entry { dir, name, inode };
             match inode {
                 Some(inode) => dir = inode,
-                None if names.peek().is_some() => return Err(libc::ENOENT),
+                None if components.peek().is_some() => return Err(libc::ENOENT),
                 None => {}
             }
         }
@@ -163,8 +162,12 @@ impl Disks {
     }
 
     /// Atomically updates entries of one directory. `None` removes the entry.
-    pub fn update_entries(&mut self, dir: u64, changes: &[(&str, Option<u64>)]) -> Result<(), i32> {
-        let directory = self.dir(dir)?;
+    pub fn update_entries(
+        &mut self,
+        dir_inode: u64,
+        changes: &[(&str, Option<u64>)],
+    ) -> Result<(), i32> {
+        let directory = self.dir(dir_inode)?;
         let mut previous_entries = Vec::new();
         for (name, inode) in changes {
             let old_inode = match inode {
@@ -176,16 +179,16 @@ impl Disks {
         directory.undo_records.push(previous_entries);
         for (_, inode) in changes {
             if let Some(inode) = inode {
-                self.get(*inode)?.parent = dir;
+                self.get(*inode)?.parent = dir_inode;
             }
         }
         Ok(())
     }
 
-    /// Makes a directory's changes durable. Frees inodes that are unlinked and not open, since a
-    /// power cut can no longer restore their names.
-    pub fn flush_dir(&mut self, dir: u64) -> Result<(), i32> {
-        let undo_records = std::mem::take(&mut self.dir(dir)?.undo_records);
+    /// Makes a directory's changes durable. Also frees the inodes that are unlinked and not open,
+    /// since a power cut can no longer restore their directory entries.
+    pub fn flush_dir(&mut self, dir_inode: u64) -> Result<(), i32> {
+        let undo_records = std::mem::take(&mut self.dir(dir_inode)?.undo_records);
         for inode in undo_records
             .into_iter()
             .flatten()
@@ -200,7 +203,7 @@ impl Disks {
         let is_unused = self
             .inodes
             .get(&inode)
-            .is_some_and(|inode| inode.links == 0 && inode.open_count == 0);
+            .is_some_and(|inode| inode.link_count == 0 && inode.open_count == 0);
         if is_unused {
             self.inodes.remove(&inode);
         }
@@ -217,56 +220,58 @@ impl Disks {
     pub fn on_close(&mut self, inode: u64, file_id: usize) {
         if let Some(inode) = self.inodes.get_mut(&inode) {
             inode.open_count -= 1;
-            if inode.locked_by == Some(file_id) {
-                inode.locked_by = None;
+            if inode.lock_holder_file_id == Some(file_id) {
+                inode.lock_holder_file_id = None;
             }
         }
     }
 
     /// Implements `flock`, without ever blocking.
-    pub fn lock(&mut self, inode: u64, file_id: usize, acquire: bool) -> i32 {
+    pub fn lock(&mut self, inode: u64, file_id: usize, is_acquiring: bool) -> i32 {
         let Ok(inode) = self.get(inode) else {
             return -libc::EBADF;
         };
-        match inode.locked_by {
-            Some(holder) if holder != file_id => -libc::EWOULDBLOCK,
+        match inode.lock_holder_file_id {
+            Some(holder_file_id) if holder_file_id != file_id => -libc::EWOULDBLOCK,
             _ => {
-                inode.locked_by = acquire.then_some(file_id);
+                inode.lock_holder_file_id = is_acquiring.then_some(file_id);
                 0
             }
         }
     }
 
-    /// Simulates a power cut on the tree under `dir`: unflushed changes may be lost.
-    pub fn power_cut(&mut self, dir: u64, random: &mut Random) {
-        let Ok(directory) = self.dir(dir) else { return };
-        let surviving_changes = random.below(directory.undo_records.len() as u64 + 1) as usize;
+    /// Simulates a power cut on the tree under `dir_inode`: unflushed changes may be lost.
+    pub fn simulate_power_cut(&mut self, dir_inode: u64, random: &mut Random) {
+        let Ok(directory) = self.dir(dir_inode) else {
+            return;
+        };
+        let surviving_change_count = random.below(directory.undo_records.len() as u64 + 1) as usize;
         let mut affected_inodes = Vec::new();
-        for change in directory
+        for undo_record in directory
             .undo_records
             .drain(..)
-            .skip(surviving_changes)
+            .skip(surviving_change_count)
             .rev()
         {
-            for (child, old_inode) in change.into_iter().rev() {
+            for (name, old_inode) in undo_record.into_iter().rev() {
                 let new_inode = match old_inode {
-                    Some(old_inode) => directory.entries.insert(child, old_inode),
-                    None => directory.entries.remove(&child),
+                    Some(old_inode) => directory.entries.insert(name, old_inode),
+                    None => directory.entries.remove(&name),
                 };
                 affected_inodes.extend(old_inode.into_iter().chain(new_inode));
             }
         }
-        let children: Vec<u64> = directory.entries.values().copied().collect();
+        let child_inodes: Vec<u64> = directory.entries.values().copied().collect();
         for inode in affected_inodes {
-            let links = children.iter().filter(|child| **child == inode).count() as u64;
+            let link_count = child_inodes.iter().filter(|child| **child == inode).count() as u64;
             if let Some(inode) = self.inodes.get_mut(&inode) {
-                inode.links = links;
+                inode.link_count = link_count;
             }
         }
-        for inode in children {
+        for inode in child_inodes {
             match self.inodes.get_mut(&inode).map(|inode| &mut inode.kind) {
-                Some(InodeKind::File(content)) => content.power_cut(random),
-                Some(InodeKind::Directory(_)) => self.power_cut(inode, random),
+                Some(InodeKind::File(content)) => content.simulate_power_cut(random),
+                Some(InodeKind::Directory(_)) => self.simulate_power_cut(inode, random),
                 None => {}
             }
         }
@@ -282,15 +287,16 @@ mod tests {
         let mut outcomes_seen = [false; 2];
         for seed in 0..32 {
             let mut disks = Disks::default();
-            let file = disks.create_inode(InodeKind::File(FileContent::default()), ROOT_INODE);
+            let file_inode =
+                disks.create_inode(InodeKind::File(FileContent::default()), ROOT_INODE);
             disks
-                .update_entries(ROOT_INODE, &[("old", Some(file))])
+                .update_entries(ROOT_INODE, &[("old", Some(file_inode))])
                 .unwrap();
             disks.flush_dir(ROOT_INODE).unwrap();
             disks
-                .update_entries(ROOT_INODE, &[("old", None), ("new", Some(file))])
+                .update_entries(ROOT_INODE, &[("old", None), ("new", Some(file_inode))])
                 .unwrap();
-            disks.power_cut(ROOT_INODE, &mut Random::new(seed));
+            disks.simulate_power_cut(ROOT_INODE, &mut Random::new(seed));
             let names: Vec<_> = disks
                 .dir(ROOT_INODE)
                 .unwrap()

@@ -9,116 +9,120 @@ use super::threads::pause;
 use super::user;
 use super::world::{World, borrow_world};
 
-/// Range of flush latencies.
-const FLUSH_LATENCY_NS: (u64, u64) = (80_000, 1_500_000);
+/// Minimum and maximum latency of a flush.
+const FLUSH_LATENCY_RANGE_NS: (u64, u64) = (80_000, 1_500_000);
 /// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
 
 /// Handles a file system call. Returns `None` for any other call.
-pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
-    let [a, b, c, d, e, _] = arguments;
-    let descriptor = a as i32;
+pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
+    let [arg0, arg1, arg2, arg3, arg4, _] = arguments;
+    let descriptor = arg0 as i32;
     let is_real_fd = descriptor < FIRST_FD && descriptor > 2;
     let cwd = libc::AT_FDCWD;
-    Some(match number {
-        libc::SYS_open => open(cwd, a, b as i32),
-        libc::SYS_openat => open(descriptor, b, c as i32),
+    Some(match syscall_number {
+        libc::SYS_open => open(cwd, arg0, arg1 as i32),
+        libc::SYS_openat => open(descriptor, arg1, arg2 as i32),
         libc::SYS_ftruncate | libc::SYS_fstat | libc::SYS_fstatfs | libc::SYS_pwrite64
             if is_real_fd =>
         {
-            real_syscall(number, arguments)
+            real_syscall(syscall_number, arguments)
         }
-        libc::SYS_read => with_position(descriptor, |world, inode, offset| {
-            read(world, inode, offset, &[(b, c)])
+        libc::SYS_read => with_file_position(descriptor, |world, inode, offset| {
+            read(world, inode, offset, &[(arg1, arg2)])
         }),
         libc::SYS_readv => {
-            let iovecs: Vec<_> = user::iovecs(b, c).collect();
-            with_position(descriptor, |world, inode, offset| {
+            let iovecs: Vec<_> = user::iovecs(arg1, arg2).collect();
+            with_file_position(descriptor, |world, inode, offset| {
                 read(world, inode, offset, &iovecs)
             })
         }
         libc::SYS_pread64 => with_inode(descriptor, |world, inode| {
-            read(world, inode, d as u64, &[(b, c)])
+            read(world, inode, arg3 as u64, &[(arg1, arg2)])
         }),
         libc::SYS_preadv | libc::SYS_preadv2 => {
-            let iovecs: Vec<_> = user::iovecs(b, c).collect();
+            let iovecs: Vec<_> = user::iovecs(arg1, arg2).collect();
             with_inode(descriptor, |world, inode| {
-                read(world, inode, d as u64, &iovecs)
+                read(world, inode, arg3 as u64, &iovecs)
             })
         }
-        libc::SYS_write => with_position(descriptor, |world, inode, offset| {
-            write(world, inode, offset, &[(b, c)])
+        libc::SYS_write => with_file_position(descriptor, |world, inode, offset| {
+            write(world, inode, offset, &[(arg1, arg2)])
         }),
         libc::SYS_writev => {
-            let iovecs: Vec<_> = user::iovecs(b, c).collect();
-            with_position(descriptor, |world, inode, offset| {
+            let iovecs: Vec<_> = user::iovecs(arg1, arg2).collect();
+            with_file_position(descriptor, |world, inode, offset| {
                 write(world, inode, offset, &iovecs)
             })
         }
         libc::SYS_pwrite64 => with_inode(descriptor, |world, inode| {
-            write(world, inode, d as u64, &[(b, c)])
+            write(world, inode, arg3 as u64, &[(arg1, arg2)])
         }),
         libc::SYS_pwritev | libc::SYS_pwritev2 => {
-            let iovecs: Vec<_> = user::iovecs(b, c).collect();
+            let iovecs: Vec<_> = user::iovecs(arg1, arg2).collect();
             with_inode(descriptor, |world, inode| {
-                write(world, inode, d as u64, &iovecs)
+                write(world, inode, arg3 as u64, &iovecs)
             })
         }
-        libc::SYS_lseek => seek(descriptor, b as i64, c as i32),
+        libc::SYS_lseek => seek(descriptor, arg1 as i64, arg2 as i32),
         libc::SYS_fsync | libc::SYS_fdatasync | libc::SYS_sync_file_range => flush(descriptor),
         libc::SYS_ftruncate => with_inode(descriptor, |world, inode| {
             inject_fault(world, false)?;
-            world.disks.content(inode)?.resize(b as u64);
+            world.disks.content(inode)?.resize(arg1 as u64);
             Ok(0)
         }),
         libc::SYS_fallocate => with_inode(descriptor, |world, inode| {
-            let is_growing = world.disks.content(inode)?.len < (c + d) as u64;
-            inject_fault(world, is_growing)?;
+            let needs_space = world.disks.content(inode)?.len < (arg2 + arg3) as u64;
+            inject_fault(world, needs_space)?;
             let content = world.disks.content(inode)?;
-            if b as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.len < (c + d) as u64 {
-                content.resize((c + d) as u64);
+            if arg1 as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.len < (arg2 + arg3) as u64 {
+                content.resize((arg2 + arg3) as u64);
             }
             Ok(0)
         }),
-        libc::SYS_flock => lock(descriptor, b as i32),
+        libc::SYS_flock => lock(descriptor, arg1 as i32),
         libc::SYS_fadvise64 | libc::SYS_fchmod | libc::SYS_fchown | libc::SYS_utimensat => 0,
-        libc::SYS_fstat => with_inode(descriptor, |world, inode| stat(world, inode, b)),
-        libc::SYS_newfstatat => with_path(descriptor, b, |world, inode| stat(world, inode, c)),
-        libc::SYS_stat | libc::SYS_lstat => with_path(cwd, a, |world, inode| stat(world, inode, b)),
-        // When its first `statx` fails, the standard library passes a null path to find out whether
-        // the call exists.
-        libc::SYS_statx if b == 0 => to_syscall_result(Err(libc::EFAULT)),
-        libc::SYS_statx => with_path(descriptor, b, |world, inode| statx(world, inode, e)),
-        libc::SYS_statfs => with_path(cwd, a, |world, inode| statfs(world, inode, b)),
-        libc::SYS_fstatfs => with_inode(descriptor, |world, inode| statfs(world, inode, b)),
-        libc::SYS_access => with_path(cwd, a, |_, _| Ok(0)),
-        libc::SYS_faccessat | libc::SYS_faccessat2 => with_path(descriptor, b, |_, _| Ok(0)),
-        libc::SYS_readlink => with_path(cwd, a, |_, _| Err(libc::EINVAL)),
-        libc::SYS_readlinkat => with_path(descriptor, b, |_, _| Err(libc::EINVAL)),
-        libc::SYS_getdents64 => getdents(descriptor, b, c),
-        libc::SYS_mkdir => mkdir(cwd, a),
-        libc::SYS_mkdirat => mkdir(descriptor, b),
-        libc::SYS_unlink => remove(cwd, a, false),
-        libc::SYS_rmdir => remove(cwd, a, true),
-        libc::SYS_unlinkat => remove(descriptor, b, c as i32 & libc::AT_REMOVEDIR != 0),
-        libc::SYS_rename => rename((cwd, a), (cwd, b), 0),
-        libc::SYS_renameat => rename((descriptor, b), (c as i32, d), 0),
-        libc::SYS_renameat2 => rename((descriptor, b), (c as i32, d), e as u32),
+        libc::SYS_fstat => with_inode(descriptor, |world, inode| stat(world, inode, arg1)),
+        libc::SYS_newfstatat => {
+            with_path(descriptor, arg1, |world, inode| stat(world, inode, arg2))
+        }
+        libc::SYS_stat | libc::SYS_lstat => {
+            with_path(cwd, arg0, |world, inode| stat(world, inode, arg1))
+        }
+        // If its first `statx` fails, the standard library calls `statx` again with a null path to
+        // test whether the kernel supports the call.
+        libc::SYS_statx if arg1 == 0 => to_syscall_result(Err(libc::EFAULT)),
+        libc::SYS_statx => with_path(descriptor, arg1, |world, inode| statx(world, inode, arg4)),
+        libc::SYS_statfs => with_path(cwd, arg0, |world, inode| statfs(world, inode, arg1)),
+        libc::SYS_fstatfs => with_inode(descriptor, |world, inode| statfs(world, inode, arg1)),
+        libc::SYS_access => with_path(cwd, arg0, |_, _| Ok(0)),
+        libc::SYS_faccessat | libc::SYS_faccessat2 => with_path(descriptor, arg1, |_, _| Ok(0)),
+        libc::SYS_readlink => with_path(cwd, arg0, |_, _| Err(libc::EINVAL)),
+        libc::SYS_readlinkat => with_path(descriptor, arg1, |_, _| Err(libc::EINVAL)),
+        libc::SYS_getdents64 => getdents(descriptor, arg1, arg2),
+        libc::SYS_mkdir => mkdir(cwd, arg0),
+        libc::SYS_mkdirat => mkdir(descriptor, arg1),
+        libc::SYS_unlink => remove(cwd, arg0, false),
+        libc::SYS_rmdir => remove(cwd, arg0, true),
+        libc::SYS_unlinkat => remove(descriptor, arg1, arg2 as i32 & libc::AT_REMOVEDIR != 0),
+        libc::SYS_rename => rename((cwd, arg0), (cwd, arg1), 0),
+        libc::SYS_renameat => rename((descriptor, arg1), (arg2 as i32, arg3), 0),
+        libc::SYS_renameat2 => rename((descriptor, arg1), (arg2 as i32, arg3), arg4 as u32),
         libc::SYS_copy_file_range | libc::SYS_sendfile => errno_result(libc::ENOSYS),
         libc::SYS_getcwd => {
-            user::write_value(a, *b"/\0");
+            user::write_value(arg0, *b"/\0");
             2
         }
         _ => return None,
     })
 }
 
-/// Fails with an errno if the current machine's disk fault affects this call.
-fn inject_fault(world: &mut World, is_growing: bool) -> Result<(), i32> {
+/// Fails with an errno if the current machine's injected disk fault hits this call.
+fn inject_fault(world: &mut World, needs_space: bool) -> Result<(), i32> {
     let machine = world.machine();
     world
         .disks
-        .inject_fault(machine, is_growing, &mut world.random)
+        .inject_fault(machine, needs_space, &mut world.random)
 }
 
 /// Returns the inode that a descriptor refers to.
@@ -133,32 +137,35 @@ fn inode_of(world: &mut World, fd: i32) -> Result<u64, i32> {
     }
 }
 
-fn with_inode(fd: i32, work: impl FnOnce(&mut World, u64) -> Result<usize, i32>) -> SyscallResult {
+fn with_inode(
+    fd: i32,
+    operation: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
+) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let inode = inode_of(world, fd)?;
-        work(world, inode)
+        operation(world, inode)
     }))
 }
 
 fn with_path(
     dirfd: i32,
-    path: usize,
-    work: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
+    path_address: usize,
+    operation: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir = inode_of(world, dirfd)?;
         let inode = world
             .disks
-            .resolve(base_dir, user::c_str(path))?
+            .resolve(base_dir, user::c_str(path_address))?
             .inode
             .ok_or(libc::ENOENT)?;
-        work(world, inode)
+        operation(world, inode)
     }))
 }
 
-fn with_position(
+fn with_file_position(
     fd: i32,
-    work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>,
+    operation: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>,
 ) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
@@ -173,20 +180,20 @@ fn with_position(
             }) => (*inode, *position),
             _ => return Err(libc::EINVAL),
         };
-        let transferred = work(world, inode, offset)?;
+        let transferred_bytes = operation(world, inode, offset)?;
         if let Some(FileKind::File { position, .. }) =
             world.descriptors.get(file_id).map(|file| &mut file.kind)
         {
-            *position = offset + transferred as u64;
+            *position = offset + transferred_bytes as u64;
         }
-        Ok(transferred)
+        Ok(transferred_bytes)
     }))
 }
 
-fn open(dirfd: i32, path: usize, flags: i32) -> SyscallResult {
+fn open(dirfd: i32, path_address: usize, flags: i32) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir = inode_of(world, dirfd)?;
-        let entry = world.disks.resolve(base_dir, user::c_str(path))?;
+        let entry = world.disks.resolve(base_dir, user::c_str(path_address))?;
         let has_flag = |flag: i32| flags & flag == flag;
         if has_flag(libc::O_TMPFILE) {
             return Err(libc::EOPNOTSUPP);
@@ -234,18 +241,18 @@ fn read(
 ) -> Result<usize, i32> {
     inject_fault(world, false)?;
     let content = world.disks.content(inode)?;
-    let mut transferred = 0;
+    let mut transferred_bytes = 0;
     for (address, length) in iovecs {
         let bytes_read = content.read(
-            offset + transferred as u64,
+            offset + transferred_bytes as u64,
             user::bytes_mut(*address, *length),
         );
-        transferred += bytes_read;
+        transferred_bytes += bytes_read;
         if bytes_read < *length {
             break;
         }
     }
-    Ok(transferred)
+    Ok(transferred_bytes)
 }
 
 fn write(
@@ -256,16 +263,19 @@ fn write(
 ) -> Result<usize, i32> {
     let now = world.now;
     let total_len: usize = iovecs.iter().map(|iovec| iovec.1).sum();
-    let is_growing = world.disks.content(inode)?.len < offset + total_len as u64;
-    inject_fault(world, is_growing)?;
+    let needs_space = world.disks.content(inode)?.len < offset + total_len as u64;
+    inject_fault(world, needs_space)?;
     world.disks.get(inode)?.modified_at = now;
     let content = world.disks.content(inode)?;
-    let mut transferred = 0;
+    let mut transferred_bytes = 0;
     for (address, length) in iovecs {
-        content.write(offset + transferred as u64, user::bytes(*address, *length));
-        transferred += length;
+        content.write(
+            offset + transferred_bytes as u64,
+            user::bytes(*address, *length),
+        );
+        transferred_bytes += length;
     }
-    Ok(transferred)
+    Ok(transferred_bytes)
 }
 
 fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
@@ -275,13 +285,13 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
         let file_id = world.descriptors.find(fd).ok_or(libc::EBADF)?;
         match world.descriptors.get(file_id).map(|file| &mut file.kind) {
             Some(FileKind::File { position, .. }) => {
-                let base = match whence {
+                let base_offset = match whence {
                     libc::SEEK_SET => 0,
                     libc::SEEK_CUR => *position,
                     libc::SEEK_END => file_size,
                     _ => return Err(libc::EINVAL),
                 };
-                *position = base.checked_add_signed(offset).ok_or(libc::EINVAL)?;
+                *position = base_offset.checked_add_signed(offset).ok_or(libc::EINVAL)?;
                 Ok(*position as usize)
             }
             _ => Err(libc::ESPIPE),
@@ -289,7 +299,7 @@ fn seek(fd: i32, offset: i64, whence: i32) -> SyscallResult {
     }))
 }
 
-/// Implements `fsync`: earlier writes are durable when it returns.
+/// Implements `fsync`. Writes made before the call are durable when it returns.
 fn flush(fd: i32) -> SyscallResult {
     let inode_and_latency = borrow_world(|world| {
         let inode = inode_of(world, fd)?;
@@ -301,11 +311,11 @@ fn flush(fd: i32) -> SyscallResult {
         Ok((
             inode,
             world.random.between(
-                FLUSH_LATENCY_NS.0,
+                FLUSH_LATENCY_RANGE_NS.0,
                 if is_dirty {
-                    FLUSH_LATENCY_NS.1
+                    FLUSH_LATENCY_RANGE_NS.1
                 } else {
-                    FLUSH_LATENCY_NS.0 * 2
+                    FLUSH_LATENCY_RANGE_NS.0 * 2
                 },
             ),
         ))
@@ -343,7 +353,7 @@ fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32
         disk::InodeKind::File(content) => (
             libc::S_IFREG | 0o600,
             content.len,
-            inode_info.links,
+            inode_info.link_count,
             inode_info.modified_at,
         ),
         disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, inode_info.modified_at),
@@ -385,7 +395,7 @@ fn statfs(world: &mut World, _: u64, out_address: usize) -> Result<usize, i32> {
 }
 
 /// Implements `getdents64`: returns as many entries as fit in the buffer.
-fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
+fn getdents(fd: i32, out_address: usize, buffer_len: usize) -> SyscallResult {
     const HEADER_BYTES: usize = 19;
     to_syscall_result(borrow_world(|world| {
         let inode = inode_of(world, fd)?;
@@ -402,16 +412,16 @@ fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
         else {
             return Err(libc::ENOTDIR);
         };
-        let (mut filled, mut next_index) = (0, *position);
+        let (mut filled_bytes, mut next_index) = (0, *position);
         let mut records = Vec::new();
         for (name, inode) in dir_entries.iter().skip(next_index as usize) {
             let record_len = (HEADER_BYTES + name.len() + 1).next_multiple_of(8);
-            if filled + record_len > capacity {
+            if filled_bytes + record_len > buffer_len {
                 break;
             }
             next_index += 1;
-            records.push((filled, record_len, name, *inode, next_index));
-            filled += record_len;
+            records.push((filled_bytes, record_len, name, *inode, next_index));
+            filled_bytes += record_len;
         }
         *position = next_index;
         for (offset, record_len, name, inode, next_index) in records {
@@ -424,14 +434,14 @@ fn getdents(fd: i32, out_address: usize, capacity: usize) -> SyscallResult {
             entry[18] = if is_dir { libc::DT_DIR } else { libc::DT_REG };
             entry[HEADER_BYTES..HEADER_BYTES + name.len()].copy_from_slice(name.as_bytes());
         }
-        Ok(filled)
+        Ok(filled_bytes)
     }))
 }
 
-fn mkdir(dirfd: i32, path: usize) -> SyscallResult {
+fn mkdir(dirfd: i32, path_address: usize) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir = inode_of(world, dirfd)?;
-        let entry = world.disks.resolve(base_dir, user::c_str(path))?;
+        let entry = world.disks.resolve(base_dir, user::c_str(path_address))?;
         if entry.inode.is_some() {
             return Err(libc::EEXIST);
         }
@@ -446,10 +456,10 @@ fn mkdir(dirfd: i32, path: usize) -> SyscallResult {
     }))
 }
 
-fn remove(dirfd: i32, path: usize, is_dir: bool) -> SyscallResult {
+fn remove(dirfd: i32, path_address: usize, is_dir: bool) -> SyscallResult {
     to_syscall_result(borrow_world(|world| {
         let base_dir = inode_of(world, dirfd)?;
-        let entry = world.disks.resolve(base_dir, user::c_str(path))?;
+        let entry = world.disks.resolve(base_dir, user::c_str(path_address))?;
         let inode = entry.inode.ok_or(libc::ENOENT)?;
         match (world.disks.dir(inode), is_dir) {
             (Ok(dir), true) if !dir.entries.is_empty() => return Err(libc::ENOTEMPTY),
@@ -457,7 +467,7 @@ fn remove(dirfd: i32, path: usize, is_dir: bool) -> SyscallResult {
             (Err(_), true) => return Err(libc::ENOTDIR),
             _ => {}
         }
-        world.disks.get(inode)?.links -= 1;
+        world.disks.get(inode)?.link_count -= 1;
         world
             .disks
             .update_entries(entry.dir, &[(entry.name, None)])?;
@@ -474,11 +484,14 @@ fn rename(source: (i32, usize), destination: (i32, usize), flags: u32) -> Syscal
             .disks
             .resolve(new_base_dir, user::c_str(destination.1))?;
         let inode = old_entry.inode.ok_or(libc::ENOENT)?;
-        if let Some(replaced_inode) = new_entry.inode.filter(|replaced| *replaced != inode) {
+        if let Some(replaced_inode) = new_entry
+            .inode
+            .filter(|existing_inode| *existing_inode != inode)
+        {
             if flags & libc::RENAME_NOREPLACE != 0 {
                 return Err(libc::EEXIST);
             }
-            world.disks.get(replaced_inode)?.links -= 1;
+            world.disks.get(replaced_inode)?.link_count -= 1;
         }
         if old_entry.dir == new_entry.dir {
             world.disks.update_entries(

@@ -5,14 +5,14 @@ pub use super::disk::DiskFault;
 use super::with_world;
 use super::world::{Machine, World};
 
-/// Kills a machine's processes, as SIGKILL does: files stay as they were written, connections are
-/// closed.
+/// Kills a machine's processes, as SIGKILL does: all file writes are kept, even unflushed ones, and
+/// connections are closed.
 pub fn kill(machine: Machine) {
     with_world(|world| world.kill_processes(machine));
 }
 
-/// Cuts a machine's power. Peers are not notified, and unflushed changes under `dir`, which holds
-/// the machine's files, may be lost.
+/// Cuts a machine's power. `dir` is the directory that holds the machine's files; unflushed changes
+/// under it may be lost. Peers are not notified.
 pub fn cut_power(machine: Machine, dir: &str) {
     with_world(|world| {
         world.drop_connections_silently(machine);
@@ -22,24 +22,24 @@ pub fn cut_power(machine: Machine, dir: &str) {
             .resolve(super::disk::ROOT_INODE, dir)
             .ok()
             .and_then(|entry| entry.inode);
-        if let Some(dir) = inode {
-            world.disks.power_cut(dir, &mut world.random);
+        if let Some(dir_inode) = inode {
+            world.disks.simulate_power_cut(dir_inode, &mut world.random);
         }
     });
 }
 
-/// Cuts or restores the link from `from` to `to`, in that direction only.
-pub fn cut_link(from: Machine, to: Machine, is_cut: bool) {
+/// Cuts or restores the link from `source` to `destination`, in that direction only.
+pub fn set_link_cut(source: Machine, destination: Machine, is_cut: bool) {
     with_world(|world| {
-        world.network.set_cut(from, to, is_cut);
+        world.network.set_cut(source, destination, is_cut);
         if is_cut {
-            world.probe_cut_streams(from, to);
+            world.probe_cut_streams(source, destination);
         }
     });
 }
 
 /// Adds latency, in nanoseconds, to all traffic to and from a machine.
-pub fn slow_down(machine: Machine, latency_ns: u64) {
+pub fn set_extra_latency(machine: Machine, latency_ns: u64) {
     with_world(|world| world.network.set_extra_latency(machine, latency_ns));
 }
 
@@ -48,17 +48,17 @@ pub fn throttle(machine: Machine, bytes_per_second: u64) {
     with_world(|world| world.network.set_bandwidth_limit(machine, bytes_per_second));
 }
 
-/// While enabled, delays some segments to and from a machine by seconds, long enough that the
-/// sender may have retried.
-pub fn delay_segments(machine: Machine, is_delayed: bool) {
+/// While enabled, delays some TCP segments to and from a machine by several seconds, so that they
+/// may arrive after the sender has retried the request.
+pub fn set_tcp_segments_delayed(machine: Machine, is_delayed: bool) {
     with_world(|world| world.network.set_delayed(machine, is_delayed));
 }
 
-/// Resets a random half of a machine's connections to other machines, so that requests may be
-/// executed while their responses are lost.
+/// Resets a random half of a machine's connections to other machines. A request may then be
+/// executed although its response is lost.
 pub fn reset_connections(machine: Machine) {
     with_world(|world| {
-        for stream_id in world.descriptors.streams() {
+        for stream_id in world.descriptors.stream_ids() {
             let Some(socket) = world.descriptors.stream(stream_id) else {
                 continue;
             };
@@ -66,7 +66,7 @@ pub fn reset_connections(machine: Machine) {
             if let Some(peer) = socket.peer.filter(|_| is_remote)
                 && world.random.once_in(2)
             {
-                world.reset(stream_id, peer);
+                world.reset_connection(stream_id, peer);
             }
         }
     });
@@ -85,21 +85,21 @@ pub fn freeze(machine: Machine, is_frozen: bool) {
     with_world(|world| world.threads.freeze(machine, is_frozen));
 }
 
-/// Sets a machine's wall-clock offset, in nanoseconds, and the rate of its clocks (1024 is the rate
-/// of world time).
-pub fn set_clock(machine: Machine, wall_offset: i64, rate: u64) {
+/// Sets a machine's wall-clock offset, and the speed of its clocks. `rate` is in units of 1/1024:
+/// at 1024, the clocks advance as fast as the simulation's global time.
+pub fn set_clock(machine: Machine, wall_offset_ns: i64, rate: u64) {
     with_world(|world| {
         let now = world.now;
         let clock = world.clocks.entry(machine).or_default();
         clock.last_rate_change = (now, clock.reading_at(now));
-        (clock.wall_offset_ns, clock.rate) = (wall_offset, rate);
+        (clock.wall_offset_ns, clock.rate) = (wall_offset_ns, rate);
     });
 }
 
 impl World {
     /// Drops a machine's connections without notifying the peers.
     fn drop_connections_silently(&mut self, machine: Machine) {
-        for stream_id in self.descriptors.streams() {
+        for stream_id in self.descriptors.stream_ids() {
             let Some(socket) = self.descriptors.stream(stream_id) else {
                 continue;
             };
@@ -112,7 +112,7 @@ impl World {
     /// Kills a machine's threads and closes its descriptors.
     pub(super) fn kill_processes(&mut self, machine: Machine) {
         self.threads.kill_machine(machine);
-        for fd in self.descriptors.fds_of(machine) {
+        for fd in self.descriptors.machine_fds(machine) {
             self.close(fd);
             self.descriptors.retire(fd);
         }

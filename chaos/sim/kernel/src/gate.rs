@@ -1,12 +1,13 @@
 //! Intercepts all system calls of this process, using Linux's *syscall user dispatch*.
 //!
 //! While [`INTERCEPTING`] is set, the kernel raises a signal for each `syscall` instruction instead
-//! of executing it, whether the instruction is in the standard library, in glibc or in a crate's
-//! own assembly. Only the gate, the assembly stub below, is exempt. No call can therefore be
-//! missed: an unsimulated call aborts the run and prints its number.
+//! of executing it. This applies to the standard library, to glibc and to a crate's own assembly,
+//! so no call can be missed. The only exemption is the assembly stub below, called the gate. A call
+//! that the simulation does not implement aborts the run and prints the call's number.
 //!
-//! A signal costs more than most simulated calls, so the libc wrappers that the servers use most
-//! are overridden here to enter the simulation directly.
+//! Handling a signal costs more than simulating a typical call. This module therefore also
+//! overrides the libc wrappers that the servers use most, so that they enter the simulation
+//! directly.
 
 use std::arch::global_asm;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -67,21 +68,20 @@ struct KernelSigaction {
 /// Makes a system call to the real kernel.
 pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let [a, b, c, d, e, f] = arguments;
-    // SAFETY: the gate is a plain system call; its callers pass what the call expects.
+    // SAFETY: the gate only makes the system call, and the callers pass valid arguments for it.
     unsafe { tenfour_sim_gate_call(number as usize, a, b, c, d, e, f) }
 }
 
-/// A signal handler.
-pub type Handler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
+pub type SignalHandler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
 
-/// Installs the `SIGSYS` handler. Afterwards, system calls of threads that called
-/// [`register_thread`] are simulated while interception is on.
+/// Installs the `SIGSYS` handler, which simulates the system calls of threads that have called
+/// [`register_thread`]. Returns true on success.
 pub fn install_sigsys_handler() -> bool {
     install_signal_handler(libc::SIGSYS, on_sigsys)
 }
 
 /// Installs `handler` for `signal`. Returns true on success.
-pub fn install_signal_handler(signal: i32, handler: Handler) -> bool {
+pub fn install_signal_handler(signal: i32, handler: SignalHandler) -> bool {
     let action = KernelSigaction {
         handler: handler as *const () as usize,
         flags: libc::SA_SIGINFO as u64 | SA_RESTORER,
@@ -94,13 +94,13 @@ pub fn install_signal_handler(signal: i32, handler: Handler) -> bool {
 
 /// Enables syscall user dispatch for the calling thread.
 pub fn register_thread() -> bool {
-    let start = tenfour_sim_gate_begin as *const () as usize;
-    let length = tenfour_sim_gate_end as *const () as usize - start;
+    let gate_address = tenfour_sim_gate_begin as *const () as usize;
+    let gate_len = tenfour_sim_gate_end as *const () as usize - gate_address;
     let arguments = [
         PR_SET_SYSCALL_USER_DISPATCH as usize,
         PR_SYS_DISPATCH_ON,
-        start,
-        length,
+        gate_address,
+        gate_len,
         INTERCEPTING.as_ptr().addr(),
         0,
     ];
@@ -196,7 +196,8 @@ extern "C" fn write(fd: i32, buffer: usize, len: usize) -> isize {
 
 extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
     stop_intercepting();
-    // SAFETY: the kernel passes the interrupted context, which is ours to change until we return.
+    // SAFETY: the kernel passes the interrupted thread's context, which the handler may modify
+    // until it returns.
     let registers = unsafe { &mut (*context).uc_mcontext.gregs };
     let read_register = |register: i32| registers[register as usize] as usize;
     let arguments = [

@@ -21,15 +21,15 @@ impl CpuList {
     /// Returns the CPUs in this process's affinity mask.
     pub fn for_process() -> Self {
         // SAFETY: `cpu_set_t` is plain data, and the size passed is its size.
-        let set = unsafe {
-            let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut set);
-            set
+        let cpu_set = unsafe {
+            let mut cpu_set: libc::cpu_set_t = std::mem::zeroed();
+            libc::sched_getaffinity(0, size_of::<libc::cpu_set_t>(), &raw mut cpu_set);
+            cpu_set
         };
         // SAFETY: the indices are below `CPU_SETSIZE`.
         Self(
             (0..libc::CPU_SETSIZE as usize)
-                .filter(|cpu| unsafe { libc::CPU_ISSET(*cpu, &set) })
+                .filter(|cpu| unsafe { libc::CPU_ISSET(*cpu, &cpu_set) })
                 .collect(),
         )
     }
@@ -39,7 +39,7 @@ impl CpuList {
     }
 
     /// Pins the calling thread, and any threads or processes that it spawns afterwards, to one CPU.
-    /// Simulated threads run one at a time, and waking a thread on another CPU is slower.
+    /// Simulated threads run one at a time, so more CPUs would only make each wake-up slower.
     pub fn pin(&self, cpu_index: usize) {
         let Some(cpu) = self.0.get(cpu_index % self.count()) else {
             return;
@@ -47,19 +47,19 @@ impl CpuList {
         // SAFETY: `cpu_set_t` is plain data, and the size passed is its size. A failure only makes
         // the simulation slower.
         unsafe {
-            let mut set: libc::cpu_set_t = std::mem::zeroed();
-            libc::CPU_SET(*cpu, &mut set);
-            libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const set);
+            let mut cpu_set: libc::cpu_set_t = std::mem::zeroed();
+            libc::CPU_SET(*cpu, &mut cpu_set);
+            libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &raw const cpu_set);
         }
     }
 }
 
-/// Limits this process's CPU time, and restricts malloc to one arena so that allocation does not
-/// depend on the calling thread.
-pub fn set_limits(cpu_time: Duration) {
+/// Limits this process's CPU time. Also restricts malloc to one arena, so that the addresses it
+/// returns do not depend on the calling thread.
+pub fn set_limits(max_cpu_time: Duration) {
     let limit = libc::rlimit {
-        rlim_cur: cpu_time.as_secs(),
-        rlim_max: cpu_time.as_secs(),
+        rlim_cur: max_cpu_time.as_secs(),
+        rlim_max: max_cpu_time.as_secs(),
     };
     // SAFETY: plain libc calls with valid arguments.
     unsafe {
@@ -68,8 +68,8 @@ pub fn set_limits(cpu_time: Duration) {
     }
 }
 
-/// Returns whether tracing is enabled. The trace is written to the standard input descriptor, if
-/// that is a regular file.
+/// Returns whether tracing is enabled. Tracing is enabled by passing a regular file as descriptor 0
+/// (standard input); the trace is written to that descriptor.
 pub fn is_traced() -> bool {
     // SAFETY: `stat` is plain data, and has the size that `fstat` expects.
     unsafe {

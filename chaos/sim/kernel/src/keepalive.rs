@@ -7,8 +7,8 @@ use super::world::{Event, Machine, World};
 
 /// Interval between probes of a silent peer.
 const PROBE_INTERVAL_NS: u64 = 2_000_000_000;
-/// Time after which a silent connection fails. Matches the servers' TCP user timeouts.
-const TIMEOUT_NS: u64 = 10_000_000_000;
+/// Time after which a connection to a silent peer fails. Matches the servers' `TCP_USER_TIMEOUT`.
+const SILENT_PEER_TIMEOUT_NS: u64 = 10_000_000_000;
 
 impl World {
     /// Starts probing the stream's silent peer, unless probing is already under way.
@@ -34,14 +34,15 @@ impl World {
         if self.network.is_cut(local_machine, peer_machine)
             || self.network.is_cut(peer_machine, local_machine)
         {
-            if now - silent_since < TIMEOUT_NS {
+            if now - silent_since < SILENT_PEER_TIMEOUT_NS {
                 self.schedule(now + PROBE_INTERVAL_NS, Event::Probe { stream: stream_id });
             } else {
                 self.fail_stream(stream_id, libc::ETIMEDOUT);
             }
             return;
         }
-        // The peer's machine is reachable, but may have lost this connection.
+        // The peer's machine is reachable, but may no longer know this connection, as after a power
+        // cut.
         if self.descriptors.stream(peer).is_none() {
             self.fail_stream(stream_id, libc::ECONNRESET);
         } else if let Some(socket) = self.descriptors.stream(stream_id) {
@@ -49,18 +50,18 @@ impl World {
         }
     }
 
-    /// Starts probing on those connections between the two machines that have keep-alive enabled or
-    /// data in flight, so that they eventually time out.
-    pub fn probe_cut_streams(&mut self, from: Machine, to: Machine) {
-        for stream_id in self.descriptors.streams() {
+    /// Starts probing the connections between the two machines, so that they eventually time out.
+    /// Skips connections that have neither keep-alive enabled nor data in flight.
+    pub fn probe_cut_streams(&mut self, first_machine: Machine, second_machine: Machine) {
+        for stream_id in self.descriptors.stream_ids() {
             let Some(socket) = self.descriptors.stream(stream_id) else {
                 continue;
             };
             let machines = (socket.machine, socket.peer_machine);
-            let Some(peer) = socket
-                .peer
-                .filter(|_| machines == (from, to) || machines == (to, from))
-            else {
+            let Some(peer) = socket.peer.filter(|_| {
+                machines == (first_machine, second_machine)
+                    || machines == (second_machine, first_machine)
+            }) else {
                 continue;
             };
             let should_probe = socket.keepalive_enabled

@@ -1,9 +1,11 @@
 //! Lets the threads of a killed machine release process-wide locks before they stop.
 //!
-//! sled has a process-wide lock. A replica killed inside sled would hold it forever and block all
-//! other replicas, which cannot happen in a real cluster. Killed threads therefore keep running,
-//! detached from any machine and with all their descriptors closed, until they make a system call
-//! that sled does not make. They cannot affect the simulated world.
+//! sled has a process-wide lock, and all simulated machines share one process. If a replica were
+//! killed inside sled, it would hold the lock forever and block all other replicas. That cannot
+//! happen in a real cluster.
+//!
+//! Killed threads therefore keep running until they make a system call that sled never makes. They
+//! belong to no machine and their descriptors are closed, so they cannot affect the simulation.
 
 use super::threads;
 use super::world::{Machine, borrow_world};
@@ -16,20 +18,24 @@ pub fn is_killed() -> bool {
     borrow_world(|world| world.machine() == DEAD_MACHINE)
 }
 
-/// Stops the current thread for good if its machine was killed and this system call shows that it
-/// is not inside sled.
-pub fn park_if_safe(number: libc::c_long, arguments: [usize; 6]) {
-    if is_killed() && !may_come_from_sled(number, arguments) {
+/// Parks the current thread permanently if its machine was killed and this system call cannot come
+/// from sled.
+pub fn park_if_killed_outside_sled(syscall_number: libc::c_long, arguments: [usize; 6]) {
+    if is_killed() && !may_come_from_sled(syscall_number, arguments) {
         threads::park_forever();
     }
 }
 
-/// Returns whether sled may make this call while holding a lock, or from a pool thread that has not
-/// yet been named. sled makes no timed waits in either case.
-fn may_come_from_sled(number: libc::c_long, [_, op, _, timeout, ..]: [usize; 6]) -> bool {
-    match number {
+/// Returns whether sled could make this system call while holding a lock, or while starting a pool
+/// thread (before `prctl` names it). sled's futex waits there have no timeout, so a timed wait is
+/// not from sled.
+fn may_come_from_sled(
+    syscall_number: libc::c_long,
+    [_, op, _, timeout_address, ..]: [usize; 6],
+) -> bool {
+    match syscall_number {
         libc::SYS_futex => {
-            op as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || timeout == 0
+            op as i32 & !libc::FUTEX_PRIVATE_FLAG == libc::FUTEX_WAKE || timeout_address == 0
         }
         libc::SYS_prctl
         | libc::SYS_sched_yield

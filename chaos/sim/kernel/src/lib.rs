@@ -11,7 +11,7 @@
 //! Registers and system call numbers are those of x86-64; on other architectures the crate is
 //! empty.
 #![cfg(target_arch = "x86_64")]
-#![allow(unsafe_code)] // Replaces the kernel, so it handles raw system calls and their pointers.
+#![allow(unsafe_code)] // This crate replaces the kernel, so it handles raw system calls and their pointers.
 
 mod clock;
 mod content;
@@ -43,7 +43,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use world::{World, borrow_world};
 
-/// Machine and exit status of each process that exited on its own.
+/// Machine and exit status of each process that exited by itself, rather than being killed.
 static EXITED_PROCESSES: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
 
 /// Starts the simulation in this process with the given seed. The calling thread becomes the first
@@ -73,25 +73,26 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
 }
 
 /// Gives a simulated thread access to the world, with system call interception suspended.
-fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
+fn with_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
     gate::stop_intercepting();
-    let result = borrow_world(work);
+    let result = borrow_world(operation);
     gate::start_intercepting();
     result
 }
 
 /// Starts a process on a machine.
-pub fn start_process(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
-    with_world(|world| world.threads.move_to(machine));
-    let body = move || {
-        let status = std::panic::catch_unwind(std::panic::AssertUnwindSafe(main)).unwrap_or(101);
+pub fn start_process(machine: Machine, process_main: impl FnOnce() -> i32 + Send + 'static) {
+    with_world(|world| world.threads.move_current_to(machine));
+    let thread_main = move || {
+        let status =
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(process_main)).unwrap_or(101);
         gate::stop_intercepting();
         exit_process(status);
     };
     let spawn_result = std::thread::Builder::new()
         .name(format!("machine-{machine}"))
-        .spawn(body);
-    with_world(|world| world.threads.move_to(0));
+        .spawn(thread_main);
+    with_world(|world| world.threads.move_current_to(0));
     drop(spawn_result);
 }
 
@@ -114,7 +115,7 @@ fn exit_process(status: i32) -> ! {
 }
 
 /// Returns the machine and exit status of each process that exited on its own since the last call.
-pub fn take_exited() -> Vec<(Machine, i32)> {
+pub fn take_exited_processes() -> Vec<(Machine, i32)> {
     std::mem::take(
         &mut *EXITED_PROCESSES
             .lock()
@@ -122,16 +123,17 @@ pub fn take_exited() -> Vec<(Machine, i32)> {
     )
 }
 
-/// Ends the simulation: the calling thread's system calls are real again, and no other thread runs.
-/// Returns the simulated duration, the number of steps and their digest.
+/// Ends the simulation. The calling thread's system calls go to the real kernel again, and no other
+/// thread runs. Returns the simulated duration, the number of steps (simulated system calls), and a
+/// hash of those steps.
 pub fn finish() -> (Duration, u64, u64) {
     gate::stop_intercepting();
     spin::stop_sampling();
     threads::deactivate();
     borrow_world(|world| {
         world.trace.flush();
-        let (steps, digest) = world.trace.digest();
-        (Duration::from_nanos(world.now), steps, digest)
+        let (step_count, digest) = world.trace.digest();
+        (Duration::from_nanos(world.now), step_count, digest)
     })
 }
 

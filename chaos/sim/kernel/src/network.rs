@@ -6,103 +6,110 @@ use super::world::Machine;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Range of loopback latencies.
-const LOCAL_LATENCY_NS: (u64, u64) = (3_000, 15_000);
+const LOCAL_LATENCY_RANGE_NS: (u64, u64) = (3_000, 15_000);
 /// Range of latencies between two machines.
-const REMOTE_LATENCY_NS: (u64, u64) = (30_000, 200_000);
-/// One segment in this many has a much higher latency.
-const LATENCY_SPIKE_ONE_IN: u64 = 200;
-const LATENCY_SPIKE_NS: (u64, u64) = (1_000_000, 20_000_000);
-/// On a machine with delayed segments, one segment in this many arrives so late that its sender may
-/// have timed out and retried.
-const DELAYED_ONE_IN: u64 = 30;
-const DELAYED_LATENCY_NS: (u64, u64) = (200_000_000, 8_000_000_000);
+const REMOTE_LATENCY_RANGE_NS: (u64, u64) = (30_000, 200_000);
+/// One TCP segment in this many has a much higher latency.
+const SEGMENTS_PER_LATENCY_SPIKE: u64 = 200;
+const LATENCY_SPIKE_RANGE_NS: (u64, u64) = (1_000_000, 20_000_000);
+/// Applies to the machines in `Network::delayed_machines`: one segment in this many arrives so late
+/// that its sender may have timed out and retried.
+const SEGMENTS_PER_LONG_DELAY: u64 = 30;
+const LONG_DELAY_RANGE_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
 #[derive(Default)]
 pub struct Network {
-    /// Listening sockets by address.
+    /// File id of the listening socket at each address.
     pub listeners: BTreeMap<Address, usize>,
     /// Cut links, as (sender, receiver).
     cut_links: BTreeSet<(Machine, Machine)>,
     /// Extra latency of segments to and from each machine, in nanoseconds.
-    extra_latency: BTreeMap<Machine, u64>,
+    extra_latency_ns: BTreeMap<Machine, u64>,
     /// Machines for which some segments arrive seconds late and stall their connection.
     delayed_machines: BTreeSet<Machine>,
-    /// Bandwidth limit of each throttled machine's links, in bytes per second and direction.
+    /// Bandwidth limit of each throttled machine's links, in bytes per second. Each direction is
+    /// limited separately.
     bandwidth_limits: BTreeMap<Machine, u64>,
     /// Time until which each throttled link is busy with earlier segments, by sender and receiver.
-    busy_until: BTreeMap<(Machine, Machine), u64>,
+    busy_until_ns: BTreeMap<(Machine, Machine), u64>,
     port_counter: u16,
 }
 
-/// The address of a machine: 10.0.0.N.
+/// Returns the IPv4 address of machine N, which is 10.0.0.N.
 pub fn address_of(machine: Machine) -> u32 {
     (10 << 24) | machine as u32
 }
 
 impl Network {
     /// Picks a random latency for one segment, in nanoseconds.
-    pub fn sample_latency(&self, random: &mut Random, (from, to): (Machine, Machine)) -> u64 {
-        if from == to {
-            return random.between(LOCAL_LATENCY_NS.0, LOCAL_LATENCY_NS.1);
+    pub fn sample_latency_ns(
+        &self,
+        random: &mut Random,
+        (sender, receiver): (Machine, Machine),
+    ) -> u64 {
+        if sender == receiver {
+            return random.between(LOCAL_LATENCY_RANGE_NS.0, LOCAL_LATENCY_RANGE_NS.1);
         }
-        if (self.delayed_machines.contains(&from) || self.delayed_machines.contains(&to))
-            && random.once_in(DELAYED_ONE_IN)
+        if (self.delayed_machines.contains(&sender) || self.delayed_machines.contains(&receiver))
+            && random.once_in(SEGMENTS_PER_LONG_DELAY)
         {
-            return random.between(DELAYED_LATENCY_NS.0, DELAYED_LATENCY_NS.1);
+            return random.between(LONG_DELAY_RANGE_NS.0, LONG_DELAY_RANGE_NS.1);
         }
-        let extra_latency = self
-            .extra_latency
-            .get(&from)
-            .max(self.extra_latency.get(&to))
+        let extra_latency_ns = self
+            .extra_latency_ns
+            .get(&sender)
+            .max(self.extra_latency_ns.get(&receiver))
             .copied()
             .unwrap_or(0);
-        let (min_ns, max_ns) = if random.once_in(LATENCY_SPIKE_ONE_IN) {
-            LATENCY_SPIKE_NS
+        let (min_ns, max_ns) = if random.once_in(SEGMENTS_PER_LATENCY_SPIKE) {
+            LATENCY_SPIKE_RANGE_NS
         } else {
-            REMOTE_LATENCY_NS
+            REMOTE_LATENCY_RANGE_NS
         };
-        extra_latency + random.between(min_ns, max_ns)
+        extra_latency_ns + random.between(min_ns, max_ns)
     }
 
-    /// Returns a segment's queueing and transmission time on a throttled link, in nanoseconds. All
-    /// connections between two machines share one queue.
+    /// Reserves a throttled link for a segment, and returns the segment's queueing and transmission
+    /// time in nanoseconds. All connections between two machines share one queue.
     pub fn reserve_transmission_time(
         &mut self,
-        now: u64,
-        (from, to): (Machine, Machine),
-        bytes: usize,
+        now_ns: u64,
+        (sender, receiver): (Machine, Machine),
+        segment_bytes: usize,
     ) -> u64 {
-        let rate = self
+        let bytes_per_second = self
             .bandwidth_limits
-            .get(&from)
-            .or(self.bandwidth_limits.get(&to));
-        let Some(rate) = rate.copied().filter(|_| from != to) else {
+            .get(&sender)
+            .or(self.bandwidth_limits.get(&receiver));
+        let Some(bytes_per_second) = bytes_per_second.copied().filter(|_| sender != receiver)
+        else {
             return 0;
         };
-        let busy_until = self.busy_until.entry((from, to)).or_default();
-        *busy_until = now.max(*busy_until) + bytes as u64 * 1_000_000_000 / rate;
-        *busy_until - now
+        let busy_until = self.busy_until_ns.entry((sender, receiver)).or_default();
+        *busy_until =
+            now_ns.max(*busy_until) + segment_bytes as u64 * 1_000_000_000 / bytes_per_second;
+        *busy_until - now_ns
     }
 
-    /// Limits a machine's links to `rate` bytes per second; 0 removes the limit.
-    pub fn set_bandwidth_limit(&mut self, machine: Machine, rate: u64) {
-        if rate > 0 {
-            self.bandwidth_limits.insert(machine, rate)
+    /// Limits a machine's links to `bytes_per_second`; 0 removes the limit.
+    pub fn set_bandwidth_limit(&mut self, machine: Machine, bytes_per_second: u64) {
+        if bytes_per_second > 0 {
+            self.bandwidth_limits.insert(machine, bytes_per_second)
         } else {
             self.bandwidth_limits.remove(&machine)
         };
     }
 
-    pub fn is_cut(&self, from: Machine, to: Machine) -> bool {
-        self.cut_links.contains(&(from, to))
+    pub fn is_cut(&self, sender: Machine, receiver: Machine) -> bool {
+        self.cut_links.contains(&(sender, receiver))
     }
 
     /// Cuts or restores one direction of a link.
-    pub fn set_cut(&mut self, from: Machine, to: Machine, is_cut: bool) {
+    pub fn set_cut(&mut self, sender: Machine, receiver: Machine, is_cut: bool) {
         if is_cut {
-            self.cut_links.insert((from, to))
+            self.cut_links.insert((sender, receiver))
         } else {
-            self.cut_links.remove(&(from, to))
+            self.cut_links.remove(&(sender, receiver))
         };
     }
 
@@ -110,9 +117,9 @@ impl Network {
     /// latency.
     pub fn set_extra_latency(&mut self, machine: Machine, latency_ns: u64) {
         if latency_ns > 0 {
-            self.extra_latency.insert(machine, latency_ns)
+            self.extra_latency_ns.insert(machine, latency_ns)
         } else {
-            self.extra_latency.remove(&machine)
+            self.extra_latency_ns.remove(&machine)
         };
     }
 

@@ -14,10 +14,10 @@ impl Random {
 
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+        let mut hash = self.0;
+        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        hash ^ (hash >> 31)
     }
 
     /// Returns a number in `0..end`. `end` must not be 0.
@@ -49,12 +49,12 @@ mod tests {
 
     #[test]
     fn sequence_is_determined_by_seed() {
-        let first_two = |seed| {
+        let first_two_values = |seed| {
             let mut random = Random::new(seed);
             [random.next_u64(), random.next_u64()]
         };
-        assert_eq!(first_two(1), first_two(1));
-        assert_ne!(first_two(1), first_two(2));
+        assert_eq!(first_two_values(1), first_two_values(1));
+        assert_ne!(first_two_values(1), first_two_values(2));
         let mut random = Random::new(3);
         assert!((0..1000).all(|_| (5..9).contains(&random.between(5, 9))));
     }

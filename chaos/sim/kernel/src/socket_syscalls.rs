@@ -1,4 +1,4 @@
-//! System calls on sockets, and reads and writes on descriptors other than files.
+//! System calls on sockets, and reads and writes on other descriptors that are not regular files.
 
 use super::descriptors::FileKind;
 use super::sockets::{Address, Stream};
@@ -7,74 +7,78 @@ use super::user;
 use super::world::{World, borrow_world};
 
 /// Handles a socket system call. Returns `None` for any other call.
-pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
-    let [a, b, c, d, ..] = arguments;
-    let descriptor = a as i32;
-    Some(match number {
+pub fn handle(syscall_number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
+    let [arg0, arg1, arg2, arg3, ..] = arguments;
+    let descriptor = arg0 as i32;
+    Some(match syscall_number {
         libc::SYS_socket => {
-            if a as i32 != libc::AF_INET || b as i32 & 0xf != libc::SOCK_STREAM {
+            if arg0 as i32 != libc::AF_INET || arg1 as i32 & 0xf != libc::SOCK_STREAM {
                 return Some(errno_result(libc::EAFNOSUPPORT));
             }
             let stream = Stream::new(borrow_world(|world| world.machine()));
             install_descriptor(
                 FileKind::Stream(stream),
-                b as i32 & libc::SOCK_NONBLOCK == 0,
+                arg1 as i32 & libc::SOCK_NONBLOCK == 0,
             )
         }
         libc::SYS_socketpair => {
-            let is_blocking = b as i32 & libc::SOCK_NONBLOCK == 0;
+            let is_blocking = arg1 as i32 & libc::SOCK_NONBLOCK == 0;
             let fds = borrow_world(|world| {
-                let (machine, (first, second)) = (world.machine(), world.socket_pair());
-                [first, second]
+                let (machine, (first_id, second_id)) = (world.machine(), world.socket_pair());
+                [first_id, second_id]
                     .map(|file_id| world.descriptors.assign_fd(file_id, machine, is_blocking))
             });
-            user::write_value(d, fds);
+            user::write_value(arg3, fds);
             0
         }
-        libc::SYS_bind => with_stream(descriptor, |stream| stream.local_address = read_sockaddr(b)),
+        libc::SYS_bind => with_stream(descriptor, |stream| {
+            stream.local_address = read_sockaddr(arg1);
+        }),
         libc::SYS_listen => with_open_file(descriptor, |world, file_id| {
             world.listen(file_id) as SyscallResult
         }),
         libc::SYS_connect => with_open_file(descriptor, |world, file_id| {
-            world.connect(file_id, read_sockaddr(b)) as SyscallResult
+            world.connect(file_id, read_sockaddr(arg1)) as SyscallResult
         }),
-        libc::SYS_accept4 => accept(descriptor, b, c, d as i32),
+        libc::SYS_accept4 => accept(descriptor, arg1, arg2, arg3 as i32),
         libc::SYS_getsockname => with_open_file(descriptor, |world, file_id| {
-            socket_name(world, file_id, false, b, c)
+            write_socket_address(world, file_id, false, arg1, arg2)
         }),
         libc::SYS_getpeername => with_open_file(descriptor, |world, file_id| {
-            socket_name(world, file_id, true, b, c)
+            write_socket_address(world, file_id, true, arg1, arg2)
         }),
-        libc::SYS_setsockopt if (b as i32, c as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) => {
+        libc::SYS_setsockopt
+            if (arg1 as i32, arg2 as i32) == (libc::SOL_SOCKET, libc::SO_KEEPALIVE) =>
+        {
             with_stream(descriptor, |stream| {
-                stream.keepalive_enabled = user::read_value::<i32>(d) == Some(1);
+                stream.keepalive_enabled = user::read_value::<i32>(arg3) == Some(1);
             })
         }
         libc::SYS_setsockopt => 0,
         libc::SYS_getsockopt => with_open_file(descriptor, |world, file_id| {
             getsockopt(world, file_id, arguments)
         }),
-        libc::SYS_shutdown => with_open_file(descriptor, |world, file_id| match b as i32 {
+        libc::SYS_shutdown => with_open_file(descriptor, |world, file_id| match arg1 as i32 {
             libc::SHUT_RD => 0,
             _ => world.shutdown_write(file_id) as SyscallResult,
         }),
-        libc::SYS_recvfrom => receive(descriptor, &[(b, c)], d as i32),
-        libc::SYS_sendto => send(descriptor, &[(b, c)]),
+        libc::SYS_recvfrom => receive(descriptor, &[(arg1, arg2)], arg3 as i32),
+        libc::SYS_sendto => send(descriptor, &[(arg1, arg2)]),
         libc::SYS_recvmsg | libc::SYS_sendmsg => {
-            let message: libc::msghdr = user::read_value(b)?;
+            let message: libc::msghdr = user::read_value(arg1)?;
             let iovecs: Vec<_> = user::iovecs(message.msg_iov.addr(), message.msg_iovlen).collect();
-            match number {
+            match syscall_number {
                 libc::SYS_sendmsg => send(descriptor, &iovecs),
-                _ => receive(descriptor, &iovecs, c as i32),
+                _ => receive(descriptor, &iovecs, arg2 as i32),
             }
         }
-        libc::SYS_read if !is_file(descriptor) => receive(descriptor, &[(b, c)], 0),
-        libc::SYS_write if !is_file(descriptor) => send(descriptor, &[(b, c)]),
+        libc::SYS_read if !is_file(descriptor) => receive(descriptor, &[(arg1, arg2)], 0),
+        libc::SYS_write if !is_file(descriptor) => send(descriptor, &[(arg1, arg2)]),
         libc::SYS_readv if !is_file(descriptor) => {
-            receive(descriptor, &user::iovecs(b, c).collect::<Vec<_>>(), 0)
+            receive(descriptor, &user::iovecs(arg1, arg2).collect::<Vec<_>>(), 0)
         }
         libc::SYS_writev if !is_file(descriptor) => {
-            send(descriptor, &user::iovecs(b, c).collect::<Vec<_>>())
+            send(descriptor, &user::iovecs(arg1, arg2).collect::<Vec<_>>())
         }
         _ => return None,
     })
@@ -90,18 +94,21 @@ fn is_file(fd: i32) -> bool {
     })
 }
 
-fn with_open_file(fd: i32, work: impl FnOnce(&mut World, usize) -> SyscallResult) -> SyscallResult {
+fn with_open_file(
+    fd: i32,
+    operation: impl FnOnce(&mut World, usize) -> SyscallResult,
+) -> SyscallResult {
     borrow_world(|world| match world.descriptors.find(fd) {
-        Some(file_id) => work(world, file_id),
+        Some(file_id) => operation(world, file_id),
         None => errno_result(libc::EBADF),
     })
 }
 
-fn with_stream(fd: i32, work: impl FnOnce(&mut Stream)) -> SyscallResult {
+fn with_stream(fd: i32, operation: impl FnOnce(&mut Stream)) -> SyscallResult {
     with_open_file(fd, |world, file_id| {
         match world.descriptors.stream(file_id) {
             Some(stream) => {
-                work(stream);
+                operation(stream);
                 0
             }
             None => errno_result(libc::ENOTSOCK),
@@ -133,20 +140,20 @@ fn receive(fd: i32, iovecs: &[(usize, usize)], flags: i32) -> SyscallResult {
                     }
                 };
             }
-            let mut total = 0;
+            let mut total_bytes = 0;
             for (address, length) in iovecs {
                 match world.receive(file_id, user::bytes_mut(*address, *length), is_peek) {
-                    received @ 1.. => total += received,
-                    result if total == 0 => return result,
+                    received_bytes @ 1.. => total_bytes += received_bytes,
+                    result if total_bytes == 0 => return result,
                     _ => break,
                 }
-                if total < iovecs.iter().map(|iovec| iovec.1 as SyscallResult).sum()
-                    && world.is_drained(file_id)
+                if total_bytes < iovecs.iter().map(|iovec| iovec.1 as SyscallResult).sum()
+                    && world.is_receive_queue_empty(file_id)
                 {
                     break;
                 }
             }
-            total
+            total_bytes
         })
     })
 }
@@ -195,12 +202,12 @@ fn trace_output(iovecs: &[(usize, usize)]) -> SyscallResult {
 
 fn accept(fd: i32, out_address: usize, length_address: usize, flags: i32) -> SyscallResult {
     retry_blocking(fd, || {
-        with_open_file(fd, |world, listener| {
-            let file_id = match world.accept(listener) {
+        with_open_file(fd, |world, listener_id| {
+            let file_id = match world.accept(listener_id) {
                 Ok(file_id) => file_id,
                 Err(errno) => return errno_result(errno),
             };
-            socket_name(world, file_id, true, out_address, length_address);
+            write_socket_address(world, file_id, true, out_address, length_address);
             let machine = world.machine();
             let fd =
                 world
@@ -213,8 +220,8 @@ fn accept(fd: i32, out_address: usize, length_address: usize, flags: i32) -> Sys
     })
 }
 
-fn read_sockaddr(pointer: usize) -> Address {
-    let sockaddr: Option<libc::sockaddr_in> = user::read_value(pointer);
+fn read_sockaddr(sockaddr_address: usize) -> Address {
+    let sockaddr: Option<libc::sockaddr_in> = user::read_value(sockaddr_address);
     sockaddr.map_or((0, 0), |sockaddr| {
         (
             u32::from_be(sockaddr.sin_addr.s_addr),
@@ -223,7 +230,7 @@ fn read_sockaddr(pointer: usize) -> Address {
     })
 }
 
-fn socket_name(
+fn write_socket_address(
     world: &mut World,
     file_id: usize,
     is_peer: bool,

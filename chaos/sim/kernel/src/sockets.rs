@@ -1,8 +1,9 @@
-//! TCP between simulated machines. Streams can be delayed, cut or reset, but never corrupt data.
+//! TCP between simulated machines. Streams can be delayed, cut or reset, but their data is never
+//! corrupted.
 //!
 //! Each direction of a stream is a queue of segments with arrival times. Order is preserved within
 //! a stream, but not across streams. While a link is cut, segments are held back as if they were
-//! being retransmitted; a connection whose peer stays silent times out.
+//! being retransmitted. A connection times out if its peer stays silent.
 
 use super::descriptors::FileKind;
 use super::world::{Event, Machine, World};
@@ -11,7 +12,7 @@ use std::collections::VecDeque;
 /// Maximum bytes in flight or unread in one direction. The sender blocks at this limit.
 const WINDOW_BYTES: usize = 1 << 20;
 /// Retransmission interval for undelivered segments.
-const RETRANSMIT_NS: u64 = 100_000_000;
+const RETRANSMIT_INTERVAL_NS: u64 = 100_000_000;
 /// Number of connect retries, one second apart.
 const CONNECT_RETRIES_MAX: u32 = 20;
 
@@ -21,7 +22,7 @@ pub type Address = (u32, u16);
 /// A listening socket.
 pub struct Listener {
     pub address: Address,
-    /// Connections that have not been accepted yet.
+    /// Stream ids of the connections that have not been accepted yet.
     pub backlog: VecDeque<usize>,
 }
 
@@ -42,22 +43,22 @@ pub struct Stream {
     pub remote_address: Address,
     /// Id of the peer's stream, once connected.
     pub peer: Option<usize>,
-    /// Pending errno, returned by the next call.
+    /// Pending errno, which the next call on this socket returns.
     pub error: Option<i32>,
-    /// `SO_KEEPALIVE`: detects a vanished peer even while idle.
+    /// Whether `SO_KEEPALIVE` is set, so that even an idle connection detects a vanished peer.
     pub keepalive_enabled: bool,
     pub(super) peer_machine: Machine,
     receive_queue: VecDeque<(Vec<u8>, usize)>,
     receive_queue_bytes: usize,
     in_flight: VecDeque<Segment>,
     pub(super) in_flight_bytes: usize,
-    last_arrival_time: u64,
+    last_arrival_ns: u64,
     pub(super) is_connecting: bool,
     pub(super) is_broken: bool,
     received_fin: bool,
     is_write_shutdown: bool,
     is_waiting_for_window: bool,
-    /// World time at which the peer was first found to be silent.
+    /// Simulated time at which the peer was first found to be silent, in nanoseconds.
     pub(super) silent_since: Option<u64>,
 }
 
@@ -76,7 +77,7 @@ impl Stream {
             receive_queue_bytes: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            last_arrival_time: 0,
+            last_arrival_ns: 0,
             is_connecting: false,
             is_broken: false,
             received_fin: false,
@@ -96,8 +97,8 @@ impl Stream {
         self.receive_queue_bytes + self.in_flight_bytes
     }
 
-    /// Returns the `epoll` event mask. `unread_by_peer` is the number of bytes sent that the peer
-    /// has not read yet.
+    /// Returns the `epoll` event mask. `unread_by_peer` is the number of bytes that this end has
+    /// sent and the peer has not read yet.
     pub fn readiness(&self, unread_by_peer: usize) -> i32 {
         if self.is_connecting {
             return 0;
@@ -127,21 +128,22 @@ impl Stream {
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> usize {
-        let mut count = 0;
-        while count < buffer.len() {
+        let mut bytes_read = 0;
+        while bytes_read < buffer.len() {
             let Some((bytes, offset)) = self.receive_queue.front_mut() else {
                 break;
             };
-            let chunk_len = (bytes.len() - *offset).min(buffer.len() - count);
-            buffer[count..count + chunk_len].copy_from_slice(&bytes[*offset..*offset + chunk_len]);
-            count += chunk_len;
+            let chunk_len = (bytes.len() - *offset).min(buffer.len() - bytes_read);
+            buffer[bytes_read..bytes_read + chunk_len]
+                .copy_from_slice(&bytes[*offset..*offset + chunk_len]);
+            bytes_read += chunk_len;
             *offset += chunk_len;
             if *offset == bytes.len() {
                 self.receive_queue.pop_front();
             }
         }
-        self.receive_queue_bytes -= count;
-        count
+        self.receive_queue_bytes -= bytes_read;
+        bytes_read
     }
 
     fn peek(&self, buffer: &mut [u8]) -> usize {
@@ -161,28 +163,28 @@ impl World {
     /// Creates a pair of connected streams on the current machine.
     pub fn socket_pair(&mut self) -> (usize, usize) {
         let machine = self.machine();
-        let first = self
+        let first_id = self
             .descriptors
             .create(FileKind::Stream(Stream::new(machine)));
-        let second = self
+        let second_id = self
             .descriptors
             .create(FileKind::Stream(Stream::new(machine)));
-        for (stream, peer) in [(first, second), (second, first)] {
+        for (stream, peer) in [(first_id, second_id), (second_id, first_id)] {
             if let Some(stream) = self.descriptors.stream(stream) {
                 stream.peer = Some(peer);
             }
         }
-        (first, second)
+        (first_id, second_id)
     }
 
     /// Sends as much as fits in the window. Returns the byte count or `-errno`.
-    pub fn send(&mut self, stream: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
-        let unread_bytes = self.unread_by_peer(stream);
-        let Some(sender) = self.descriptors.stream(stream) else {
+    pub fn send(&mut self, stream_id: usize, buffers: &mut dyn Iterator<Item = &[u8]>) -> isize {
+        let unread_bytes = self.bytes_unread_by_peer(stream_id);
+        let Some(sender) = self.descriptors.stream(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
-        if let Some(error) = sender.error.take() {
-            return -error as isize;
+        if let Some(errno) = sender.error.take() {
+            return -errno as isize;
         }
         if sender.is_broken || sender.is_write_shutdown {
             return -libc::EPIPE as isize;
@@ -200,19 +202,19 @@ impl World {
         }
         let mut data = Vec::new();
         for buffer in buffers {
-            let count = buffer.len().min(free_window_bytes - data.len());
-            data.extend_from_slice(&buffer[..count]);
+            let chunk_len = buffer.len().min(free_window_bytes - data.len());
+            data.extend_from_slice(&buffer[..chunk_len]);
         }
         sender.is_waiting_for_window = data.len() == free_window_bytes;
         let sent_bytes = data.len();
-        self.send_segment(stream, peer, Segment::Data(data));
+        self.send_segment(stream_id, peer, Segment::Data(data));
         sent_bytes as isize
     }
 
-    fn unread_by_peer(&mut self, stream: usize) -> usize {
+    fn bytes_unread_by_peer(&mut self, stream_id: usize) -> usize {
         let peer = self
             .descriptors
-            .stream(stream)
+            .stream(stream_id)
             .and_then(|stream| stream.peer);
         peer.and_then(|peer| self.descriptors.stream(peer))
             .map_or(0, |peer| peer.unread_bytes())
@@ -220,22 +222,22 @@ impl World {
 
     /// Reads the available bytes, without consuming them if `is_peek` is set. Returns the byte
     /// count or `-errno`.
-    pub fn receive(&mut self, stream: usize, buffer: &mut [u8], is_peek: bool) -> isize {
-        let Some(receiver) = self.descriptors.stream(stream) else {
+    pub fn receive(&mut self, stream_id: usize, buffer: &mut [u8], is_peek: bool) -> isize {
+        let Some(receiver) = self.descriptors.stream(stream_id) else {
             return -libc::ENOTSOCK as isize;
         };
-        if let Some(error) = receiver.error.take() {
-            return -error as isize;
+        if let Some(errno) = receiver.error.take() {
+            return -errno as isize;
         }
         if buffer.is_empty() {
             return 0;
         }
-        let count = if is_peek {
+        let received_bytes = if is_peek {
             receiver.peek(buffer)
         } else {
             receiver.read(buffer)
         };
-        if count == 0 {
+        if received_bytes == 0 {
             let is_closed = receiver.received_fin || receiver.is_broken;
             let is_unconnected = receiver.peer.is_none() && !receiver.is_connecting;
             return if is_closed {
@@ -256,26 +258,25 @@ impl World {
         {
             self.notify_watchers(peer);
         }
-        count as isize
+        received_bytes as isize
     }
 
-    /// Returns whether the receive buffer is empty.
-    pub fn is_drained(&mut self, stream: usize) -> bool {
+    pub fn is_receive_queue_empty(&mut self, stream_id: usize) -> bool {
         self.descriptors
-            .stream(stream)
+            .stream(stream_id)
             .is_none_or(|stream| stream.receive_queue_bytes == 0)
     }
 
     /// Shuts down the sending side, like `shutdown(SHUT_WR)`.
-    pub fn shutdown_write(&mut self, stream: usize) -> i32 {
-        let Some(sender) = self.descriptors.stream(stream) else {
+    pub fn shutdown_write(&mut self, stream_id: usize) -> i32 {
+        let Some(sender) = self.descriptors.stream(stream_id) else {
             return -libc::ENOTSOCK;
         };
         let Some(peer) = sender.peer.filter(|_| !sender.is_broken) else {
             return -libc::ENOTCONN;
         };
         if !std::mem::replace(&mut sender.is_write_shutdown, true) {
-            self.send_segment(stream, peer, Segment::Fin);
+            self.send_segment(stream_id, peer, Segment::Fin);
         }
         0
     }
@@ -288,26 +289,26 @@ impl World {
         else {
             return;
         };
-        let mut delay = self.network.sample_latency(&mut self.random, machines);
+        let mut delay_ns = self.network.sample_latency_ns(&mut self.random, machines);
         if let Segment::Data(data) = &segment {
-            delay += self
+            delay_ns += self
                 .network
                 .reserve_transmission_time(self.now, machines, data.len());
         }
-        self.enqueue(receiver_id, segment, delay);
-        // The peer socket is closed, so the sender receives a reset.
+        self.enqueue(receiver_id, segment, delay_ns);
+        // If the receiver's socket is already closed, the sender gets a reset after one round trip.
         if self.descriptors.stream(receiver_id).is_none() {
-            self.enqueue(sender_id, Segment::Reset, delay * 2);
+            self.enqueue(sender_id, Segment::Reset, delay_ns * 2);
         }
     }
 
-    fn enqueue(&mut self, receiver_id: usize, segment: Segment, delay: u64) {
+    fn enqueue(&mut self, receiver_id: usize, segment: Segment, delay_ns: u64) {
         let now = self.now;
         let Some(receiver) = self.descriptors.stream(receiver_id) else {
             return;
         };
-        let arrival_time = (now + delay).max(receiver.last_arrival_time);
-        receiver.last_arrival_time = arrival_time;
+        let arrival_time = (now + delay_ns).max(receiver.last_arrival_ns);
+        receiver.last_arrival_ns = arrival_time;
         if let Segment::Data(data) = &segment {
             receiver.in_flight_bytes += data.len();
         }
@@ -320,22 +321,25 @@ impl World {
         );
     }
 
-    pub(super) fn deliver(&mut self, stream: usize) {
+    pub(super) fn deliver_next_segment(&mut self, stream_id: usize) {
         let now = self.now;
-        let Some(receiver) = self.descriptors.stream(stream) else {
+        let Some(receiver) = self.descriptors.stream(stream_id) else {
             return;
         };
         let (machine, peer_machine, peer) =
             (receiver.machine, receiver.peer_machine, receiver.peer);
         if self.network.is_cut(peer_machine, machine) {
-            self.schedule(now + RETRANSMIT_NS, Event::SegmentArrival { stream });
+            self.schedule(
+                now + RETRANSMIT_INTERVAL_NS,
+                Event::SegmentArrival { stream: stream_id },
+            );
             // The sender gets no acknowledgement, and eventually times out.
             if let Some(peer) = peer {
                 self.start_probing(peer);
             }
             return;
         }
-        let Some(receiver) = self.descriptors.stream(stream) else {
+        let Some(receiver) = self.descriptors.stream(stream_id) else {
             return;
         };
         match receiver.in_flight.pop_front() {
@@ -359,14 +363,14 @@ impl World {
             Some(Segment::Connected) => receiver.is_connecting = false,
             None => return,
         }
-        self.notify_watchers(stream);
+        self.notify_watchers(stream_id);
     }
 
-    /// Resets a connection: `stream` fails at once, and `peer` after the segments in flight have
-    /// arrived.
-    pub fn reset(&mut self, stream: usize, peer: usize) {
-        self.fail_stream(stream, libc::ECONNRESET);
-        self.send_segment(stream, peer, Segment::Reset);
+    /// Resets a connection: `stream_id` fails at once, and `peer_id` fails after the segments in
+    /// flight have arrived.
+    pub fn reset_connection(&mut self, stream_id: usize, peer_id: usize) {
+        self.fail_stream(stream_id, libc::ECONNRESET);
+        self.send_segment(stream_id, peer_id, Segment::Reset);
     }
 
     /// Handles the last close of a stream: sends a FIN, or a reset if data is unread.
@@ -378,9 +382,9 @@ impl World {
         if stream.is_write_shutdown && !has_unread_data {
             return;
         }
-        let delay = self
+        let delay_ns = self
             .network
-            .sample_latency(&mut self.random, (stream.machine, stream.peer_machine));
+            .sample_latency_ns(&mut self.random, (stream.machine, stream.peer_machine));
         self.enqueue(
             peer,
             if has_unread_data {
@@ -388,7 +392,7 @@ impl World {
             } else {
                 Segment::Fin
             },
-            delay,
+            delay_ns,
         );
     }
 
@@ -412,23 +416,23 @@ impl World {
 
     pub(super) fn on_listener_closed(&mut self, listener: &Listener) {
         self.network.listeners.remove(&listener.address);
-        for pending_stream in &listener.backlog {
-            self.release(*pending_stream);
+        for pending_stream_id in &listener.backlog {
+            self.release(*pending_stream_id);
         }
     }
 
     /// Starts a non-blocking connect.
-    pub fn connect(&mut self, file_id: usize, remote: Address) -> i32 {
+    pub fn connect(&mut self, file_id: usize, remote_address: Address) -> i32 {
         let machine = self.machine();
         let port = self.network.next_port();
-        let peer_machine = self.network.machine_of(remote, machine);
+        let peer_machine = self.network.machine_of(remote_address, machine);
         let Some(stream) = self.descriptors.stream(file_id) else {
             return -libc::EINVAL;
         };
-        stream.remote_address = remote;
+        stream.remote_address = remote_address;
         stream.local_address = (
-            if remote.0 >> 24 == 127 {
-                remote.0
+            if remote_address.0 >> 24 == 127 {
+                remote_address.0
             } else {
                 super::network::address_of(machine)
             },
@@ -436,21 +440,21 @@ impl World {
         );
         stream.peer_machine = peer_machine;
         stream.is_connecting = true;
-        let delay = self
+        let delay_ns = self
             .network
-            .sample_latency(&mut self.random, (machine, peer_machine));
+            .sample_latency_ns(&mut self.random, (machine, peer_machine));
         let now = self.now;
         self.schedule(
-            now + delay,
+            now + delay_ns,
             Event::Connect {
                 stream: file_id,
-                retries: 0,
+                retry_count: 0,
             },
         );
         -libc::EINPROGRESS
     }
 
-    pub(super) fn on_connect(&mut self, file_id: usize, retries: u32) {
+    pub(super) fn on_connect(&mut self, file_id: usize, retry_count: u32) {
         let now = self.now;
         let Some(client) = self
             .descriptors
@@ -460,16 +464,16 @@ impl World {
             return;
         };
         let (client_machine, server_machine) = (client.machine, client.peer_machine);
-        let (local, remote) = (client.local_address, client.remote_address);
+        let (client_address, server_address) = (client.local_address, client.remote_address);
         if self.network.is_cut(client_machine, server_machine)
             || self.network.is_cut(server_machine, client_machine)
         {
-            if retries < CONNECT_RETRIES_MAX {
+            if retry_count < CONNECT_RETRIES_MAX {
                 self.schedule(
                     now + 1_000_000_000,
                     Event::Connect {
                         stream: file_id,
-                        retries: retries + 1,
+                        retry_count: retry_count + 1,
                     },
                 );
             } else {
@@ -477,30 +481,31 @@ impl World {
             }
             return;
         }
-        let delay = self
+        let delay_ns = self
             .network
-            .sample_latency(&mut self.random, (server_machine, client_machine));
-        let Some(listener) = self.network.listeners.get(&remote).copied() else {
-            self.enqueue(file_id, Segment::Reset, delay);
+            .sample_latency_ns(&mut self.random, (server_machine, client_machine));
+        let Some(listener_id) = self.network.listeners.get(&server_address).copied() else {
+            self.enqueue(file_id, Segment::Reset, delay_ns);
             return;
         };
         let mut server_stream = Stream::new(server_machine);
-        (server_stream.local_address, server_stream.remote_address) = (remote, local);
+        (server_stream.local_address, server_stream.remote_address) =
+            (server_address, client_address);
         (server_stream.peer, server_stream.peer_machine) = (Some(file_id), client_machine);
         let server_stream_id = self.descriptors.create(FileKind::Stream(server_stream));
         if let Some(file) = self.descriptors.get(server_stream_id) {
             file.ref_count = 1;
         }
         if let Some(FileKind::Listener(listener)) =
-            self.descriptors.get(listener).map(|file| &mut file.kind)
+            self.descriptors.get(listener_id).map(|file| &mut file.kind)
         {
             listener.backlog.push_back(server_stream_id);
         }
-        self.notify_watchers(listener);
+        self.notify_watchers(listener_id);
         if let Some(client) = self.descriptors.stream(file_id) {
             client.peer = Some(server_stream_id);
         }
-        self.enqueue(file_id, Segment::Connected, delay);
+        self.enqueue(file_id, Segment::Connected, delay_ns);
     }
 
     /// Takes the next connection from a listener's backlog.

@@ -1,9 +1,11 @@
 //! Detects and suspends threads that busy-wait on memory without making system calls.
 //!
-//! A timer samples the running thread. If its registers and the top of its stack match earlier
-//! samples, with no simulated call in between, the thread is spinning. Suspending the thread is
-//! deterministic, because its state does not depend on when the sample was taken. A thread that
-//! makes progress has different registers in each sample, and is not suspended.
+//! A timer samples the running thread. The thread is spinning if its registers and the top of its
+//! stack match earlier samples, and it has made no simulated call since those samples. A thread
+//! that makes progress has different registers in each sample, and is not suspended.
+//!
+//! The timer is not deterministic, but the run still is: a spinning thread's state does not depend
+//! on when it is suspended.
 
 use super::gate::{self, real_syscall};
 use super::threads;
@@ -14,16 +16,17 @@ const SAMPLE_INTERVAL_US: i64 = 1_000;
 /// Words per sample: the registers, including the instruction pointer and flags, and a digest of
 /// the top of the stack, which may hold loop counters.
 const SAMPLE_WORDS: usize = 19;
-/// A sample covers `STACK_BYTES` of the stack, starting at the bottom of the red zone.
+/// A sample covers `SAMPLED_STACK_BYTES` of the stack, starting `RED_ZONE_BYTES` below the stack
+/// pointer.
 const RED_ZONE_BYTES: usize = 128;
-const STACK_BYTES: usize = 1024;
+const SAMPLED_STACK_BYTES: usize = 1024;
 /// Number of repeated samples after which a thread counts as spinning.
-const REPEATS_MIN: u32 = 3;
-/// Initial suspension of a spinning thread, in world time. Doubles with each suspension, because
-/// every sample costs real time.
+const SPIN_REPEAT_THRESHOLD: u32 = 3;
+/// Simulated time for which a spinning thread is first suspended. The time doubles with each
+/// further suspension, because detecting each spin costs real time.
 const INITIAL_SUSPEND_NS: u64 = 400_000;
 const SUSPEND_DOUBLINGS_MAX: u32 = 3;
-/// Spin loops of up to this many instructions are always detected.
+/// Number of samples kept. Spin loops of up to this many instructions are always detected.
 const SAMPLE_HISTORY_LEN: usize = 12;
 
 /// The most recent samples of one thread.
@@ -31,28 +34,30 @@ const SAMPLE_HISTORY_LEN: usize = 12;
 pub struct SpinDetector {
     samples: [[i64; SAMPLE_WORDS]; SAMPLE_HISTORY_LEN],
     sample_count: usize,
-    repeats: u32,
-    suspensions: u32,
+    repeat_count: u32,
+    suspension_count: u32,
 }
 
 impl SpinDetector {
     /// Discards the samples. Called when the thread makes a simulated call, which shows that it is
     /// not spinning.
     pub fn reset(&mut self) {
-        (self.sample_count, self.repeats, self.suspensions) = (0, 0, 0);
+        (self.sample_count, self.repeat_count, self.suspension_count) = (0, 0, 0);
     }
 
     /// Records a sample. If the thread is spinning, returns how long to suspend it, in nanoseconds.
-    fn observe(&mut self, registers: [i64; SAMPLE_WORDS]) -> Option<u64> {
-        if self.samples[..self.sample_count.min(SAMPLE_HISTORY_LEN)].contains(&registers) {
-            self.repeats += 1;
-            if self.repeats < REPEATS_MIN {
+    fn record_sample(&mut self, sample: [i64; SAMPLE_WORDS]) -> Option<u64> {
+        if self.samples[..self.sample_count.min(SAMPLE_HISTORY_LEN)].contains(&sample) {
+            self.repeat_count += 1;
+            if self.repeat_count < SPIN_REPEAT_THRESHOLD {
                 return None;
             }
-            self.suspensions += 1;
-            return Some(INITIAL_SUSPEND_NS << (self.suspensions - 1).min(SUSPEND_DOUBLINGS_MAX));
+            self.suspension_count += 1;
+            return Some(
+                INITIAL_SUSPEND_NS << (self.suspension_count - 1).min(SUSPEND_DOUBLINGS_MAX),
+            );
         }
-        self.samples[self.sample_count % SAMPLE_HISTORY_LEN] = registers;
+        self.samples[self.sample_count % SAMPLE_HISTORY_LEN] = sample;
         self.sample_count += 1;
         None
     }
@@ -96,36 +101,37 @@ pub fn stop_sampling() {
 }
 
 extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
-    // The simulator's own code is running, or a thread is starting or exiting.
+    // Skip the sample if the simulator's own code is running, or if a thread is starting or
+    // exiting.
     if !gate::is_intercepting() {
         return;
     }
     // The signal is sent to the process, so a parked thread may receive it. Forward it to the
     // running thread.
-    let running_thread = threads::running_host_tid();
-    if running_thread != threads::host_thread_id() {
+    let running_tid = threads::running_host_tid();
+    if running_tid != threads::host_thread_id() {
         let pid = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
         real_syscall(
             libc::SYS_tgkill,
-            [pid, running_thread as usize, signal as usize, 0, 0, 0],
+            [pid, running_tid as usize, signal as usize, 0, 0, 0],
         );
         return;
     }
-    let mut registers = [0; SAMPLE_WORDS];
+    let mut sample = [0; SAMPLE_WORDS];
     // SAFETY: the kernel passes the interrupted context.
-    registers[..SAMPLE_WORDS - 1]
+    sample[..SAMPLE_WORDS - 1]
         .copy_from_slice(unsafe { &(&(*context).uc_mcontext.gregs)[..SAMPLE_WORDS - 1] });
-    let stack_start = registers[libc::REG_RSP as usize] as usize - RED_ZONE_BYTES;
-    let words = super::user::bytes(stack_start, STACK_BYTES).chunks_exact(8);
-    registers[SAMPLE_WORDS - 1] = words.fold(0, |digest, word| {
+    let stack_start = sample[libc::REG_RSP as usize] as usize - RED_ZONE_BYTES;
+    let stack_words = super::user::bytes(stack_start, SAMPLED_STACK_BYTES).chunks_exact(8);
+    sample[SAMPLE_WORDS - 1] = stack_words.fold(0, |digest, word| {
         let word = i64::from_le_bytes(word.try_into().unwrap_or_default());
         (digest ^ word)
             .wrapping_mul(0x0000_0100_0000_01b3)
             .rotate_left(23)
     });
-    // The interrupted thread may be inside the allocator, so do not allocate until it is known to
-    // be spinning.
-    let suspension = try_borrow_world(|world| world.threads.spin_detector().observe(registers));
+    // The thread may have been interrupted inside the allocator, so do not allocate until the
+    // thread is known to be spinning.
+    let suspension = try_borrow_world(|world| world.threads.spin_detector().record_sample(sample));
     if let Some(suspend_ns) = suspension.flatten() {
         gate::stop_intercepting();
         threads::pause(suspend_ns);
@@ -145,23 +151,23 @@ mod tests {
             registers[3] = counter;
             registers
         };
-        assert!((0..100).all(|counter| detector.observe(registers_with(counter)).is_none()));
+        assert!((0..100).all(|counter| detector.record_sample(registers_with(counter)).is_none()));
         assert_eq!(
             [
-                detector.observe(registers_with(95)),
-                detector.observe(registers_with(95))
+                detector.record_sample(registers_with(95)),
+                detector.record_sample(registers_with(95))
             ],
             [None, None]
         );
         assert_eq!(
-            detector.observe(registers_with(95)),
+            detector.record_sample(registers_with(95)),
             Some(INITIAL_SUSPEND_NS)
         );
         assert_eq!(
-            detector.observe(registers_with(96)),
+            detector.record_sample(registers_with(96)),
             Some(2 * INITIAL_SUSPEND_NS)
         );
         detector.reset();
-        assert_eq!(detector.observe(registers_with(95)), None);
+        assert_eq!(detector.record_sample(registers_with(95)), None);
     }
 }

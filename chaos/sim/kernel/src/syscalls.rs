@@ -1,8 +1,8 @@
 //! Dispatches system calls to the parts of the simulation.
 //!
-//! Memory management calls go to the real kernel, since pointers are real. They come from inside
-//! the allocator, so handling them must not allocate or switch threads. All other calls are
-//! simulated, and an unknown call aborts the run.
+//! Memory management calls go to the real kernel, since all machines use the process's real memory.
+//! These calls come from inside the allocator, so their handler must not allocate or switch
+//! threads. All other calls are simulated, and an unknown call aborts the run.
 
 use super::descriptors::FileKind;
 use super::gate::real_syscall;
@@ -13,17 +13,17 @@ use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
 /// Descriptors below this value belong to the real kernel, and are used for file-backed memory.
 const FIRST_SIMULATED_FD: i32 = super::descriptors::FIRST_FD;
 
-/// Name prefix of sled's pool threads. The pool is process-wide and serves all machines, so killing
-/// a machine must not kill these threads.
-const SHARED_POOL_PREFIX: &str = "sled-";
+/// sled's thread pool is process-wide and serves all machines, so killing a machine must not kill
+/// the threads whose names have this prefix.
+const SLED_THREAD_NAME_PREFIX: &str = "sled-";
 
 /// A raw system call result: a negative value is `-errno`.
 pub type SyscallResult = isize;
 
 /// Handles one system call.
-pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
-    let number = number as libc::c_long;
-    match number {
+pub fn handle(syscall_number: usize, arguments: [usize; 6]) -> SyscallResult {
+    let syscall_number = syscall_number as libc::c_long;
+    match syscall_number {
         libc::SYS_mmap if arguments[4] as i32 >= FIRST_SIMULATED_FD => {
             return errno_result(libc::ENODEV);
         }
@@ -39,7 +39,7 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_rseq
         | libc::SYS_set_robust_list
         | libc::SYS_memfd_create
-        | libc::SYS_sigaltstack => return real_syscall(number, arguments),
+        | libc::SYS_sigaltstack => return real_syscall(syscall_number, arguments),
         libc::SYS_exit => threads::exit(),
         // All machines share the stdout and stderr locks, so a thread that holds either lock must
         // not be preempted or killed.
@@ -47,27 +47,29 @@ pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
             return if killed::is_killed() {
                 errno_result(libc::EBADF)
             } else {
-                dispatch(number, arguments)
+                dispatch(syscall_number, arguments)
             };
         }
         _ => {}
     }
-    threads::tick();
-    killed::park_if_safe(number, arguments);
-    let result = dispatch(number, arguments);
+    threads::charge_syscall();
+    killed::park_if_killed_outside_sled(syscall_number, arguments);
+    let result = dispatch(syscall_number, arguments);
     // The machine may have been killed while the call was blocked.
-    killed::park_if_safe(number, arguments);
+    killed::park_if_killed_outside_sled(syscall_number, arguments);
     borrow_world(|world| {
-        let (thread, now) = (world.threads.current() as u64, world.now);
+        let (thread_id, now) = (world.threads.current() as u64, world.now);
         world
             .trace
-            .record_step([now, thread, number as u64, result as u64]);
+            .record_step([now, thread_id, syscall_number as u64, result as u64]);
         if world.trace.is_enabled() {
             let machine = world.machine();
             world.trace.log_line(
                 now,
                 "",
-                format_args!("machine {machine} thread {thread} call {number} -> {result}"),
+                format_args!(
+                    "machine {machine} thread {thread_id} call {syscall_number} -> {result}"
+                ),
             );
         }
     });
@@ -83,23 +85,23 @@ pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
     result.map_or_else(errno_result, |count| count as SyscallResult)
 }
 
-fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
-    let [a, b, c, d, ..] = arguments;
-    let descriptor = a as i32;
-    match number {
+fn dispatch(syscall_number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
+    let [arg0, arg1, arg2, arg3, ..] = arguments;
+    let descriptor = arg0 as i32;
+    match syscall_number {
         libc::SYS_futex => futex(arguments),
         libc::SYS_sched_yield => {
             threads::yield_now();
             0
         }
-        libc::SYS_nanosleep => sleep(user::read_timespec_ns(a), false),
+        libc::SYS_nanosleep => sleep(user::read_timespec_ns(arg0), false),
         libc::SYS_clock_nanosleep => sleep(
-            user::read_timespec_ns(c),
-            b as i32 & libc::TIMER_ABSTIME != 0,
+            user::read_timespec_ns(arg2),
+            arg1 as i32 & libc::TIMER_ABSTIME != 0,
         ),
         libc::SYS_getrandom => {
-            borrow_world(|world| world.random.fill(user::bytes_mut(a, b)));
-            b as SyscallResult
+            borrow_world(|world| world.random.fill(user::bytes_mut(arg0, arg1)));
+            arg1 as SyscallResult
         }
         libc::SYS_epoll_create1 => install_descriptor(
             FileKind::Epoll(super::descriptors::EpollSet::default()),
@@ -107,24 +109,24 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
         ),
         libc::SYS_epoll_ctl => borrow_world(|world| match world.descriptors.find(descriptor) {
             Some(epoll_id) => {
-                world.epoll_ctl(epoll_id, b as i32, c as i32, user::read_value(d)) as SyscallResult
+                world.epoll_ctl(epoll_id, arg1 as i32, arg2 as i32, user::read_value(arg3)) as SyscallResult
             }
             None => errno_result(libc::EBADF),
         }),
-        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(descriptor, b, c, d as i32),
+        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(descriptor, arg1, arg2, arg3 as i32),
         libc::SYS_eventfd2 => install_descriptor(
-            FileKind::EventFd(a as u64),
-            b as i32 & libc::EFD_NONBLOCK == 0,
+            FileKind::EventFd(arg0 as u64),
+            arg1 as i32 & libc::EFD_NONBLOCK == 0,
         ),
-        libc::SYS_close if descriptor < FIRST_SIMULATED_FD => real_syscall(number, arguments),
+        libc::SYS_close if descriptor < FIRST_SIMULATED_FD => real_syscall(syscall_number, arguments),
         libc::SYS_close => borrow_world(|world| {
             world
                 .close(descriptor)
                 .map_or(errno_result(libc::EBADF), |()| 0)
         }),
         libc::SYS_fcntl => fcntl(arguments),
-        libc::SYS_ioctl if b as u64 == libc::FIONBIO => {
-            let is_blocking = user::read_value::<i32>(c) == Some(0);
+        libc::SYS_ioctl if arg1 as u64 == libc::FIONBIO => {
+            let is_blocking = user::read_value::<i32>(arg2) == Some(0);
             borrow_world(|world| {
                 match world
                     .descriptors
@@ -141,16 +143,16 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
         }
         libc::SYS_ioctl => errno_result(libc::ENOTTY),
         libc::SYS_prctl => {
-            if a as i32 == libc::PR_SET_NAME && user::c_str(b).starts_with(SHARED_POOL_PREFIX) {
-                borrow_world(|world| world.threads.move_to(0));
+            if arg0 as i32 == libc::PR_SET_NAME && user::c_str(arg1).starts_with(SLED_THREAD_NAME_PREFIX) {
+                borrow_world(|world| world.threads.move_current_to(0));
             }
             0
         }
         libc::SYS_rt_sigprocmask => {
-            user::write_value(c, 0u64);
+            user::write_value(arg2, 0u64);
             0
         }
-        libc::SYS_exit_group => exit_process(a as i32),
+        libc::SYS_exit_group => exit_process(arg0 as i32),
         libc::SYS_tgkill | libc::SYS_tkill | libc::SYS_kill => exit_process(128 + libc::SIGABRT),
         libc::SYS_getpid => 1000 + borrow_world(|world| world.machine()) as SyscallResult,
         libc::SYS_gettid => 10_000 + borrow_world(|world| world.threads.current()) as SyscallResult,
@@ -161,22 +163,22 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
         | libc::SYS_rt_sigaction => 0,
         libc::SYS_io_uring_setup => errno_result(libc::ENOSYS),
         libc::SYS_sched_getaffinity => {
-            user::bytes_mut(c, b.min(8)).fill(0);
-            user::write_value(c, 1u8);
+            user::bytes_mut(arg2, arg1.min(8)).fill(0);
+            user::write_value(arg2, 1u8);
             8
         }
         libc::SYS_prlimit64 => {
-            let unlimited = libc::rlimit {
+            let unlimited_rlimit = libc::rlimit {
                 rlim_cur: libc::RLIM_INFINITY,
                 rlim_max: libc::RLIM_INFINITY,
             };
-            user::write_value(d, unlimited);
+            user::write_value(arg3, unlimited_rlimit);
             0
         }
         libc::SYS_sysinfo => {
             let mut info: libc::sysinfo = user::zeroed();
             (info.totalram, info.freeram, info.mem_unit) = (4 << 30, 3 << 30, 1);
-            user::write_value(a, info);
+            user::write_value(arg0, info);
             0
         }
         libc::SYS_uname => {
@@ -185,14 +187,14 @@ fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
             for (slot, byte) in uts_name.nodename.iter_mut().zip(name.bytes()) {
                 *slot = byte as i8;
             }
-            user::write_value(a, uts_name);
+            user::write_value(arg0, uts_name);
             0
         }
-        _ => socket_syscalls::handle(number, arguments)
-            .or_else(|| disk_syscalls::handle(number, arguments))
+        _ => socket_syscalls::handle(syscall_number, arguments)
+            .or_else(|| disk_syscalls::handle(syscall_number, arguments))
             .unwrap_or_else(|| {
                 abort(&format!(
-                    "system call {number} {arguments:x?} is not simulated"
+                    "the simulation does not implement system call {syscall_number} (arguments: {arguments:x?})"
                 ))
             }),
     }
@@ -206,7 +208,7 @@ pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
     })
 }
 
-fn futex([address, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
+fn futex([address, op, value, timespec_address, ..]: [usize; 6]) -> SyscallResult {
     let op = op as i32;
     let is_shared = op & libc::FUTEX_PRIVATE_FLAG == 0;
     match op & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
@@ -217,17 +219,17 @@ fn futex([address, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
             if user::read_value::<u32>(address) != Some(value as u32) {
                 return errno_result(libc::EAGAIN);
             }
-            let deadline = user::read_timespec_ns(timeout).map(|timeout| {
+            let deadline = user::read_timespec_ns(timespec_address).map(|timespec_ns| {
                 borrow_world(|world| {
                     let clock = world.clock();
                     match command {
                         libc::FUTEX_WAIT => {
-                            clock.world_time_at(clock.reading_at(world.now) + timeout)
+                            clock.world_time_at(clock.reading_at(world.now) + timespec_ns)
                         }
                         _ if op & libc::FUTEX_CLOCK_REALTIME != 0 => clock.world_time_at(
-                            timeout.saturating_sub(super::clock::wall_offset(clock)),
+                            timespec_ns.saturating_sub(super::clock::wall_clock_offset_ns(clock)),
                         ),
-                        _ => clock.world_time_at(timeout),
+                        _ => clock.world_time_at(timespec_ns),
                     }
                 })
             });
@@ -238,7 +240,9 @@ fn futex([address, op, value, timeout, ..]: [usize; 6]) -> SyscallResult {
             borrow_world(|world| world.threads.remove_futex_waiter(address));
             errno_result(libc::ETIMEDOUT)
         }
-        _ => abort(&format!("futex action {op} is not simulated")),
+        _ => abort(&format!(
+            "the simulation does not implement futex operation {op}"
+        )),
     }
 }
 
@@ -328,9 +332,9 @@ fn fcntl([fd, command, value, ..]: [usize; 6]) -> SyscallResult {
     })
 }
 
-/// Runs `work`. If the descriptor is in blocking mode, retries for as long as `work` returns
-/// `EAGAIN`.
-pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
+/// Runs `operation`. If the descriptor is in blocking mode, retries for as long as `operation`
+/// returns `EAGAIN`.
+pub fn retry_blocking(fd: i32, mut operation: impl FnMut() -> SyscallResult) -> SyscallResult {
     /// Retry interval of a blocked call.
     const POLL_INTERVAL_NS: u64 = 100_000;
     let is_blocking = borrow_world(|world| {
@@ -340,7 +344,7 @@ pub fn retry_blocking(fd: i32, mut work: impl FnMut() -> SyscallResult) -> Sysca
             .is_some_and(|file| file.is_blocking)
     });
     loop {
-        let result = work();
+        let result = operation();
         if result != errno_result(libc::EAGAIN) || !is_blocking {
             return result;
         }

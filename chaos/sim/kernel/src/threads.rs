@@ -1,5 +1,5 @@
-//! The scheduler. Simulated threads are real threads, but only the thread that has the turn runs;
-//! the seed determines which thread runs next.
+//! The scheduler. Simulated threads are real threads, but only one runs at a time; that thread is
+//! said to have the *turn*. The seed determines which thread runs next.
 //!
 //! A thread yields its turn when it would block, and occasionally at other system calls. Code
 //! between two system calls is not preempted. Invariant: exactly one thread has the turn, even
@@ -18,7 +18,7 @@ const SYSCALL_COST_NS: u64 = 200;
 /// Simulated time consumed by a yield, so that time advances while a thread spins.
 const YIELD_COST_NS: u64 = 1_000;
 /// A thread is preempted at one system call in this many.
-const PREEMPT_ONE_IN: u64 = 24;
+const SYSCALLS_PER_PREEMPTION: u64 = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
@@ -38,7 +38,7 @@ struct Thread {
     is_woken: bool,
     /// Futex word, set to 1 to give this thread the turn.
     turn_futex: &'static AtomicU32,
-    /// Id of the real thread. Set when it first runs.
+    /// Id of the real thread. Set when the thread first runs.
     host_tid: i32,
     spin_detector: SpinDetector,
 }
@@ -48,19 +48,21 @@ pub struct Threads {
     table: Vec<Thread>,
     run_queue: Vec<usize>,
     current: usize,
-    /// A real thread that is exiting. The next thread waits until it is gone, so that its memory is
-    /// reused deterministically.
+    /// Id of a real thread that is exiting. The next thread to run waits until the exit is
+    /// complete, so that the exited thread's memory is reused deterministically.
     exiting_tid: Option<i32>,
     /// Futex wait queues, by address.
     futex_waiters: BTreeMap<usize, VecDeque<usize>>,
     /// Futex words on which `pthread_join` waits. The real kernel clears them when a thread exits.
     join_futexes: Vec<usize>,
-    /// Frozen machines, each with its runnable threads that are being held back.
+    /// Frozen machines, each with the threads that will become runnable when the machine is
+    /// resumed.
     frozen_machines: BTreeMap<Machine, Vec<usize>>,
 }
 
-/// Id of the real thread that has the turn, for code that must not access the world. 0 while a
-/// thread is starting.
+/// Id of the real thread that has the turn, or 0 while a thread is starting. It is kept outside
+/// `World` because the signal handler needs it, and may run on a thread that must not access the
+/// world.
 static RUNNING_TID: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are being simulated.
@@ -85,18 +87,18 @@ impl Threads {
     }
 
     fn add(&mut self, machine: Machine, host_tid: i32) -> &'static AtomicU32 {
-        let turn: &'static AtomicU32 = Box::leak(Box::default());
+        let turn_futex: &'static AtomicU32 = Box::leak(Box::default());
         self.run_queue.push(self.table.len());
         self.table.push(Thread {
             machine,
             state: State::Ready,
             wait_id: 0,
             is_woken: false,
-            turn_futex: turn,
+            turn_futex,
             host_tid,
             spin_detector: SpinDetector::default(),
         });
-        turn
+        turn_futex
     }
 
     /// Returns the current thread's machine.
@@ -109,10 +111,10 @@ impl Threads {
         &mut self.table[self.current].spin_detector
     }
 
-    fn set_current(&mut self, thread: usize) -> &'static AtomicU32 {
-        self.current = thread;
-        RUNNING_TID.store(self.table[thread].host_tid, Ordering::Relaxed);
-        self.table[thread].turn_futex
+    fn set_current(&mut self, thread_id: usize) -> &'static AtomicU32 {
+        self.current = thread_id;
+        RUNNING_TID.store(self.table[thread_id].host_tid, Ordering::Relaxed);
+        self.table[thread_id].turn_futex
     }
 
     pub fn current(&self) -> usize {
@@ -120,31 +122,31 @@ impl Threads {
     }
 
     /// Moves the current thread to `machine`. Threads that it spawns inherit the machine.
-    pub fn move_to(&mut self, machine: Machine) {
+    pub fn move_current_to(&mut self, machine: Machine) {
         self.table[self.current].machine = machine;
     }
 
     /// Wakes a thread. Does nothing if the thread is not waiting.
-    pub fn wake(&mut self, thread: usize) {
-        if self.table[thread].state == State::Waiting {
-            self.table[thread].state = State::Ready;
-            self.table[thread].is_woken = true;
-            self.run_queue.push(thread);
+    pub fn wake(&mut self, thread_id: usize) {
+        if self.table[thread_id].state == State::Waiting {
+            self.table[thread_id].state = State::Ready;
+            self.table[thread_id].is_woken = true;
+            self.run_queue.push(thread_id);
         }
     }
 
-    /// Wakes up to `limit` threads waiting on a futex word, and returns how many it woke.
-    pub fn wake_futex_waiters(&mut self, address: usize, limit: usize) -> usize {
+    /// Wakes up to `max_count` threads waiting on a futex word, and returns how many it woke.
+    pub fn wake_futex_waiters(&mut self, address: usize, max_count: usize) -> usize {
         let mut woken_count = 0;
-        while woken_count < limit {
-            let Some(thread) = self
+        while woken_count < max_count {
+            let Some(thread_id) = self
                 .futex_waiters
                 .get_mut(&address)
                 .and_then(VecDeque::pop_front)
             else {
                 break;
             };
-            self.wake(thread);
+            self.wake(thread_id);
             woken_count += 1;
         }
         if self
@@ -157,8 +159,8 @@ impl Threads {
         woken_count
     }
 
-    /// Queues the current thread on the futex word at `address`. `is_join` means that the real
-    /// kernel changes the word, rather than another thread.
+    /// Queues the current thread on the futex word at `address`. `is_join` marks a wait in
+    /// `pthread_join`, whose word is cleared by the real kernel rather than by a simulated thread.
     pub fn add_futex_waiter(&mut self, address: usize, is_join: bool) {
         self.futex_waiters
             .entry(address)
@@ -191,8 +193,8 @@ impl Threads {
         }
     }
 
-    /// Kills a machine's threads. They keep running only to release process-wide locks; see
-    /// [`super::killed`].
+    /// Kills a machine's threads. The threads keep running only until they have released any
+    /// process-wide locks; see [`super::killed`].
     pub fn kill_machine(&mut self, machine: Machine) {
         self.freeze(machine, false);
         for thread in self
@@ -220,11 +222,11 @@ impl Threads {
 }
 
 impl World {
-    pub(super) fn time_out(&mut self, thread: usize, wait_id: u64) {
-        let waiter = &mut self.threads.table[thread];
+    pub(super) fn on_wait_timeout(&mut self, thread_id: usize, wait_id: u64) {
+        let waiter = &mut self.threads.table[thread_id];
         if waiter.state == State::Waiting && waiter.wait_id == wait_id {
             waiter.state = State::Ready;
-            self.threads.run_queue.push(thread);
+            self.threads.run_queue.push(thread_id);
         }
     }
 
@@ -234,58 +236,65 @@ impl World {
             self.run_due_events();
             if !self.threads.run_queue.is_empty() {
                 let index = self.random.below(self.threads.run_queue.len() as u64) as usize;
-                let thread = self.threads.run_queue.swap_remove(index);
+                let thread_id = self.threads.run_queue.swap_remove(index);
                 match self
                     .threads
                     .frozen_machines
-                    .get_mut(&self.threads.table[thread].machine)
+                    .get_mut(&self.threads.table[thread_id].machine)
                 {
-                    Some(suspended_threads) => suspended_threads.push(thread),
-                    None => return thread,
+                    Some(suspended_threads) => suspended_threads.push(thread_id),
+                    None => return thread_id,
                 }
                 continue;
             }
-            let Some(((time, _), _)) = self.events.first_key_value() else {
-                super::abort("deadlock: all threads are waiting and no event is pending");
+            let Some(((next_event_ns, _), _)) = self.events.first_key_value() else {
+                super::abort("deadlock: all simulated threads are waiting and no event is pending");
             };
-            self.now = *time;
+            self.now = *next_event_ns;
         }
     }
 }
 
-/// Passes the turn to the next thread. The current thread must already be in the ready list, or be
+/// Passes the turn to the next thread. The current thread must already be in the run queue, or be
 /// waiting.
 fn switch_thread() {
-    let (own_turn, next_turn) = borrow_world(|world| {
-        let current = world.threads.current;
+    let (own_turn_futex, next_turn_futex) = borrow_world(|world| {
+        let current_id = world.threads.current;
         let next_thread = world.pick_next();
         (
-            world.threads.table[current].turn_futex,
-            (next_thread != current).then(|| world.threads.set_current(next_thread)),
+            world.threads.table[current_id].turn_futex,
+            (next_thread != current_id).then(|| world.threads.set_current(next_thread)),
         )
     });
-    if let Some(next_turn) = next_turn {
-        give_turn(next_turn);
-        await_turn(own_turn);
+    if let Some(next_turn_futex) = next_turn_futex {
+        give_turn(next_turn_futex);
+        await_turn(own_turn_futex);
     }
 }
 
-fn give_turn(turn: &AtomicU32) {
-    turn.store(1, Ordering::Release);
+fn give_turn(turn_futex: &AtomicU32) {
+    turn_futex.store(1, Ordering::Release);
     let wake_op = (libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG) as usize;
-    real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wake_op, 1, 0, 0, 0]);
+    real_syscall(
+        libc::SYS_futex,
+        [turn_futex.as_ptr().addr(), wake_op, 1, 0, 0, 0],
+    );
 }
 
 /// Blocks the real thread until it has the turn. The world must not be accessed before then.
-fn await_turn(turn: &AtomicU32) {
-    while turn.swap(0, Ordering::Acquire) == 0 {
+fn await_turn(turn_futex: &AtomicU32) {
+    while turn_futex.swap(0, Ordering::Acquire) == 0 {
         let wait_op = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG) as usize;
-        real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wait_op, 0, 0, 0, 0]);
+        real_syscall(
+            libc::SYS_futex,
+            [turn_futex.as_ptr().addr(), wait_op, 0, 0, 0, 0],
+        );
     }
     reap_exiting_thread();
 }
 
-/// Waits until the exiting real thread is gone, and wakes its joiners.
+/// Waits until the exiting real thread is gone, and wakes the threads that wait for it in
+/// `pthread_join`.
 fn reap_exiting_thread() {
     let Some(host_tid) = borrow_world(|world| world.threads.exiting_tid.take()) else {
         return;
@@ -298,12 +307,12 @@ fn reap_exiting_thread() {
     borrow_world(|world| world.threads.wake_joiners());
 }
 
-/// Blocks the current thread until it is woken, or until the given world time. Returns whether it
-/// was woken.
+/// Blocks the current thread until it is woken, or until `deadline` in world time. Returns `true`
+/// if it was woken, and `false` on timeout.
 pub fn wait(deadline: Option<u64>) -> bool {
     borrow_world(|world| {
-        let current = world.threads.current;
-        let thread = &mut world.threads.table[current];
+        let current_id = world.threads.current;
+        let thread = &mut world.threads.table[current_id];
         thread.state = State::Waiting;
         thread.is_woken = false;
         thread.wait_id += 1;
@@ -312,7 +321,7 @@ pub fn wait(deadline: Option<u64>) -> bool {
             world.schedule(
                 deadline,
                 Event::Timeout {
-                    thread: current,
+                    thread: current_id,
                     wait_id,
                 },
             );
@@ -323,17 +332,17 @@ pub fn wait(deadline: Option<u64>) -> bool {
 }
 
 /// Blocks the current thread for the given simulated time.
-pub fn pause(nanoseconds: u64) {
-    let deadline = borrow_world(|world| world.now + nanoseconds);
+pub fn pause(duration_ns: u64) {
+    let deadline = borrow_world(|world| world.now + duration_ns);
     wait(Some(deadline));
 }
 
 /// Advances time by the cost of a system call, and may preempt the current thread.
-pub fn tick() {
+pub fn charge_syscall() {
     let is_preempted = borrow_world(|world| {
         world.threads.spin_detector().reset();
         world.now += SYSCALL_COST_NS;
-        world.random.once_in(PREEMPT_ONE_IN)
+        world.random.once_in(SYSCALLS_PER_PREEMPTION)
     });
     if is_preempted {
         reschedule();
@@ -345,9 +354,9 @@ pub fn yield_now() {
     borrow_world(|world| {
         world.now += YIELD_COST_NS;
         if world.threads.run_queue.is_empty()
-            && let Some(((time, _), _)) = world.events.first_key_value()
+            && let Some(((next_event_ns, _), _)) = world.events.first_key_value()
         {
-            world.now = world.now.max(*time);
+            world.now = world.now.max(*next_event_ns);
         }
     });
     reschedule();
@@ -361,7 +370,7 @@ fn reschedule() {
     switch_thread();
 }
 
-/// Stops the current thread for good, without freeing its stack or anything that it holds.
+/// Parks the current thread permanently, without freeing its stack or anything that it holds.
 pub fn park_forever() -> ! {
     borrow_world(|world| {
         let current = world.threads.current;
@@ -372,16 +381,16 @@ pub fn park_forever() -> ! {
     }
 }
 
-/// Passes the turn on, and exits the real thread.
+/// Gives the turn to the next thread, and exits the real thread.
 pub fn exit() -> ! {
-    let next_turn = borrow_world(|world| {
+    let next_turn_futex = borrow_world(|world| {
         let threads = &mut world.threads;
         threads.table[threads.current].state = State::Dead;
         threads.exiting_tid = Some(threads.table[threads.current].host_tid);
         let next_thread = world.pick_next();
         world.threads.set_current(next_thread)
     });
-    give_turn(next_turn);
+    give_turn(next_turn_futex);
     loop {
         real_syscall(libc::SYS_exit, [0; 6]);
     }
@@ -423,8 +432,8 @@ struct SpawnInfo {
     has_started: AtomicBool,
 }
 
-/// Overrides glibc's `pthread_create`. glibc still creates the thread, but its body does not run
-/// until it gets the turn.
+/// Overrides glibc's `pthread_create`. glibc still creates the thread, but the thread's start
+/// routine does not run until the scheduler gives it the turn.
 ///
 /// # Safety
 /// Same requirements as `pthread_create`.
@@ -432,7 +441,7 @@ struct SpawnInfo {
 unsafe extern "C" fn pthread_create(
     thread: *mut u64,
     attributes: *const c_void,
-    body: ThreadStartFn,
+    start_routine: ThreadStartFn,
     argument: *mut c_void,
 ) -> i32 {
     gate::stop_intercepting();
@@ -444,18 +453,19 @@ unsafe extern "C" fn pthread_create(
         ))
     };
     if !is_active() {
-        // SAFETY: the caller's arguments, unchanged.
-        return unsafe { real_pthread_create(thread, attributes, body, argument) };
+        // SAFETY: the caller's arguments are passed on unchanged.
+        return unsafe { real_pthread_create(thread, attributes, start_routine, argument) };
     }
-    let turn = borrow_world(|world| world.threads.add(world.machine(), 0));
+    let turn_futex = borrow_world(|world| world.threads.add(world.machine(), 0));
     let spawn_info: &'static SpawnInfo = Box::leak(Box::new(SpawnInfo {
-        body,
+        body: start_routine,
         argument,
-        turn,
+        turn: turn_futex,
         has_started: AtomicBool::new(false),
     }));
-    // SAFETY: as above, and `thread_main` expects a `SpawnInfo`.
-    let code = unsafe {
+    // SAFETY: the caller's `thread` and `attributes` are passed on unchanged, and `thread_main`
+    // gets the `SpawnInfo` that it expects.
+    let error_code = unsafe {
         real_pthread_create(
             thread,
             attributes,
@@ -463,10 +473,11 @@ unsafe extern "C" fn pthread_create(
             (&raw const *spawn_info).cast_mut().cast(),
         )
     };
-    if code != 0 {
+    if error_code != 0 {
         super::abort("failed to create a thread on the host");
     }
-    // Until the new thread blocks, it runs concurrently with the spawning thread, inside glibc.
+    // The new thread runs glibc's startup code concurrently with this thread. Wait until that code
+    // has finished, so that once again only one thread runs.
     while !spawn_info.has_started.load(Ordering::Acquire) {
         real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
@@ -478,13 +489,13 @@ extern "C" fn thread_main(spawn_info: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` above passes a leaked `SpawnInfo`.
     let spawn_info = unsafe { &*spawn_info.cast::<SpawnInfo>() };
     if !gate::register_thread() {
-        super::abort("failed to enable syscall dispatch for a thread");
+        super::abort("failed to enable syscall user dispatch for a new thread");
     }
     spawn_info.has_started.store(true, Ordering::Release);
     await_turn(spawn_info.turn);
     borrow_world(|world| {
-        let (current, host_tid) = (world.threads.current, host_thread_id());
-        world.threads.table[current].host_tid = host_tid;
+        let (current_id, host_tid) = (world.threads.current, host_thread_id());
+        world.threads.table[current_id].host_tid = host_tid;
         RUNNING_TID.store(host_tid, Ordering::Relaxed);
     });
     gate::start_intercepting();

@@ -1,4 +1,5 @@
-//! The trace of a run: a digest of every step, and an optional text log.
+//! The trace of a run: a hash of every step (simulated system call), used to check determinism, and
+//! an optional text log.
 //!
 //! Logging neither allocates nor calls into the simulated system, so enabling it does not change
 //! the run.
@@ -15,24 +16,24 @@ const LINE_BYTES_MAX: usize = 2048;
 /// The running digest and the buffered text log.
 pub struct Trace {
     digest: u64,
-    steps: u64,
+    step_count: u64,
     buffer: Vec<u8>,
     is_enabled: bool,
 }
 
 impl Trace {
-    pub fn new(is_enabled: bool) -> Self {
+    pub fn new(is_log_enabled: bool) -> Self {
         Self {
             digest: 0xcbf2_9ce4_8422_2325,
-            steps: 0,
+            step_count: 0,
             buffer: Vec::with_capacity(BUFFER_BYTES),
-            is_enabled,
+            is_enabled: is_log_enabled,
         }
     }
 
     /// Adds a step to the digest.
     pub fn record_step(&mut self, words: [u64; 4]) {
-        self.steps += 1;
+        self.step_count += 1;
         for word in words {
             self.digest = (self.digest ^ word)
                 .wrapping_mul(0x0000_0100_0000_01b3)
@@ -40,51 +41,57 @@ impl Trace {
         }
     }
 
-    /// Returns whether the text log is enabled.
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
 
     /// Appends a line to the text log.
-    pub fn log_line(&mut self, now: u64, source: &str, message: std::fmt::Arguments<'_>) {
+    pub fn log_line(&mut self, now_ns: u64, source: &str, message: std::fmt::Arguments<'_>) {
         if !self.is_enabled {
             return;
         }
         if self.buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
             self.flush();
         }
-        let mut line = TruncatingWriter {
+        let mut line_writer = TruncatingWriter {
             buffer: &mut self.buffer,
             remaining: LINE_BYTES_MAX - 1,
         };
         let _ = write!(
-            line,
+            line_writer,
             "{:4}.{:09} {source:<12} {message}",
-            now / 1_000_000_000,
-            now % 1_000_000_000
+            now_ns / 1_000_000_000,
+            now_ns % 1_000_000_000
         );
         self.buffer.push(b'\n');
     }
 
     /// Writes out the buffered text.
     pub fn flush(&mut self) {
-        let mut rest = self.buffer.as_slice();
-        while !rest.is_empty() {
-            let written = real_syscall(
+        let mut unwritten_bytes = self.buffer.as_slice();
+        while !unwritten_bytes.is_empty() {
+            let write_result = real_syscall(
                 libc::SYS_write,
-                [TRACE_FD, rest.as_ptr().addr(), rest.len(), 0, 0, 0],
+                [
+                    TRACE_FD,
+                    unwritten_bytes.as_ptr().addr(),
+                    unwritten_bytes.len(),
+                    0,
+                    0,
+                    0,
+                ],
             );
-            let Ok(written @ 1..) = usize::try_from(written) else {
+            let Ok(written_bytes @ 1..) = usize::try_from(write_result) else {
                 break;
             };
-            rest = &rest[written..];
+            unwritten_bytes = &unwritten_bytes[written_bytes..];
         }
         self.buffer.clear();
     }
 
     /// Returns the number of steps and their digest.
     pub fn digest(&self) -> (u64, u64) {
-        (self.steps, self.digest)
+        (self.step_count, self.digest)
     }
 }
 

@@ -1,8 +1,8 @@
 //! Access to the memory that system call arguments point to.
 //!
-//! The callers are the standard library and other crates, which pass the same valid pointers as
-//! they would to the real kernel. Only one thread runs at a time, so nothing else accesses the
-//! borrowed memory.
+//! The system calls come from the standard library and other crates, which pass the same valid
+//! pointers as they would to the real kernel. Only one thread runs at a time, so nothing else
+//! accesses the borrowed memory.
 
 use std::ffi::CStr;
 

@@ -18,7 +18,7 @@ pub type Machine = usize;
 
 /// The complete state of the simulation.
 pub struct World {
-    /// World time: nanoseconds since the start of the simulation.
+    /// The simulation's global time ("world time"), in nanoseconds since the start.
     pub now: u64,
     /// The source of all randomness, initialised from the seed.
     pub random: Random,
@@ -37,12 +37,12 @@ pub struct World {
 /// An event scheduled for a point in world time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// A thread's wait times out, unless that wait has already ended.
+    /// A thread's wait times out. Ignored if that wait has already ended.
     Timeout { thread: usize, wait_id: u64 },
     /// The next segment of a stream arrives.
     SegmentArrival { stream: usize },
     /// A connection request arrives.
-    Connect { stream: usize, retries: u32 },
+    Connect { stream: usize, retry_count: u32 },
     /// A stream sends a keep-alive probe to its peer.
     Probe { stream: usize },
 }
@@ -52,7 +52,7 @@ pub enum Event {
 pub struct Clock {
     /// Wall-clock skew in nanoseconds; positive means ahead.
     pub wall_offset_ns: i64,
-    /// Clock speed in 1024ths of world time; 1024 means no drift.
+    /// Nanoseconds by which this clock advances per 1024 ns of world time; 1024 means no drift.
     pub rate: u64,
     /// World time and clock reading at the last change of rate.
     pub last_rate_change: (u64, u64),
@@ -69,9 +69,9 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Returns the monotonic clock's reading at world time `now`.
-    pub fn reading_at(&self, now: u64) -> u64 {
-        self.last_rate_change.1 + (now - self.last_rate_change.0) * self.rate / 1024
+    /// Returns the monotonic clock's reading at world time `now_ns`.
+    pub fn reading_at(&self, now_ns: u64) -> u64 {
+        self.last_rate_change.1 + (now_ns - self.last_rate_change.0) * self.rate / 1024
     }
 
     /// Returns the world time at which the monotonic clock reaches `reading`.
@@ -86,12 +86,12 @@ impl Clock {
 
 struct WorldCell(UnsafeCell<Option<World>>);
 
-// SAFETY: only the thread that has the turn accesses the world, and `threads` synchronises the
-// handover.
+// SAFETY: only the one running simulated thread accesses the world, and the scheduler synchronises
+// each switch between threads.
 unsafe impl Sync for WorldCell {}
 
 static WORLD: WorldCell = WorldCell(UnsafeCell::new(None));
-static BORROWED: AtomicBool = AtomicBool::new(false);
+static IS_BORROWED: AtomicBool = AtomicBool::new(false);
 
 /// Installs the world. Must be called once per process.
 pub fn init(world: World) {
@@ -99,31 +99,35 @@ pub fn init(world: World) {
     unsafe { *WORLD.0.get() = Some(world) };
 }
 
-/// Runs `work` with exclusive access to the world. `work` must not block or call `borrow_world`
-/// again.
-pub fn borrow_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
+/// Runs `operation` with exclusive access to the world. `operation` must not block or call
+/// `borrow_world` again.
+pub fn borrow_world<T>(operation: impl FnOnce(&mut World) -> T) -> T {
     assert!(
-        !BORROWED.swap(true, Ordering::Relaxed),
-        "the world is already borrowed"
+        !IS_BORROWED.swap(true, Ordering::Relaxed),
+        "borrow_world was called while the simulation's state was already borrowed"
     );
-    // SAFETY: see `WorldCell`; `BORROWED` ensures that this thread holds no other borrow.
+    // SAFETY: see `WorldCell`; `IS_BORROWED` ensures that this thread holds no other borrow.
     let world = unsafe { &mut *WORLD.0.get() };
-    let result = work(world.as_mut().expect("the simulation has started"));
-    BORROWED.store(false, Ordering::Relaxed);
+    let result = operation(
+        world
+            .as_mut()
+            .expect("the simulation should have been initialised"),
+    );
+    IS_BORROWED.store(false, Ordering::Relaxed);
     result
 }
 
 /// Like [`borrow_world`], but returns `None` if the world is already borrowed. For signal handlers.
-pub fn try_borrow_world<T>(work: impl FnOnce(&mut World) -> T) -> Option<T> {
-    (!BORROWED.load(Ordering::Relaxed)).then(|| borrow_world(work))
+pub fn try_borrow_world<T>(operation: impl FnOnce(&mut World) -> T) -> Option<T> {
+    (!IS_BORROWED.load(Ordering::Relaxed)).then(|| borrow_world(operation))
 }
 
 impl World {
-    /// Schedules `event` at world time `time`, or now if that has passed.
-    pub fn schedule(&mut self, time: u64, event: Event) {
+    /// Schedules `event` at world time `time_ns`, or immediately if that time is in the past.
+    pub fn schedule(&mut self, time_ns: u64, event: Event) {
         self.last_sequence += 1;
         self.events
-            .insert((time.max(self.now), self.last_sequence), event);
+            .insert((time_ns.max(self.now), self.last_sequence), event);
     }
 
     /// Returns the current thread's machine.
@@ -153,13 +157,13 @@ impl World {
         match event {
             Event::Timeout {
                 thread,
-                wait_id: wait,
-            } => self.time_out(thread, wait),
-            Event::SegmentArrival { stream } => self.deliver(stream),
+                wait_id: expired_wait_id,
+            } => self.on_wait_timeout(thread, expired_wait_id),
+            Event::SegmentArrival { stream } => self.deliver_next_segment(stream),
             Event::Connect {
                 stream,
-                retries: tries,
-            } => self.on_connect(stream, tries),
+                retry_count,
+            } => self.on_connect(stream, retry_count),
             Event::Probe { stream } => self.probe(stream),
         }
     }

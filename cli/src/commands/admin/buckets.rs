@@ -101,10 +101,14 @@ async fn remove(name: BucketName, session: &Session) -> Result<()> {
             secret_key,
             ..
         } = root_user(&config).context("the cluster has no root user")?;
-        let access = Requester::new(access_key, secret_key).access_request(name.clone(), None);
-        let removal =
-            buckets::remove(gateway, &access.for_actions(&["s3:DeleteBucket"], None)).await;
-        removal.map_err(|error| rejection_to_error(error.into()))
+        let access_request =
+            Requester::new(access_key, secret_key).access_request(name.clone(), None);
+        let remove_result = buckets::remove(
+            gateway,
+            &access_request.for_actions(&["s3:DeleteBucket"], None),
+        )
+        .await;
+        remove_result.map_err(|error| rejection_to_error(error.into()))
     });
     removal
         .await
@@ -156,8 +160,8 @@ fn display_name(config: &Config, access_key: &str) -> String {
     tenfour_access::directory::escape_unprintable(name).into_owned()
 }
 
-/// Returns the credentials and owner id of the user with this access key or name; root's by
-/// default.
+/// Returns the credentials and owner id of the user with this access key or name, or of the root
+/// user if `name_or_key` is `None`.
 fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a User, String)> {
     let Some(name_or_key) = name_or_key else {
         let root = root_user(config).context("the cluster has no root user")?;
@@ -168,22 +172,22 @@ fn resolve_owner<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&
         .get(&any_access_key(config, name_or_key)?)
         .context("no such user")?;
     let directory = directory(config);
-    let Some(id) = directory.owner_id(&user.access_key) else {
+    let Some(owner_id) = directory.owner_id(&user.access_key) else {
         bail!(
             "{name_or_key} is an IAM user, and IAM users cannot own buckets; create the bucket as \
              root and grant access with a policy"
         );
     };
     let access_keys = directory
-        .user_for_key(id)
+        .user_for_key(owner_id)
         .into_iter()
         .flat_map(|owner| owner.keys.keys());
     let enabled_credentials = access_keys
         .filter_map(|key| config.users.get(key))
         .find(|credentials| credentials.enabled);
-    Ok((enabled_credentials.unwrap_or(user), id.to_owned()))
+    Ok((enabled_credentials.unwrap_or(user), owner_id.to_owned()))
 }
 
-fn rejection_to_error(error: Rejection) -> anyhow::Error {
-    anyhow!("{}: {}", error.code(), error.message())
+fn rejection_to_error(rejection: Rejection) -> anyhow::Error {
+    anyhow!("{}: {}", rejection.code(), rejection.message())
 }

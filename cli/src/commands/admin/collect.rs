@@ -17,7 +17,7 @@ pub enum CollectCommand {
 pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume = command;
     let metadata = session.metadata().await?;
-    let ClusterResponse::StateMark(previous) =
+    let ClusterResponse::StateMark(previous_mark) =
         metadata.cluster_query(ClusterQuery::StateMark).await?
     else {
         bail!("unexpected response type from the metadata service");
@@ -27,21 +27,21 @@ pub async fn run(session: &Session, command: CollectCommand) -> Result<()> {
         adopts_all: true,
     };
     let set_mark_command = ClusterCommand::SetStateMark {
-        expected_mark: previous.map(|previous| previous.mark),
+        expected_mark: previous_mark.map(|previous| previous.mark),
         state_mark,
     };
     match metadata.cluster_command(set_mark_command).await? {
-        Ok(ClusterSuccess::StateMark(current)) if current == state_mark => {
+        Ok(ClusterSuccess::StateMark(current_mark)) if current_mark == state_mark => {
             outln!(
                 session,
-                "the nodes now accept the current metadata as authoritative, and resume garbage \
+                "the nodes will now treat the current metadata as authoritative and resume garbage \
                  collection"
             );
             Ok(())
         }
         Ok(_) => bail!(
-            "the metadata state was changed concurrently; check `tenfour status`, and try again"
+            "failed to resume garbage collection: another command changed the metadata at the same time; check `tenfour status`, and try again"
         ),
-        Err(error) => bail!("rejected: {error}"),
+        Err(error) => bail!("failed to resume garbage collection: {error}"),
     }
 }

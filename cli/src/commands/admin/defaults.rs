@@ -8,7 +8,8 @@ use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
-/// Maximum number of attempts when users or policies are changed concurrently.
+/// Maximum number of attempts to update the defaults. An attempt fails if users or policies change
+/// at the same time.
 const ATTEMPTS_MAX: usize = 10;
 
 /// On or off.
@@ -42,17 +43,19 @@ pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Resu
     let metadata = session.metadata().await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let current = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
+        let current_defaults =
+            BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
         let block_public_access = arguments
             .public_access_block
             .map(|switch| switch == Switch::On);
         let new_defaults = BucketDefaults {
             object_ownership: arguments
                 .object_ownership
-                .unwrap_or(current.object_ownership),
-            public_access_block: block_public_access.unwrap_or(current.public_access_block),
+                .unwrap_or(current_defaults.object_ownership),
+            public_access_block: block_public_access
+                .unwrap_or(current_defaults.public_access_block),
         };
-        if new_defaults != current {
+        if new_defaults != current_defaults {
             let documents = vec![(DOCUMENT_NAME.to_owned(), Some(new_defaults.to_text()))];
             let revision = config.identities.revision;
             let change = IdentityChange {
@@ -66,13 +69,16 @@ pub(super) async fn run(session: &Session, arguments: DefaultsArguments) -> Resu
             {
                 Ok(_) => {}
                 Err(ClusterRejection::IdentitiesChanged) => continue,
-                Err(error) => bail!("rejected: {error}"),
+                Err(error) => bail!("failed to change the bucket defaults: {error}"),
             }
         }
         print_defaults(session, new_defaults);
         return Ok(());
     }
-    bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
+    bail!(
+        "failed to change the bucket defaults: {}",
+        ClusterRejection::IdentitiesChanged
+    )
 }
 
 fn print_defaults(session: &Session, defaults: BucketDefaults) {

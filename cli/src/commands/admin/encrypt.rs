@@ -17,8 +17,8 @@ use tenfour_types::BucketName;
 /// Options of `tenfour admin encrypt`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct EncryptArguments {
-    /// Bucket to encrypt. Uses its default encryption (`PutBucketEncryption`), or SSE-S3 if it has
-    /// none.
+    /// Bucket to encrypt. Objects get the bucket's default encryption (`PutBucketEncryption`), or
+    /// SSE-S3 if it has none.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
     /// Encrypt only objects whose keys have this prefix.
@@ -78,11 +78,12 @@ async fn encrypt_objects(
     let config = gateway.metadata().refresh_config().await?;
     let root = root_user(&config).context("the cluster has no root user")?;
     let bucket = BucketName::new(&arguments.bucket)?;
-    let access = Requester::new(&root.access_key, &root.secret_key).access_request(bucket, None);
+    let access_request =
+        Requester::new(&root.access_key, &root.secret_key).access_request(bucket, None);
     let scope = EncryptionScope {
         prefix: arguments.prefix.clone(),
         start_after: arguments.after.clone(),
-        rate_limit: arguments.bandwidth.map(|size| size.0),
+        max_bytes_per_second: arguments.bandwidth.map(|size| size.0),
     };
     let on_progress =
         |progress: &EncryptionProgress, version: &VersionEntry, failure: Option<OpError>| {
@@ -97,18 +98,20 @@ async fn encrypt_objects(
             session.progress(|| format_summary(progress));
             last_progress.clone_from(progress);
         };
-    Ok(gateway.encrypt_bucket(&access, &scope, on_progress).await?)
+    Ok(gateway
+        .encrypt_bucket(&access_request, &scope, on_progress)
+        .await?)
 }
 
 fn format_summary(progress: &EncryptionProgress) -> String {
     let EncryptionProgress {
-        encrypted_versions: encrypted,
+        encrypted_versions: encrypted_count,
         encrypted_bytes: bytes,
-        skipped_versions: skipped,
+        skipped_versions: skipped_count,
         ..
     } = progress;
     format!(
-        "{encrypted} objects encrypted ({}), {skipped} were already encrypted",
+        "{encrypted_count} objects encrypted ({}), {skipped_count} were already encrypted",
         ByteSize(*bytes)
     )
 }
@@ -120,14 +123,14 @@ mod tests {
 
     #[test]
     fn help_describes_what_changes_and_what_stays() {
-        let mut admin = AdminCommand::augment_subcommands(Command::new("admin"));
-        let help = admin
+        let mut admin_command = AdminCommand::augment_subcommands(Command::new("admin"));
+        let help = admin_command
             .find_subcommand_mut("encrypt")
             .unwrap()
             .render_long_help()
             .to_string();
-        let help: Vec<&str> = help.split_whitespace().collect();
-        let help = help.join(" ");
+        let help_words: Vec<&str> = help.split_whitespace().collect();
+        let help = help_words.join(" ");
         assert!(
             help.contains("Last-Modified") && help.contains("noncurrent versions"),
             "{help}"

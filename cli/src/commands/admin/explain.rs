@@ -1,5 +1,5 @@
-//! `tenfour admin explain`: shows whether a user may perform an action, and which statement decides
-//! it. Uses the same policy evaluation as gateways.
+//! `tenfour admin explain`: shows whether a user may perform an action, and which policy statement
+//! determines the result. Uses the same policy evaluation as gateways.
 
 use crate::commands::session::{Session, outln};
 use anyhow::Result;
@@ -22,8 +22,8 @@ pub struct ExplainArguments {
     #[arg(long, value_name = "ARN")]
     resource: String,
     /// Condition keys of the request, such as aws:SourceIp=10.0.0.1 or
-    /// s3:ExistingObjectTag/team=red. The time is always the current time; the address defaults to
-    /// 127.0.0.1.
+    /// s3:ExistingObjectTag/team=red. The request time is always the current time. The source
+    /// address defaults to 127.0.0.1.
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     context: Vec<(String, String)>,
 }

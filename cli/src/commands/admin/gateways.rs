@@ -1,9 +1,11 @@
 //! `tenfour admin gateway`: lists gateways, and ends the leases of those that will not return.
 //!
-//! Deleted data is not reclaimed while any gateway might still read it, including an unresponsive
-//! one. The metadata service ends such a gateway's lease after `gateway_out_after_ms`; `forget`
-//! ends it immediately. This is safe even if the gateway is alive: its writes under the old lease
-//! are rejected, and it takes a new one.
+//! Deleted data is not reclaimed while any gateway might still read it, even an unresponsive one.
+//! The metadata service ends an unresponsive gateway's lease after `gateway_out_after_ms`. The
+//! `forget` subcommand ends it immediately.
+//!
+//! Ending a lease is safe even if the gateway is alive: its writes under the old lease are
+//! rejected, and it acquires a new lease.
 
 use super::commit_cluster_command;
 use crate::commands::session::{Session, outln};
@@ -17,14 +19,14 @@ use tenfour_report::units::format_elapsed;
 /// Subcommands of `tenfour admin gateway`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum GatewayCommand {
-    /// List the registered gateways, and when each was last heard from.
+    /// List the registered gateways, and the time since each one's last heartbeat.
     List,
-    /// End the lease of a gateway that will not restart under the same name, so that the deleted
-    /// data it pins can be collected.
+    /// End the lease of a gateway that will not restart under the same name. Until then, data that
+    /// it might still read cannot be garbage collected.
     Forget {
         /// Gateway name, as shown by `list`.
         name: String,
-        /// Proceed even if the gateway was heard from recently. Its running requests may fail.
+        /// Proceed even if the gateway sent a heartbeat recently. Its running requests may fail.
         #[arg(long)]
         force: bool,
     },
@@ -62,14 +64,14 @@ pub(super) async fn run(session: &Session, command: GatewayCommand) -> Result<()
         bail!("no gateway named {name:?} holds a lease; see `tenfour admin gateway list`");
     }
     if !force && !matching_leases.iter().all(GatewayLease::is_silent) {
-        bail!("{name:?} was heard from recently; stop it first, or use --force");
+        bail!("gateway {name:?} sent a heartbeat recently; stop it first, or use --force");
     }
     for lease in matching_leases {
         commit_cluster_command(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
     outln!(
         session,
-        "{name:?} is forgotten: data deleted since it was last heard from can now be collected"
+        "ended the lease of gateway {name:?}; data deleted since its last heartbeat can now be reclaimed"
     );
     Ok(())
 }

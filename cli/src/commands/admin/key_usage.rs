@@ -1,5 +1,5 @@
-//! `tenfour admin kms usage`: counts objects by encryption key, including unencrypted ones, by
-//! listing all versions.
+//! `tenfour admin kms usage`: lists all object versions, and counts them by encryption key.
+//! Unencrypted objects are counted too.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result, bail};
@@ -12,16 +12,16 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry, VersionsRequest};
 use tenfour_report::units::ByteSize;
-use tenfour_types::level::OBJECT_VERSIONING;
+use tenfour_types::level::OBJECT_VERSIONING_LEVEL;
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{BucketName, EncryptionKind, VersionRef};
 
 /// Options of `tenfour admin kms usage`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct KeyUsageArguments {
-    /// Count only this key, given by id or ARN.
+    /// Count only objects encrypted with this key, given by id or ARN.
     id: Option<String>,
-    /// Count only this bucket.
+    /// Count only objects in this bucket.
     #[arg(long, value_name = "BUCKET")]
     bucket: Option<String>,
 }
@@ -45,9 +45,9 @@ type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 
 pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Result<()> {
     let metadata = session.metadata().await?;
-    if metadata.refresh_level().await?.level < OBJECT_VERSIONING {
+    if metadata.refresh_level().await?.level < OBJECT_VERSIONING_LEVEL {
         bail!(
-            "nothing is encrypted: the cluster has not finished its upgrade (see `tenfour admin \
+            "no objects can be encrypted yet: the cluster has not finished its upgrade (see `tenfour admin \
              level`)"
         );
     }
@@ -64,7 +64,7 @@ pub(super) async fn run(session: &Session, arguments: KeyUsageArguments) -> Resu
         let usage_by_key = count_bucket_usage(&metadata, bucket, session).await;
         usages.extend(
             usage_by_key
-                .with_context(|| format!("bucket {}", bucket.name))?
+                .with_context(|| format!("failed to count the objects in bucket {}", bucket.name))?
                 .into_values(),
         );
     }
@@ -123,7 +123,7 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
             EncryptionKind::Customer => ("SSE-C", None),
         },
     };
-    let new_usage = || Usage {
+    let empty_usage = || Usage {
         bucket: bucket.to_string(),
         encryption,
         key: key_id.clone(),
@@ -131,7 +131,7 @@ fn add_version(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &Versi
     };
     let usage = usage_by_key
         .entry((encryption, key_id.clone()))
-        .or_insert_with(new_usage);
+        .or_insert_with(empty_usage);
     usage.objects += u64::from(entry.is_latest);
     usage.noncurrent_versions += u64::from(!entry.is_latest);
     usage.bytes += entry.size;

@@ -25,8 +25,8 @@ const DEFAULT_DELETION_DELAY: Period = Period(Duration::from_hours(30 * 24));
 /// Where a command finds the master keys.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MasterKeyArguments {
-    /// File with the master keys [default: the one in the cluster's directory, or in the gateway
-    /// configuration given by --config].
+    /// File with the master keys [default: the file in the cluster's directory, or the one named in
+    /// the gateway configuration given by --config].
     #[arg(long, value_name = "FILE")]
     master_key_file: Option<PathBuf>,
 }
@@ -34,10 +34,10 @@ pub struct MasterKeyArguments {
 /// Subcommands of `tenfour admin kms`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum KmsCommand {
-    /// List the cluster's keys, and the buckets that use each as their default.
+    /// List the cluster's keys, each with the buckets that use it as their default key.
     List(MasterKeyArguments),
-    /// Count the objects in each bucket by encryption key, including unencrypted ones. Scans all
-    /// versions; uploads in progress are not counted.
+    /// Count the objects in each bucket by encryption key. Unencrypted objects are counted too.
+    /// Scans all versions; uploads in progress are not counted.
     Usage(KeyUsageArguments),
     /// Check that the master keys can unseal the cluster's keys and that the configured key
     /// services respond; exit status 1 if not.
@@ -74,15 +74,16 @@ pub enum KmsCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Require a policy for using a key with SSE-KMS: kms:GenerateDataKey to write, and kms:Decrypt
-    /// to read.
+    /// Restrict a key. Using it with SSE-KMS then requires a policy that allows kms:GenerateDataKey
+    /// (to write) or kms:Decrypt (to read).
     Restrict {
         /// Key id.
         id: String,
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Allow anyone who may read or write the objects to use a key.
+    /// Lift the restriction on a key. Permission to read or write an object is then enough to use
+    /// the key.
     Unrestrict {
         /// Key id.
         id: String,
@@ -94,8 +95,8 @@ pub enum KmsCommand {
     Delete {
         /// Key id.
         id: String,
-        /// Waiting period, measured in cluster time. During it the key cannot be used, and
-        /// `cancel-deletion` can still cancel the deletion.
+        /// Waiting period, measured by the cluster's clock. During this period the key cannot be
+        /// used, and `cancel-deletion` can still cancel the deletion.
         #[arg(long, value_name = "TIME", default_value_t = DEFAULT_DELETION_DELAY)]
         wait: Period,
         /// Repeat the key id to skip the confirmation prompt.
@@ -111,8 +112,8 @@ pub enum KmsCommand {
         #[command(flatten)]
         master_keys: MasterKeyArguments,
     },
-    /// Reseal all keys with the last master key in the file. Every gateway must already have that
-    /// key.
+    /// Reseal all keys with the last master key in the master key file. Every gateway must already
+    /// have that master key.
     Reseal(MasterKeyArguments),
 }
 
@@ -256,7 +257,7 @@ async fn list(session: &Session) -> Result<()> {
         "description",
     ];
     session.table(&header, &keyring.keys().map(format_row).collect::<Vec<_>>());
-    for id in keyring.unreadable_ids() {
+    for id in keyring.unparsable_ids() {
         outln!(
             session,
             "  {id}: its document was written by a newer version of tenfour, or is damaged"
@@ -333,7 +334,7 @@ async fn delete(
     noteln!(
         session,
         "All versions of every object encrypted with the key {id} will become permanently \
-         unreadable in {waiting_period}. After that, this cannot be undone. `tenfour admin kms usage {id}` \
+         unreadable in {waiting_period}. After that, the key cannot be recovered. `tenfour admin kms usage {id}` \
          counts these objects."
     );
     if id == DEFAULT_KEY_ID {
@@ -345,7 +346,7 @@ async fn delete(
     if !buckets.is_empty() {
         noteln!(
             session,
-            "These buckets use it as their default key: {}",
+            "These buckets use this key as their default: {}",
             buckets.join(" ")
         );
     }
@@ -373,8 +374,8 @@ async fn delete(
     Ok(())
 }
 
-/// Reseals all keys with the newest master key. A gateway without that master key can no longer use
-/// any key, and this command cannot verify that every gateway has it.
+/// Reseals all keys with the newest master key. A gateway that lacks this master key can then no
+/// longer use any key. This command cannot verify that every gateway has it.
 async fn reseal(session: &Session, master_keys: &MasterKeys) -> Result<()> {
     let Some(new_master_key) = master_keys.iter().next_back() else {
         bail!("{}", KeyError::NoMasterKey)

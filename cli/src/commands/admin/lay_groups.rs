@@ -1,7 +1,7 @@
 //! `tenfour admin lay-groups`: creates the placement groups of a new cluster.
 //!
-//! The groups span the nodes that have registered; nodes that register later must be admitted
-//! explicitly. With a configuration file for all hosts, the command first waits for every node that
+//! The groups span the nodes that have registered so far. Nodes that register later must be
+//! admitted explicitly. With a shared `cluster.toml`, the command first waits for every node that
 //! the file lists.
 
 use crate::commands::session::{Session, noteln, outln};
@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep};
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Creates `count` placement groups, or the recommended number for the registered disks. With a
-/// shared configuration file (one for all hosts), existing groups are not an error.
+/// Creates `requested_count` placement groups, or the recommended number for the registered disks.
+/// With a shared `cluster.toml`, it is not an error if the groups already exist.
 pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
     let configured_nodes = session
         .config_path()
@@ -52,7 +52,7 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
         if unregistered_hosts != last_reported_hosts {
             noteln!(
                 session,
-                "waiting for {} of {} nodes: {}",
+                "waiting for {} of {} nodes to register: {}",
                 unregistered_hosts.len(),
                 configured_nodes.len(),
                 unregistered_hosts.join(", ")
@@ -81,12 +81,12 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
                 "{group_count} placement groups over {disk_count} disks on {node_count} nodes"
             );
         }
-        // With a shared configuration file, deployment jobs may rerun this command. Otherwise,
-        // scripts rely on the error.
+        // With a shared `cluster.toml`, deployment jobs may rerun this command, so existing groups
+        // are not an error. Without that file they remain an error, which existing scripts rely on.
         Err(ClusterRejection::PlacementGroupsExist) if !configured_nodes.is_empty() => {
             outln!(session, "placement groups already exist: {group_count}");
         }
-        Err(error) => bail!("rejected: {error}"),
+        Err(error) => bail!("failed to create the placement groups: {error}"),
     }
     session.set_result(json!({ "groups": group_count, "disks": disk_count, "nodes": node_count }));
     // The groups exist by now, so a failed status query must not fail the command.
@@ -102,8 +102,8 @@ pub async fn run(session: &Session, count: Option<u32>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the nodes listed in a configuration file for all hosts, with their host names. Empty for
-/// any other file.
+/// Returns the nodes listed in a shared `cluster.toml`, with their host names. Returns an empty map
+/// for a single process's configuration file.
 fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
@@ -116,8 +116,8 @@ fn expected_nodes(path: &Path) -> Result<BTreeMap<NodeId, String>> {
 }
 
 /// Returns the hosts whose nodes have not registered.
-fn missing_hosts(expected_nodes: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
-    let missing_nodes = expected_nodes
+fn missing_hosts(configured_nodes: &BTreeMap<NodeId, String>, map: &ClusterMap) -> Vec<String> {
+    let missing_nodes = configured_nodes
         .iter()
         .filter(|(id, _)| !map.nodes.contains_key(id));
     missing_nodes.map(|(_, host)| host.clone()).collect()
@@ -137,10 +137,10 @@ mod tests {
                     [[host]]\nname = \"store-{1...3}\"\nid = 4\nnode = true\n\
                     [[host]]\nname = \"other\"\nid = 9\nnode = { id = 70 }\n";
         std::fs::write(&file, text).unwrap();
-        let expected = expected_nodes(&file).unwrap();
+        let configured_nodes = expected_nodes(&file).unwrap();
         let mut map = ClusterMap::default();
         assert_eq!(
-            missing_hosts(&expected, &map),
+            missing_hosts(&configured_nodes, &map),
             ["store-1", "store-2", "store-3", "other"]
         );
         for id in [5, 70, 80] {
@@ -151,7 +151,10 @@ mod tests {
             };
             map.nodes.insert(NodeId(id), node);
         }
-        assert_eq!(missing_hosts(&expected, &map), ["store-1", "store-3"]);
+        assert_eq!(
+            missing_hosts(&configured_nodes, &map),
+            ["store-1", "store-3"]
+        );
         std::fs::write(&file, "id = 1\n[cluster]\nid = \"00\"\n").unwrap();
         assert!(
             super::expected_nodes(&file).unwrap().is_empty(),

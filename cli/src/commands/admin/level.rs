@@ -9,8 +9,8 @@ use tenfour_report::level::to_text;
 /// Options of `tenfour admin level`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct LevelArguments {
-    /// Raise the cluster now to the highest level that all processes support, instead of a minute
-    /// after the last old process stops.
+    /// Raise the feature level now to the highest that all processes support. Without this flag,
+    /// the level is raised automatically a minute after the last process of an older version stops.
     #[arg(long)]
     raise: bool,
 }

@@ -87,7 +87,7 @@ pub enum AdminCommand {
     /// List disks.
     #[command(subcommand)]
     Disk(inventory::DiskCommand),
-    /// List gateways, or forget one that will not return.
+    /// List gateways, or end the lease of one that will not return.
     #[command(subcommand)]
     Gateway(GatewayCommand),
     /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
@@ -104,11 +104,11 @@ pub enum AdminCommand {
     Collect(CollectCommand),
     /// Show or change how fast shards move when the cluster grows or shrinks.
     Rebalance {
-        /// Maximum number of placement group slots that move concurrently.
+        /// Maximum number of placement group slots (shard positions) that move concurrently.
         #[arg(long, value_name = "N", conflicts_with_all = ["pause", "resume"])]
         slots: Option<u32>,
-        /// Read rate limit per node in bytes per second, overriding its `rebalance_bandwidth`; 0
-        /// means unlimited.
+        /// Maximum rate at which each node reads shards to move them, in bytes per second.
+        /// Overrides the node's `rebalance_bandwidth`; 0 means unlimited.
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
         /// Do not start any new slot moves.
@@ -118,8 +118,8 @@ pub enum AdminCommand {
         #[arg(long)]
         resume: bool,
     },
-    /// Create the placement groups of a new multi-machine cluster, once. With a configuration file
-    /// for all hosts, waits for every node that it lists.
+    /// Create the placement groups of a new multi-machine cluster. Needed only once. With a shared
+    /// cluster.toml, first waits for every node that the file lists.
     LayGroups {
         /// Number of placement groups [default: based on the number of disks].
         #[arg(long)]
@@ -206,7 +206,7 @@ pub async fn run(session: &Session, command: AdminCommand) -> Result<()> {
 async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
     match metadata.cluster_command(command).await? {
         Ok(_) => Ok(()),
-        Err(error) => bail!("rejected: {error}"),
+        Err(error) => bail!("the metadata service rejected the command: {error}"),
     }
 }
 

@@ -60,7 +60,8 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         .await?;
     }
     let status = metadata.status().await?;
-    let (Some(group), Some(from), Some(to)) = (arguments.group, arguments.from, arguments.to)
+    let (Some(group), Some(source_replica), Some(to)) =
+        (arguments.group, arguments.from, arguments.to)
     else {
         print_groups(
             session,
@@ -70,11 +71,19 @@ pub(super) async fn run(session: &Session, arguments: MoveGroupArguments) -> Res
         return Ok(());
     };
     let group = MetaGroupId(group);
-    check_move(&status, group, from, to)?;
-    commit_cluster_command(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
+    check_move(&status, group, source_replica, to)?;
+    commit_cluster_command(
+        &metadata,
+        ClusterCommand::MoveGroup {
+            group,
+            from: source_replica,
+            to,
+        },
+    )
+    .await?;
     outln!(
         session,
-        "moving metadata group {} from replica {from} to replica {to}",
+        "moving metadata group {} from replica {source_replica} to replica {to}",
         group.0
     );
     if arguments.wait {
@@ -114,11 +123,11 @@ fn check_move(
             group.0
         );
     }
-    let group_zero = status
+    let group_zero_status = status
         .group(MetaGroupId(0))
         .context("no metadata replica reported the membership of group 0")?;
-    if !group_zero.voters.contains(&destination_replica)
-        && !group_zero.learners.contains(&destination_replica)
+    if !group_zero_status.voters.contains(&destination_replica)
+        && !group_zero_status.learners.contains(&destination_replica)
     {
         bail!(
             "there is no replica {destination_replica}; `tenfour admin replica add --learner` adds one that hosts \
@@ -128,7 +137,7 @@ fn check_move(
     if !status
         .replicas
         .iter()
-        .any(|(_, replica)| replica.replica == destination_replica)
+        .any(|(_, replica_status)| replica_status.replica == destination_replica)
     {
         bail!("replica {destination_replica} is not responding; start it first");
     }
@@ -209,16 +218,16 @@ async fn wait_for_move(
 fn check_moved(locations: &Locations, group: MetaGroupId, destination_replica: u64) -> Result<()> {
     if !locations.may_host(group, destination_replica) {
         bail!(
-            "metadata group {} was not moved to replica {destination_replica}: the move was cancelled, or kept \
-             being rejected for ten minutes; see the log of group 0's leader for the reason",
+            "metadata group {} was not moved to replica {destination_replica}: the move was cancelled, or was \
+             rejected repeatedly for ten minutes; see the log of group 0's leader for the reason",
             group.0
         );
     }
     Ok(())
 }
 
-/// Moves each group on `replica` to the replica that hosts the fewest groups. A group is not moved
-/// if all other replicas already host it.
+/// Moves each group that `source_replica` hosts to the replica that hosts the fewest groups. A
+/// group is not moved if all other replicas already host it.
 pub(super) async fn evacuate(session: &Session, metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;
@@ -243,13 +252,13 @@ pub(super) async fn evacuate(session: &Session, metadata: &Metadata, replica: u6
     }
 }
 
-/// Returns the next group to move off `replica`, and its destination.
-fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
+/// Returns the next group to move off `source_replica`, and the replica to move it to.
+fn next_move(status: &MetadataStatus, source_replica: u64) -> Option<(MetaGroupId, u64)> {
     let groups: Vec<_> = status
         .groups()
         .filter(|group_status| group_status.group.0 > 0)
         .collect();
-    let hosted_count = |replica_id: u64| {
+    let count_hosted_groups = |replica_id: u64| {
         groups
             .iter()
             .filter(|group_status| group_status.voters.contains(&replica_id))
@@ -258,19 +267,19 @@ fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)
     let mut candidates: Vec<u64> = status
         .replicas
         .iter()
-        .map(|(_, info)| info.replica)
+        .map(|(_, replica_status)| replica_status.replica)
         .collect();
-    candidates.retain(|other| *other != replica);
-    candidates.sort_by_key(|other| (hosted_count(*other), *other));
+    candidates.retain(|candidate| *candidate != source_replica);
+    candidates.sort_by_key(|candidate| (count_hosted_groups(*candidate), *candidate));
     groups
         .iter()
-        .filter(|group_status| group_status.voters.contains(&replica))
+        .filter(|group_status| group_status.voters.contains(&source_replica))
         .find_map(|group_status| {
             Some((
                 group_status.group,
                 *candidates
                     .iter()
-                    .find(|other| !group_status.voters.contains(other))?,
+                    .find(|candidate| !group_status.voters.contains(candidate))?,
             ))
         })
 }
@@ -357,10 +366,15 @@ mod tests {
     #[test]
     fn impossible_moves_are_rejected() {
         let status = status_with_voters(&[&[1, 2, 3], &[1, 2, 3]]);
-        let error_for = |group, from, to| {
-            check_move(&status, MetaGroupId(group), from, to)
-                .unwrap_err()
-                .to_string()
+        let error_for = |group, source_replica, destination_replica| {
+            check_move(
+                &status,
+                MetaGroupId(group),
+                source_replica,
+                destination_replica,
+            )
+            .unwrap_err()
+            .to_string()
         };
         assert!(check_move(&status, MetaGroupId(1), 1, 4).is_ok());
         assert!(error_for(0, 1, 4).contains("on every replica"));

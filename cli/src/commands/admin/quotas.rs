@@ -18,9 +18,11 @@ use tenfour_report::usage::{self, BucketUsageReport};
 use tenfour_types::{BucketName, Scaled};
 use tokio::time::{Instant, sleep};
 
-/// Maximum number of attempts when users or policies are changed concurrently.
+/// Maximum number of attempts to update a user's quota. An attempt fails if users or policies
+/// change at the same time.
 const ATTEMPTS_MAX: usize = 10;
-/// Maximum time to wait for the initial usage count; enough for a new, empty cluster.
+/// Maximum time to wait for the metadata groups to finish their initial usage count. This is long
+/// enough for a new, empty cluster.
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -104,12 +106,12 @@ pub(super) async fn run(session: &Session, command: QuotaCommand) -> Result<()> 
                 "specify a limit: --bytes, --objects, or --buckets for a user"
             );
             let metadata = session.metadata().await?;
-            let update = |current: Quota| Quota {
-                bytes: bytes.map_or(current.bytes, |limit| limit.0.map(|size| size.0)),
-                objects: objects.map_or(current.objects, |limit| limit.0),
-                buckets: buckets.map_or(current.buckets, |limit| limit.0),
+            let apply_limits = |current_quota: Quota| Quota {
+                bytes: bytes.map_or(current_quota.bytes, |limit| limit.0.map(|size| size.0)),
+                objects: objects.map_or(current_quota.objects, |limit| limit.0),
+                buckets: buckets.map_or(current_quota.buckets, |limit| limit.0),
             };
-            change_quota(&metadata, &subject, update).await?;
+            change_quota(&metadata, &subject, apply_limits).await?;
             print_quotas(session, &metadata, Some(&subject)).await
         }
         QuotaCommand::Remove { subject } => {
@@ -127,12 +129,13 @@ async fn change_quota(
 ) -> Result<()> {
     match (&subject.bucket, &subject.user) {
         (Some(bucket), _) => change_bucket_quota(metadata, bucket, update).await,
-        (None, Some(user)) => change_user_quota(metadata, user, update).await,
+        (None, Some(access_key)) => change_user_quota(metadata, access_key, update).await,
         (None, None) => bail!("specify --bucket or --user"),
     }
 }
 
-/// Changes a bucket's quota. The quota is enforced once each metadata group has received its share.
+/// Changes a bucket's quota. The quota is divided among the metadata groups, and is enforced once
+/// each group has received its share.
 async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
@@ -157,10 +160,10 @@ async fn change_bucket_quota(
         },
     )
     .await?;
-    let allocation = metadata.allocate_quota(bucket_id, quota, None).await;
-    match allocation
-        .context("the quota is set, but not yet enforced everywhere; run the command again")?
-    {
+    let allocation_result = metadata.allocate_quota(bucket_id, quota, None).await;
+    match allocation_result.context(
+        "the quota is set, but not all metadata groups enforce it yet; run the command again",
+    )? {
         QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
         QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
         QuotaCheck::NotCounted => bail!(USAGE_NOT_COUNTED_MESSAGE),
@@ -204,10 +207,13 @@ async fn change_user_quota(
         {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
-            Err(error) => bail!("rejected: {error}"),
+            Err(error) => bail!("failed to change the user's quota: {error}"),
         }
     }
-    bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
+    bail!(
+        "failed to change the user's quota: {}",
+        ClusterRejection::IdentitiesChanged
+    )
 }
 
 /// Returns a user's owner id. A user's quota is stored under this id, so that it applies to all of
@@ -244,8 +250,8 @@ async fn fetch_usage(
 ) -> Result<Vec<BucketUsageReport>> {
     let deadline = Instant::now() + USAGE_COUNT_TIMEOUT.scaled();
     loop {
-        if let Some(report) = usage::fetch(metadata, config, bucket).await? {
-            return Ok(report);
+        if let Some(reports) = usage::fetch(metadata, config, bucket).await? {
+            return Ok(reports);
         }
         ensure!(Instant::now() < deadline, USAGE_NOT_COUNTED_MESSAGE);
         sleep(POLL_INTERVAL.scaled()).await;
@@ -279,7 +285,7 @@ async fn print_quotas(
     let reports = fetch_usage(metadata, &config, None).await?;
     let owner = subject
         .and_then(|subject| subject.user.as_deref())
-        .map(|key| owner_id(&config, key))
+        .map(|access_key| owner_id(&config, access_key))
         .transpose()?;
     let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
         subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
@@ -324,14 +330,14 @@ async fn print_quotas(
         (result["owner"], result["buckets"]) = (json!(quota_owner), json!(owned_buckets.len()));
         result["quota_buckets"] = json!(quota.buckets);
         results.push(result);
-        let bucket_usage = format_usage(
+        let bucket_count_cell = format_usage(
             owned_buckets.len().to_string(),
             quota.buckets.map(|limit| limit.to_string()),
         );
         rows.push(
             [
                 quota_row(format!("user {quota_owner}"), owner_usage, quota),
-                vec![bucket_usage],
+                vec![bucket_count_cell],
             ]
             .concat(),
         );
@@ -361,13 +367,13 @@ pub(super) async fn show_usage(session: &Session, arguments: UsageArguments) -> 
     let format_limit = |limit: Option<String>| limit.unwrap_or_else(|| "-".to_owned());
     let format_row = |BucketUsageReport {
                           bucket,
-                          usage: used,
+                          usage: bucket_usage,
                           quota,
                       }: BucketUsageReport| {
         vec![
             bucket.name.to_string(),
-            used.objects.to_string(),
-            format_size(used.bytes),
+            bucket_usage.objects.to_string(),
+            format_size(bucket_usage.bytes),
             format_limit(quota.objects.map(|objects| objects.to_string())),
             format_limit(quota.bytes.map(format_size)),
             bucket.owner,

@@ -14,7 +14,7 @@ pub(super) async fn set_rate(
     session: &Session,
     max_slots: Option<u32>,
     bytes_per_second: Option<u64>,
-    resume: bool,
+    reset_to_defaults: bool,
 ) -> Result<()> {
     let metadata = &session.metadata().await?;
     let ClusterResponse::Rebalancing(rebalancing) =
@@ -22,7 +22,7 @@ pub(super) async fn set_rate(
     else {
         bail!("unexpected response type from the metadata service");
     };
-    let base_rate = if resume {
+    let base_rate = if reset_to_defaults {
         RebalanceRate::default()
     } else {
         rebalancing.limits

@@ -1,8 +1,8 @@
 //! `tenfour admin replica`: adds, replaces and removes metadata replicas.
 //!
-//! A new replica catches up as a learner before it votes, and the replica that it replaces leaves
-//! in the same membership change. At every step, the voters and the fault tolerance are therefore
-//! those of either the old or the new membership. Every command can be rerun after an interruption.
+//! A new replica catches up as a learner before it votes. In a replacement, a single membership
+//! change promotes the new replica and removes the old one. The fault tolerance is therefore always
+//! that of either the old or the new membership. Every command can be rerun after an interruption.
 
 use super::move_group;
 use crate::commands::session::{Session, outln};
@@ -20,7 +20,7 @@ pub enum ReplicaCommand {
     Add {
         /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Add it as a non-voting replica that hosts only the metadata groups moved to it. Such
+        /// Add a non-voting replica that hosts only the metadata groups that are moved to it. Such
         /// replicas add capacity, but not fault tolerance.
         #[arg(long)]
         learner: bool,
@@ -61,7 +61,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 bail!("replica {new_replica} at {address} is already a voter");
             }
             metadata
-                .add_host(new_replica, address)
+                .add_non_voting_replica(new_replica, address)
                 .await
                 .map_err(|error| with_retry_hint(&error))?;
             outln!(
@@ -91,8 +91,9 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
                 .replica_id_at(address.clone())
                 .await
                 .with_context(|| no_replica_message(&address))?;
-            // A replica that has not rejoined since a restore is only a learner, so check all
-            // members. If `new_replica` already votes, this may be a rerun after an interruption.
+            // Check all members, not only voters, because a replica that has not rejoined since a
+            // restore is a learner. Skip the check if `new_replica` is already a voter: this may be
+            // a rerun after an interruption, so `old_replica` may already have left.
             if !is_member(&status, old_replica) && !voters.contains(&new_replica) {
                 bail!("{}", unknown_replica_message(old_replica, &voters));
             }
@@ -134,7 +135,7 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
             };
             let (tolerance_before, tolerance_after) = (
                 status.tolerated_failures(),
-                tolerance_without(&status, replica),
+                tolerated_failures_without(&status, replica),
             );
             if tolerance_after.is_none() {
                 bail!(
@@ -161,8 +162,8 @@ pub(super) async fn run(session: &Session, command: ReplicaCommand) -> Result<()
     Ok(())
 }
 
-const CONFIGURATION_NOTE: &str = "all processes learn of the change within a minute, and record it next to their configuration \
-     files; where they cannot write there, update `metadata` in the file before restarting them";
+const CONFIGURATION_NOTE: &str = "all processes learn the new replica addresses within a minute, and save them next to their configuration \
+     files; if a process cannot write there, update `metadata` in its configuration file before restarting it";
 
 /// Adds a replica as a learner, and waits for it to catch up.
 async fn add_learner(
@@ -224,16 +225,17 @@ fn voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
     Ok(group.voters.iter().copied().collect())
 }
 
-/// Whether any group still has the replica as a voter or learner, as it may after an interrupted
-/// change.
+/// Whether the replica is a voter or learner in any group. After an interrupted change, it may be a
+/// member of only some groups.
 fn is_member(status: &MetadataStatus, replica: u64) -> bool {
     status
         .groups()
         .any(|group| group.voters.contains(&replica) || group.learners.contains(&replica))
 }
 
-/// Fails if another replica is a learner at cluster feature level 1. At that level, a voter change
-/// drops all other learners, such as a replica that is rejoining after losing its store.
+/// At cluster feature level 1, fails if a replica other than `replica` is a learner. At that level,
+/// changing the voters removes all other learners, which could include a replica that is rejoining
+/// after losing its data.
 fn check_no_other_learner(
     metadata: &Metadata,
     status: &MetadataStatus,
@@ -246,7 +248,7 @@ fn check_no_other_learner(
     match learners.find(|learner| **learner != replica) {
         None => Ok(()),
         Some(learner) => bail!(
-            "replica {learner} is still joining; wait until `tenfour status` counts it, or remove \
+            "replica {learner} is still joining; wait until `tenfour status` shows it as a voter, or remove \
              it with `tenfour admin replica remove {learner}`"
         ),
     }
@@ -259,12 +261,12 @@ fn tolerated_losses(voter_count: usize) -> usize {
 
 /// Returns how many further failures are tolerated once `replica` no longer votes, or `None` if the
 /// remaining voters have no live majority.
-fn tolerance_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
+fn tolerated_failures_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
     let mut status_after = status.clone();
     for group in status_after
         .replicas
         .iter_mut()
-        .flat_map(|(_, replica)| &mut replica.groups)
+        .flat_map(|(_, replica_status)| &mut replica_status.groups)
     {
         group.voters.retain(|voter| *voter != replica);
     }
@@ -287,7 +289,7 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let replica_status = |replica: &u64| {
+        let build_replica_status = |replica: &u64| {
             (
                 ([127, 0, 0, 1], 9).into(),
                 ReplicaStatus {
@@ -297,7 +299,10 @@ mod tests {
             )
         };
         MetadataStatus {
-            replicas: responding_replicas.iter().map(replica_status).collect(),
+            replicas: responding_replicas
+                .iter()
+                .map(build_replica_status)
+                .collect(),
             unreachable: Vec::new(),
         }
     }
@@ -306,16 +311,16 @@ mod tests {
     fn predicts_fault_tolerance_after_replica_removal() {
         let healthy_status = metadata_status(&[1, 2, 3], &[1, 2, 3]);
         assert_eq!(healthy_status.tolerated_failures(), Some(1));
-        assert_eq!(tolerance_without(&healthy_status, 3), Some(0));
+        assert_eq!(tolerated_failures_without(&healthy_status, 3), Some(0));
         let status_with_one_down = metadata_status(&[1, 2], &[1, 2, 3]);
         assert_eq!(status_with_one_down.tolerated_failures(), Some(0));
         assert_eq!(
-            tolerance_without(&status_with_one_down, 3),
+            tolerated_failures_without(&status_with_one_down, 3),
             Some(0),
             "the dead replica can be removed"
         );
         assert_eq!(
-            tolerance_without(&status_with_one_down, 2),
+            tolerated_failures_without(&status_with_one_down, 2),
             None,
             "a replica needed for the majority cannot be removed"
         );

@@ -22,17 +22,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Stop waiting for repair if the number of bad shards has not decreased for this long.
 const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Starts a scrub on all nodes. With `wait`, waits for the scrub and the resulting repairs to
-/// finish.
+/// Starts a scrub on all nodes. If `should_wait` is set, waits for the scrub and the resulting
+/// repairs to finish.
 pub async fn run(session: &Session, wait: bool) -> Result<()> {
     let metadata = session.metadata().await?;
     let totals_before = sum(&cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster_command(ClusterCommand::Scrub).await? {
         Ok(ClusterSuccess::Scrub(scrub_id)) => scrub_id,
-        Ok(other) => {
-            bail!("unexpected response from the metadata service to a scrub request: {other:?}")
+        Ok(response) => {
+            bail!("unexpected response from the metadata service to a scrub request: {response:?}")
         }
-        Err(error) => bail!("rejected: {error}"),
+        Err(error) => bail!("failed to start the scrub: {error}"),
     };
     if !wait {
         outln!(
@@ -52,7 +52,7 @@ pub async fn run(session: &Session, wait: bool) -> Result<()> {
         "{intact_count} shards are intact, {bad_count} were bad: {}",
         describe_damage(&totals_before, &totals_after)
     );
-    let down_nodes = unavailable_nodes(&cluster_status(&metadata).await?);
+    let down_nodes = down_node_ids(&cluster_status(&metadata).await?);
     session.set_result(json!({
         "intact_shards": intact_count, "bad_shards": bad_count, "unrepaired_shards": totals_after.pending_rebuilds, "nodes_down": down_nodes,
     }));
@@ -133,7 +133,7 @@ async fn wait_for_repair(
     Ok(progress)
 }
 
-fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
+fn down_node_ids(status: &ClusterStatus) -> Vec<String> {
     let down_nodes = status
         .map
         .nodes
@@ -143,15 +143,15 @@ fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
 }
 
 fn describe_damage(totals_before: &ScrubProgress, totals_after: &ScrubProgress) -> String {
-    let increase =
+    let increase_of =
         |field: fn(&ScrubProgress) -> u64| field(totals_after).saturating_sub(field(totals_before));
-    let (damaged, unreadable, missing) = (
-        increase(|totals| totals.damaged),
-        increase(|totals| totals.unreadable),
-        increase(|totals| totals.missing),
+    let (damaged_count, unreadable_count, missing_count) = (
+        increase_of(|totals| totals.damaged),
+        increase_of(|totals| totals.unreadable),
+        increase_of(|totals| totals.missing),
     );
     format!(
-        "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} still to be repaired",
+        "{damaged_count} damaged, {unreadable_count} unreadable, {missing_count} missing; {} still to be repaired",
         totals_after.pending_rebuilds
     )
 }

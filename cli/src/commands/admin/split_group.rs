@@ -25,11 +25,11 @@ pub struct SplitGroupArguments {
     /// Wait until the split has finished.
     #[arg(long, requires = "yes")]
     wait: bool,
-    /// Cancel the split in progress. Possible only while the replicas are still copying.
+    /// Cancel the split in progress. Possible only while the replicas are still copying the group.
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
-    /// Automatically split any group with more than this many objects; 0 disables this [initially:
-    /// 20 million].
+    /// Automatically split any group with more than this many objects; 0 disables automatic splits.
+    /// A new cluster uses 20 million.
     #[arg(long, value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
     above: Option<u64>,
 }
@@ -73,8 +73,8 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
         outln!(
             session,
             "half of the keys of metadata group {}{size_note} would move to a new group on the \
-             same replicas. Each replica first copies the group, which needs as much disk space \
-             again; clients are not affected. The split cannot be undone once the keys are \
+             same replicas. Each replica first copies the group, which doubles the group's disk \
+             usage; clients are not affected. The split cannot be undone once the keys are \
              divided. To start, add --yes",
             group.0
         );
@@ -91,7 +91,7 @@ pub(super) async fn run(session: &Session, arguments: SplitGroupArguments) -> Re
             new_group.0
         ),
         Ok(_) => bail!("unexpected response type from the metadata service"),
-        Err(error) => bail!("rejected: {error}"),
+        Err(error) => bail!("failed to start the split: {error}"),
     }
     if arguments.wait {
         wait_for_split(session, &metadata).await
@@ -138,11 +138,11 @@ fn print_groups(
 
 /// Waits until no split is in progress.
 async fn wait_for_split(session: &Session, metadata: &Metadata) -> Result<()> {
-    let mut last_reported = String::new();
+    let mut last_reported_progress = String::new();
     while let Some(progress) = to_text(&splitting::fetch(metadata).await?) {
-        if progress != last_reported {
+        if progress != last_reported_progress {
             noteln!(session, "{progress}");
-            last_reported = progress;
+            last_reported_progress = progress;
         }
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }

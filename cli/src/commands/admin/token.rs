@@ -24,8 +24,8 @@ pub enum TokenCommand {
         /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = DEFAULT_LIFETIME)]
         lifetime: Period,
-        /// Roles that machines joining with the token may run. Only those that run gateways receive
-        /// the master key.
+        /// Roles that machines joining with the token may run. Only machines that run a gateway
+        /// receive the master key.
         #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
         roles: Vec<String>,
     },
@@ -48,20 +48,20 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             if !session.caller().is_root {
                 bail!("only root, with its own keys, may create a join token");
             }
-            let (token, now) = (
+            let (token, current_time_ms) = (
                 JoinToken::new(&section.cluster_key()?, rand::random()),
                 now_ms(),
             );
-            let expires_at_ms = now.saturating_add(lifetime.0.as_millis() as u64);
+            let expires_at_ms = current_time_ms.saturating_add(lifetime.0.as_millis() as u64);
             let token_record = Token {
-                created_ms: now,
+                created_ms: current_time_ms,
                 until_ms: expires_at_ms,
                 roles,
             };
             update_documents(&metadata, |config| {
                 let expired_tokens = tokens::list(config)
                     .into_iter()
-                    .filter(|(_, stored_token)| stored_token.until_ms <= now);
+                    .filter(|(_, stored_token)| stored_token.until_ms <= current_time_ms);
                 let removals = expired_tokens.map(|(id, _)| tokens::document_update(id, None));
                 removals
                     .chain([tokens::document_update(token.id(), Some(&token_record))])
@@ -85,7 +85,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
         }
         TokenCommand::List => {
             let format_row = |(id, token): (u64, Token)| {
-                let expiry = match token.until_ms.checked_sub(now_ms()) {
+                let expiry_text = match token.until_ms.checked_sub(now_ms()) {
                     Some(remaining_ms) if remaining_ms > 0 => {
                         format!("in {}", format_elapsed(remaining_ms / 1000))
                     }
@@ -95,7 +95,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
                 vec![
                     format!("{id:016x}"),
                     created_text,
-                    expiry,
+                    expiry_text,
                     token.roles.join(" "),
                 ]
             };
@@ -103,7 +103,7 @@ pub(super) async fn run(session: &Session, command: TokenCommand) -> Result<()> 
             let token_json = |(id, token): (&u64, &Token)| json!({ "id": format!("{id:016x}"), "created": iso_date(token.created_ms), "expires": iso_date(token.until_ms), "roles": token.roles });
             session.set_result(all_tokens.iter().map(token_json).collect());
             session.table(
-                &["token", "made", "expires", "for"],
+                &["token", "created", "expires", "roles"],
                 &all_tokens.into_iter().map(format_row).collect::<Vec<_>>(),
             );
         }

@@ -20,10 +20,11 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, Use
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::key_usage;
 use tenfour_ops::requester::directory;
-use tenfour_types::level::CLUSTER_COMMANDS;
+use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
-/// Maximum number of concurrent last-use queries per metadata group.
+/// Maximum number of concurrent queries to each metadata group when fetching the access keys'
+/// last-used times.
 const QUERY_CONCURRENCY: usize = 32;
 /// Maximum number of attempts when a change conflicts with concurrent identity changes.
 const ATTEMPTS_MAX: usize = 10;
@@ -32,13 +33,13 @@ const ATTEMPTS_MAX: usize = 10;
 #[derive(clap::Args, Clone, Debug)]
 pub struct SecretArguments {
     /// The secret key; generated if omitted. Prefer the environment variable, since `ps` shows
-    /// options to all users.
+    /// command-line options to all users.
     #[arg(long, env = "TENFOUR_USER_SECRET_KEY", hide_env_values = true)]
     secret_key: Option<String>,
 }
 
 impl SecretArguments {
-    fn or_generated(self) -> String {
+    fn into_key_or_generate(self) -> String {
         self.secret_key.unwrap_or_else(keys::generate_secret_key)
     }
 }
@@ -46,7 +47,7 @@ impl SecretArguments {
 /// Subcommands of `tenfour admin user`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum UserCommand {
-    /// Add a user and print its keys. They are shown only once.
+    /// Add a user and print its access key and secret key. The secret key is shown only once.
     Add {
         /// Display name of the user.
         name: String,
@@ -129,7 +130,7 @@ async fn add(
     }
     let has_explicit_key = access_key.is_some();
     let access_key = access_key.unwrap_or_else(keys::generate_access_key);
-    let secret_key = secret.or_generated();
+    let secret_key = secret.into_key_or_generate();
     validate_root_credentials(Some(&access_key), Some(&secret_key))?;
     let user = User {
         access_key,
@@ -216,14 +217,14 @@ async fn commit_identity_change(
         let batch_command = ClusterCommand::ChangeIdentities {
             change: identity_change.clone(),
         };
-        if metadata.refresh_level().await?.level < CLUSTER_COMMANDS.level_of(&batch_command) {
+        if metadata.refresh_level().await?.level < CLUSTER_COMMAND_COUNTS.level_of(&batch_command) {
             let put_commands = identity_change
                 .put_users
                 .into_iter()
                 .map(|user| ClusterCommand::PutUser { user });
-            let remove_commands = identity_change.removed_users.into_iter();
+            let removed_keys = identity_change.removed_users.into_iter();
             let remove_commands =
-                remove_commands.map(|access_key| ClusterCommand::RemoveUser { access_key });
+                removed_keys.map(|access_key| ClusterCommand::RemoveUser { access_key });
             for command in put_commands.chain(remove_commands) {
                 commit_cluster_command(metadata, command).await?;
             }
@@ -237,7 +238,7 @@ async fn commit_identity_change(
                 "LimitExceeded: the cluster has reached its limit on users, access keys and \
                  buckets; remove some that are no longer needed"
             ),
-            Err(error) => bail!("rejected: {error}"),
+            Err(error) => bail!("failed to change the user: {error}"),
         }
     }
     bail!("too many concurrent changes to users, groups, roles or policies: try again")
@@ -246,8 +247,8 @@ async fn commit_identity_change(
 async fn list(session: &Session) -> Result<()> {
     let metadata = session.metadata().await?;
     let config = metadata.refresh_config().await?;
-    let last_uses = fetch_last_uses(&metadata, &config).await;
-    let bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
+    let last_used_by_key = fetch_last_used_times(&metadata, &config).await;
+    let format_bucket_count = |key: &str| config.buckets_owned_by(key).len().to_string();
     let directory = directory(&config);
     let format_row = |user: &User| {
         let key_owner = directory.user_for_key(&user.access_key);
@@ -261,12 +262,14 @@ async fn list(session: &Session) -> Result<()> {
             Some(key_owner) if key_owner.owner.is_none() => "IAM",
             _ => "owner",
         };
-        let last_used = last_uses.get(&user.access_key).map_or("-", String::as_str);
+        let last_used = last_used_by_key
+            .get(&user.access_key)
+            .map_or("-", String::as_str);
         let cells = [
             &user.display_name,
             &user.access_key,
             state,
-            &bucket_count(&user.access_key),
+            &format_bucket_count(&user.access_key),
             kind,
             last_used,
         ];
@@ -311,7 +314,7 @@ async fn list(session: &Session) -> Result<()> {
 
 /// Returns the time of last use of each access key. Omits keys that were never used or whose
 /// metadata group does not respond.
-async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
+async fn fetch_last_used_times(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut keys_by_group: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config
         .users
@@ -325,13 +328,13 @@ async fn fetch_last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<Strin
     }
     let queries = keys_by_group
         .into_iter()
-        .map(|(group, keys)| fetch_last_uses_in_group(metadata, group, keys));
+        .map(|(group, keys)| fetch_last_used_times_in_group(metadata, group, keys));
     join_all(queries).await.into_iter().flatten().collect()
 }
 
-/// Queries one metadata group. Stops at the first error, since each query to a leaderless group
-/// takes a long time to time out.
-async fn fetch_last_uses_in_group(
+/// Fetches the time of last use of each key from one metadata group. Stops at the first error,
+/// because each query to a leaderless group would wait for the full timeout.
+async fn fetch_last_used_times_in_group(
     metadata: &Metadata,
     group: MetaGroupId,
     keys: Vec<ObjectKey>,
@@ -345,15 +348,15 @@ async fn fetch_last_uses_in_group(
             .map(query_last_use)
             .buffered(QUERY_CONCURRENCY)
     );
-    let mut last_uses = Vec::new();
+    let mut last_used_times = Vec::new();
     while let Some(Ok((key, last_use))) = responses.next().await {
         if let Some(last_use) = last_use {
             // Truncate to minutes: the time is only accurate to 15 minutes.
             let date = iso_date(last_use.used_at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
-            last_uses.push((key.as_str().to_owned(), date));
+            last_used_times.push((key.as_str().to_owned(), date));
         }
     }
-    last_uses
+    last_used_times
 }
 
 /// Removes a user with all its access keys and IAM state.
@@ -381,16 +384,16 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
         if find_user(config, access_key)?.root {
             bail!("the root user cannot be removed");
         }
-        let key_owner = directory
+        let key_owner_name = directory
             .user_for_key(access_key)
             .map(|user| user.entity.name.as_str());
         // The lookup by name ignores case, so it may find a different user.
-        let belongs_to_user = |name: &&str| {
+        let name_resolves_to_key_owner = |name: &&str| {
             directory
                 .user(name)
                 .is_ok_and(|user| user.all_access_keys().any(|key| key == access_key))
         };
-        let Some(user_name) = key_owner.filter(belongs_to_user) else {
+        let Some(user_name) = key_owner_name.filter(name_resolves_to_key_owner) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange {
                 removed_users,
@@ -403,7 +406,7 @@ async fn remove(name_or_key: &str, session: &Session) -> Result<()> {
 }
 
 async fn rotate_secret(access_key: &str, secret: SecretArguments, session: &Session) -> Result<()> {
-    let secret_key = secret.or_generated();
+    let secret_key = secret.into_key_or_generate();
     check_secret_key(&secret_key)?;
     let metadata = session.metadata().await?;
     commit_identity_change(&metadata, |config| {
@@ -501,7 +504,7 @@ fn reject_deleted_key(config: &Config, access_key: &str) -> Result<()> {
         .filter(|user| user.is_retired_key(access_key))
     {
         bail!(
-            "the access key {access_key} was deleted and only identifies its user; create a new \
+            "the access key {access_key} was deleted, and is kept only as its user's id; create a new \
              one with `aws iam create-access-key --user-name {}`",
             user.entity.name
         );

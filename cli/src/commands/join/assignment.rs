@@ -10,7 +10,8 @@ use tenfour_report::units::ByteSize;
 use tenfour_types::HostPort;
 use toml::{Table, Value};
 
-/// Exclusive upper bound of host ids. The disks of host 7 are numbered from 7000.
+/// Exclusive upper bound of host ids. It is also the number of disk ids per host: the disks of host
+/// 7 are numbered from 7000.
 const HOST_ID_LIMIT: u32 = 1000;
 
 /// The requested configuration of the joining machine.
@@ -25,12 +26,12 @@ pub struct JoinOptions {
     /// Processes to run. If empty, defaults to the host's roles in `cluster.toml`, or to a node if
     /// the host is not listed.
     pub roles: Vec<String>,
-    /// Disk directories; if empty, the default for all nodes.
+    /// Disk directories. If empty, the cluster's default for nodes applies.
     pub disks: Vec<String>,
     /// Capacity to use on each disk.
     pub capacity: Option<ByteSize>,
     /// The host that the machine replaces: a host name, a host id, or a metadata replica id.
-    pub replaces: Option<String>,
+    pub host_to_replace: Option<String>,
 }
 
 /// Ids that the cluster uses or has used.
@@ -59,7 +60,7 @@ struct ReplacedHost {
     host: Option<u32>,
     replica: Option<u64>,
     /// Whether the replica's id differs from the id in `cluster.toml`, because the replica once
-    /// lost its store.
+    /// lost its data and rejoined under a new id.
     is_renumbered: bool,
 }
 
@@ -73,61 +74,62 @@ impl UsedIds {
     }
 
     /// Returns whether the host's node was removed and the host has no metadata replica.
-    fn is_removed(&self, id: u32) -> bool {
-        self.removed_nodes.contains(&id) && !self.replicas.contains_key(&id.into())
+    fn is_removed(&self, host_id: u32) -> bool {
+        self.removed_nodes.contains(&host_id) && !self.replicas.contains_key(&host_id.into())
     }
 
-    fn contains(&self, id: u32) -> bool {
-        let disk_id_range = id * HOST_ID_LIMIT..(id + 1) * HOST_ID_LIMIT;
-        self.nodes.contains(&id)
-            || self.removed_nodes.contains(&id)
-            || self.replicas.contains_key(&id.into())
+    fn contains(&self, host_id: u32) -> bool {
+        let disk_id_range = host_id * HOST_ID_LIMIT..(host_id + 1) * HOST_ID_LIMIT;
+        self.nodes.contains(&host_id)
+            || self.removed_nodes.contains(&host_id)
+            || self.replicas.contains_key(&host_id.into())
             || self.disks.range(disk_id_range).next().is_some()
     }
 }
 
-/// Assigns the host entry. `base_config` is `cluster.toml` from a replica's host; `config` has the
-/// hosts that have joined since.
+/// Assigns the host entry. `base_config` is the text of `cluster.toml` on a replica's host.
+/// `config`, from the metadata service, lists the hosts that have joined since that file was
+/// written.
 pub fn assign(
     base_config: &str,
     config: &Config,
     used_ids: &UsedIds,
     options: &JoinOptions,
 ) -> Result<HostAssignment> {
-    let mut joined_hosts = host_sections(config);
-    joined_hosts.retain(|id, _| !used_ids.is_removed(*id));
-    reject_duplicate_name(&joined_hosts, used_ids, options)?;
+    let mut joined_host_sections = host_sections(config);
+    joined_host_sections.retain(|id, _| !used_ids.is_removed(*id));
+    reject_duplicate_name(&joined_host_sections, used_ids, options)?;
     let listed_ids: BTreeSet<u32> = SharedConfig::from_table(parse_table(base_config)?)
         .map_or_else(
             |_| BTreeSet::new(),
             |shared_config| shared_config.host_ids().collect(),
         );
-    joined_hosts.retain(|id, _| !listed_ids.contains(id));
+    joined_host_sections.retain(|id, _| !listed_ids.contains(id));
     // An interrupted join resumes with the same id.
-    let resumed_entry = joined_hosts
+    let resumed_entry = joined_host_sections
         .iter()
         .find(|(id, section)| !used_ids.contains(**id) && has_name(section, &options.name));
     let resumed_id = resumed_entry.map(|(id, _)| *id);
     resumed_id
         .iter()
-        .for_each(|id| drop(joined_hosts.remove(id)));
-    let text = joined_hosts
+        .for_each(|id| drop(joined_host_sections.remove(id)));
+    let config_text = joined_host_sections
         .values()
         .fold(base_config.trim_end().to_owned() + "\n", |text, section| {
             text + section
         });
-    let shared_config = SharedConfig::from_table(parse_table(&text)?)?;
+    let shared_config = SharedConfig::from_table(parse_table(&config_text)?)?;
     let replaced_host = options
-        .replaces
+        .host_to_replace
         .as_ref()
-        .map(|name| find_replaced(&shared_config, used_ids, name))
+        .map(|name| find_replaced_host(&shared_config, used_ids, name))
         .transpose()?;
 
     let listed_host = shared_config.find_host(&options.name).ok();
     if let Some(host) = listed_host.filter(|host| {
         replaced_host
             .as_ref()
-            .is_none_or(|replaced| replaced.host != Some(host.id))
+            .is_none_or(|replaced_host| replaced_host.host != Some(host.id))
     }) {
         if used_ids.is_active(host) {
             bail!(
@@ -155,7 +157,7 @@ pub fn assign(
         }
         return Ok(HostAssignment {
             id: host.id,
-            text,
+            text: config_text,
             section: None,
         });
     }
@@ -176,22 +178,22 @@ pub fn assign(
     let section = build_host_section(id, options, replaced_host.as_ref());
     Ok(HostAssignment {
         id,
-        text: text + &section,
+        text: config_text + &section,
         section: Some(section),
     })
 }
 
-/// Rejects a name that another joining machine already has. Both machines would get the same host
-/// id, and thus the same disk ids.
+/// Rejects a host name that another machine is already joining under. Otherwise both machines would
+/// get the same host id, and thus the same disk ids.
 fn reject_duplicate_name(
-    joined_hosts: &BTreeMap<u32, String>,
+    joined_host_sections: &BTreeMap<u32, String>,
     used_ids: &UsedIds,
     options: &JoinOptions,
 ) -> Result<()> {
     let is_pending_with_same_name = |(id, section): &(&u32, &String)| {
         !used_ids.contains(**id) && has_name(section, &options.name)
     };
-    let Some((id, section)) = joined_hosts.iter().find(is_pending_with_same_name) else {
+    let Some((id, section)) = joined_host_sections.iter().find(is_pending_with_same_name) else {
         return Ok(());
     };
     match host_option(section, "address") {
@@ -221,34 +223,35 @@ fn host_option(section: &str, option: &str) -> Option<String> {
 }
 
 fn has_name(section: &str, name: &str) -> bool {
-    host_option(section, "name").is_some_and(|own_name| own_name.eq_ignore_ascii_case(name))
+    host_option(section, "name").is_some_and(|section_name| section_name.eq_ignore_ascii_case(name))
 }
 
-fn find_replaced(
+fn find_replaced_host(
     shared_config: &SharedConfig,
     used_ids: &UsedIds,
-    name: &str,
+    name_or_id: &str,
 ) -> Result<ReplacedHost> {
-    let is_named_host =
-        |host: &&Host| host.id.to_string() == name || host.name.eq_ignore_ascii_case(name);
+    let is_named_host = |host: &&Host| {
+        host.id.to_string() == name_or_id || host.name.eq_ignore_ascii_case(name_or_id)
+    };
     let Some(host) = shared_config.hosts.iter().find(is_named_host) else {
-        let replica = name
+        let replica_id = name_or_id
             .parse::<u64>()
             .ok()
             .filter(|replica| used_ids.replicas.contains_key(replica));
-        if replica.is_none() {
+        if replica_id.is_none() {
             let known_replicas = used_ids
                 .replicas
                 .iter()
                 .map(|(id, address)| format!("{id} at {address}"));
             bail!(
-                "--replace {name}: no such host, and no metadata replica with that id ({})",
+                "--replace {name_or_id}: no such host, and no metadata replica with that id ({})",
                 known_replicas.collect::<Vec<_>>().join(", ")
             );
         }
         return Ok(ReplacedHost {
             host: None,
-            replica,
+            replica: replica_id,
             is_renumbered: true,
         });
     };
@@ -257,13 +260,13 @@ fn find_replaced(
         .replicas
         .iter()
         .find(|(_, replica_address)| replica_address.to_string().eq_ignore_ascii_case(&address));
-    let configured_replica = host.replica_id();
-    let replica = configured_replica
+    let configured_replica_id = host.replica_id();
+    let replica_id = configured_replica_id
         .map(|configured_replica| replica_at_address.map_or(configured_replica, |(id, _)| *id));
     Ok(ReplacedHost {
         host: Some(host.id),
-        replica,
-        is_renumbered: replica != configured_replica,
+        replica: replica_id,
+        is_renumbered: replica_id != configured_replica_id,
     })
 }
 
@@ -282,8 +285,8 @@ fn build_host_section(
     if let Some(rack) = &options.rack {
         text += &format!("rack = {}\n", toml_string(rack));
     }
-    if let Some(host) = replaced_host.and_then(|replaced| replaced.host) {
-        text += &format!("replaces = {host}\n");
+    if let Some(replaced_host_id) = replaced_host.and_then(|replaced| replaced.host) {
+        text += &format!("replaces = {replaced_host_id}\n");
     }
     let is_requested = |role: &str| {
         options
@@ -292,10 +295,10 @@ fn build_host_section(
             .any(|requested_role| requested_role == role)
     };
     if is_requested("meta") {
-        let replica = replaced_host
+        let replaced_replica_id = replaced_host
             .filter(|replaced| replaced.is_renumbered)
             .and_then(|replaced| replaced.replica);
-        let value = replica.map_or("true".to_owned(), |replica| {
+        let value = replaced_replica_id.map_or("true".to_owned(), |replica| {
             format!("{{ replaces = {replica} }}")
         });
         text += &format!("meta = {value}\n");
@@ -336,10 +339,10 @@ mod tests {
     use super::*;
     use std::sync::Arc;
     use tenfour_daemon::config::{MetaFile, NodeFile};
-    use tenfour_daemon::joining::host_document;
+    use tenfour_daemon::joining::host_document_update;
     use tenfour_metadata_client::api::cluster::Identities;
 
-    const BASE: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\
+    const BASE_CONFIG: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\
                         [node]\ndisks = ['/mnt/disk-{1...2}']\ncapacity = '1TiB'\n\
                         [[host]]\nname = 'storage-{1...3}'\nid = 1\nmeta = true\nnode = true\n";
 
@@ -354,12 +357,12 @@ mod tests {
         }
     }
 
-    fn options(name: &str, roles: &[&str], replaces: Option<&str>) -> JoinOptions {
+    fn options(name: &str, roles: &[&str], host_to_replace: Option<&str>) -> JoinOptions {
         JoinOptions {
             name: name.to_owned(),
             address: "10.0.0.9".to_owned(),
             roles: roles.iter().map(|role| (*role).to_owned()).collect(),
-            replaces: replaces.map(str::to_owned),
+            host_to_replace: host_to_replace.map(str::to_owned),
             ..JoinOptions::default()
         }
     }
@@ -367,7 +370,8 @@ mod tests {
     fn config_with(assignments: &[&HostAssignment]) -> Config {
         let mut identities = Identities::default();
         for assignment in assignments {
-            let (name, text) = host_document(assignment.id, assignment.section.as_ref().unwrap());
+            let (name, text) =
+                host_document_update(assignment.id, assignment.section.as_ref().unwrap());
             identities.documents.insert(name, text.unwrap());
         }
         Config {
@@ -379,7 +383,7 @@ mod tests {
     #[test]
     fn each_host_gets_unused_id_and_sees_earlier_joins() {
         let first_host = assign(
-            BASE,
+            BASE_CONFIG,
             &Config::default(),
             &initial_used_ids(),
             &options("new-a", &[], None),
@@ -388,7 +392,7 @@ mod tests {
         assert_eq!(first_host.id, 5, "id 4 is taken by a leftover disk");
         let config = config_with(&[&first_host]);
         let resumed_host = assign(
-            BASE,
+            BASE_CONFIG,
             &config,
             &initial_used_ids(),
             &options("new-a", &["node"], None),
@@ -396,7 +400,7 @@ mod tests {
         .unwrap();
         assert_eq!((resumed_host.id, &resumed_host.text), (5, &first_host.text));
         let second_host = assign(
-            BASE,
+            BASE_CONFIG,
             &config,
             &initial_used_ids(),
             &options("new-b", &["node"], None),
@@ -410,13 +414,13 @@ mod tests {
             .map(|host| (host.id, &*host.name))
             .collect();
         assert_eq!(names, [(5, "new-a"), (6, "new-b")]);
-        let node: NodeFile = shared_config
+        let node_config: NodeFile = shared_config
             .process_config(&shared_config.hosts[4], "node")
             .unwrap()
             .try_into()
             .unwrap();
         assert_eq!(
-            (node.listen[0].as_str(), node.targets[1].id),
+            (node_config.listen[0].as_str(), node_config.targets[1].id),
             ("10.0.0.9:9201", 6002)
         );
         let options_with_other_address = JoinOptions {
@@ -424,7 +428,7 @@ mod tests {
             ..options("new-b", &["node"], None)
         };
         let duplicate_name_error = assign(
-            BASE,
+            BASE_CONFIG,
             &config_with(&[&first_host, &second_host]),
             &initial_used_ids(),
             &options_with_other_address,
@@ -450,7 +454,7 @@ mod tests {
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
         let error = assign(
-            BASE,
+            BASE_CONFIG,
             &config,
             &initial_used_ids(),
             &options("storage-2", &roles, None),
@@ -459,7 +463,7 @@ mod tests {
         assert!(error.to_string().contains("pass --replace 2"), "{error}");
         for (name, replaced_name) in [("storage-2", "2"), ("other", "storage-2")] {
             let assignment = assign(
-                BASE,
+                BASE_CONFIG,
                 &config,
                 &initial_used_ids(),
                 &options(name, &roles, Some(replaced_name)),
@@ -469,15 +473,19 @@ mod tests {
             let process_config = shared_config
                 .process_config(shared_config.find_host(name).unwrap(), "meta")
                 .unwrap();
-            let replica: MetaFile = process_config.try_into().unwrap();
-            assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");
+            let replica_config: MetaFile = process_config.try_into().unwrap();
+            assert_eq!(
+                (replica_config.id, replica_config.replaces),
+                (5, Some(2)),
+                "{name}"
+            );
         }
-        // Replica 2 once lost its store, and now has id 4.
+        // Replica 2 once lost its data, and rejoined with id 4.
         let mut used_ids = initial_used_ids();
         let address = used_ids.replicas.remove(&2).unwrap();
         used_ids.replicas.insert(4, address);
         let assignment = assign(
-            BASE,
+            BASE_CONFIG,
             &config,
             &used_ids,
             &options("other", &roles, Some("2")),
@@ -490,7 +498,7 @@ mod tests {
                 .contains("meta = { replaces = 4 }")
         );
         let unknown_host_error = assign(
-            BASE,
+            BASE_CONFIG,
             &config,
             &used_ids,
             &options("other", &roles, Some("9")),
@@ -509,12 +517,17 @@ mod tests {
         let (config, mut used_ids) = (Config::default(), initial_used_ids());
         used_ids.nodes.remove(&3);
         used_ids.replicas.remove(&3);
-        let assignment =
-            assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap();
+        let assignment = assign(
+            BASE_CONFIG,
+            &config,
+            &used_ids,
+            &options("storage-3", &[], None),
+        )
+        .unwrap();
         assert_eq!((assignment.id, assignment.section), (3, None));
         assert!(
             assign(
-                BASE,
+                BASE_CONFIG,
                 &config,
                 &used_ids,
                 &options("storage-3", &["gateway"], None)
@@ -522,8 +535,13 @@ mod tests {
             .is_err()
         );
         used_ids.removed_nodes.insert(3);
-        let removed_host_error =
-            assign(BASE, &config, &used_ids, &options("storage-3", &[], None)).unwrap_err();
+        let removed_host_error = assign(
+            BASE_CONFIG,
+            &config,
+            &used_ids,
+            &options("storage-3", &[], None),
+        )
+        .unwrap_err();
         assert!(
             removed_host_error.to_string().contains("was removed"),
             "{removed_host_error}"
@@ -533,7 +551,7 @@ mod tests {
     #[test]
     fn removed_host_rejoins_with_new_id() {
         let first_host = assign(
-            BASE,
+            BASE_CONFIG,
             &Config::default(),
             &initial_used_ids(),
             &options("new-a", &[], None),
@@ -544,7 +562,7 @@ mod tests {
             ..initial_used_ids()
         };
         let rejoined_host = assign(
-            BASE,
+            BASE_CONFIG,
             &config_with(&[&first_host]),
             &used_ids,
             &options("new-a", &[], None),
@@ -552,7 +570,7 @@ mod tests {
         .unwrap();
         assert_eq!(rejoined_host.id, 6);
         let next_host = assign(
-            BASE,
+            BASE_CONFIG,
             &config_with(&[&first_host, &rejoined_host]),
             &used_ids,
             &options("new-b", &[], None),

@@ -5,15 +5,15 @@ use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use tenfour_daemon::config::{NodeFile, SharedConfig, read_cluster_section, save_replicas};
-use tenfour_daemon::files::{PathContext, chown_like, parent_dir, replace_private_text};
+use tenfour_daemon::config::{NodeFile, SharedConfig, read_cluster_section, save_known_replicas};
+use tenfour_daemon::files::{PathContext, copy_owner_if_root, parent_dir, replace_private_text};
 use tenfour_daemon::joining::JoinBundle;
 use tenfour_daemon::mounts::{is_mount_point, require_mounted};
 use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
-/// Returns `cluster.toml` with its paths rewritten from the replica host's configuration directory
-/// to `config_dir`.
+/// Returns the bundle's `cluster.toml`, with paths under the source host's configuration directory
+/// rewritten to be under `config_dir`.
 pub fn relocate_config(bundle: &JoinBundle, config_dir: &Path) -> String {
     let (source_dir, destination_dir) = (bundle.folder.display(), config_dir.display());
     let mut text = bundle.file.clone();
@@ -33,19 +33,19 @@ pub fn check_no_conflicts(
     shared_config: &SharedConfig,
     bundle: &JoinBundle,
 ) -> Result<()> {
-    let (file, cluster_section) = (
+    let (config_path, cluster_section) = (
         config_dir.join("cluster.toml"),
         shared_config.cluster_section()?,
     );
-    if file.try_exists().with_path(&file)?
-        && read_cluster_section(&file).map_or(true, |existing_section| {
+    if config_path.try_exists().with_path(&config_path)?
+        && read_cluster_section(&config_path).map_or(true, |existing_section| {
             existing_section.id != cluster_section.id
         })
     {
         bail!(
             "{} belongs to another cluster: rename or remove it, or choose another directory with \
              --into",
-            file.display()
+            config_path.display()
         );
     }
     for role in ["meta", "node", "gateway"] {
@@ -57,12 +57,12 @@ pub fn check_no_conflicts(
             );
         }
     }
-    let keys = [
+    let key_files_and_keys = [
         (Some(cluster_section.key_file), Some(&bundle.cluster_key)),
         (shared_config.master_key_file(), bundle.master_key.as_ref()),
     ];
-    for (file, key) in keys {
-        let (Some(file), Some(key)) = (file, key) else {
+    for (key_path, key) in key_files_and_keys {
+        let (Some(file), Some(key)) = (key_path, key) else {
             continue;
         };
         if fs::read_to_string(&file).is_ok_and(|existing_key| existing_key.trim() != key.trim()) {
@@ -77,9 +77,9 @@ pub fn check_no_conflicts(
 
 /// Creates the missing directories of a node's disks, after checking all of them.
 ///
-/// This usually runs as root, which can write into an unmounted mount point. A directory is
-/// therefore created only directly under a mount point or `config_dir`. Anywhere else, the operator
-/// has to create it.
+/// The command usually runs as root, so it could write into a mount point whose disk is not
+/// mounted. To prevent this, a directory is created only if its parent is an active mount point or
+/// `config_dir`. Anywhere else, the operator has to create it.
 pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing_dirs = Vec::new();
     for disk in &node_config.targets {
@@ -103,7 +103,7 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
     }
     for dir in missing_dirs {
         DirBuilder::new().mode(0o700).create(dir).with_path(dir)?;
-        chown_like(dir, config_dir)?;
+        copy_owner_if_root(dir, config_dir)?;
     }
     Ok(())
 }
@@ -111,23 +111,23 @@ pub fn create_disk_dirs(node_config: &NodeFile, config_dir: &Path) -> Result<()>
 /// Writes the shared configuration file, the keys, and the addresses of the metadata replicas.
 pub fn write_files(
     config_dir: &Path,
-    text: &str,
+    config_text: &str,
     shared_config: &SharedConfig,
     bundle: &JoinBundle,
     replicas: &[HostPort],
 ) -> Result<PathBuf> {
-    let (cluster_section, file) = (
+    let (cluster_section, config_path) = (
         shared_config.cluster_section()?,
         config_dir.join("cluster.toml"),
     );
     write_key(&cluster_section.key_file, &bundle.cluster_key)?;
-    if let (Some(file), Some(key)) = (shared_config.master_key_file(), &bundle.master_key) {
-        write_key(&file, key)?;
+    if let (Some(key_path), Some(key)) = (shared_config.master_key_file(), &bundle.master_key) {
+        write_key(&key_path, key)?;
     }
-    save_replicas(&file, &cluster_section.id, replicas)?;
+    save_known_replicas(&config_path, &cluster_section.id, replicas)?;
     // Write `cluster.toml` last, since processes can start as soon as it exists.
-    replace_private_text(&file, text)?;
-    Ok(file)
+    replace_private_text(&config_path, config_text)?;
+    Ok(config_path)
 }
 
 fn write_key(file: &Path, key: &str) -> Result<()> {
@@ -135,7 +135,8 @@ fn write_key(file: &Path, key: &str) -> Result<()> {
     replace_private_text(file, key)
 }
 
-/// Creates the configuration directory, unless a package already did.
+/// Creates the configuration directory if it does not exist. A distribution package may have
+/// created it already.
 pub fn create_config_dir(dir: &Path) -> Result<()> {
     let result = DirBuilder::new().mode(0o700).recursive(true).create(dir);
     result.with_context(|| format!("failed to create {}", dir.display()))

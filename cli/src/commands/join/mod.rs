@@ -18,7 +18,7 @@ use tenfour_daemon::config::{
 };
 use tenfour_daemon::joining::tokens::ROLES;
 use tenfour_daemon::joining::{
-    ATTEMPTS_MAX, BundleRequest, JoinBundle, host_document, try_update_documents,
+    BundleRequest, JoinBundle, UPDATE_ATTEMPTS_MAX, host_document_update, try_update_documents,
 };
 use tenfour_daemon::mounts::require_mounted;
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
@@ -46,8 +46,8 @@ pub struct JoinArguments {
         hide_env_values = true
     )]
     token: JoinToken,
-    /// Processes to run on this machine [default: as in cluster.toml, else a node; with --replace,
-    /// a metadata replica].
+    /// Processes to run on this machine [default: those in cluster.toml if it lists this host,
+    /// otherwise a node; with --replace, a metadata replica].
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
     /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the same as on all nodes].
@@ -128,7 +128,7 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .find(|host| host.id == assignment.id)
         .context("this host is missing from the updated configuration")?;
     let roles: Vec<&str> = this_host.roles().collect();
-    let replicas: Vec<HostPort> = metadata
+    let replica_addresses: Vec<HostPort> = metadata
         .replicas()
         .borrow()
         .addresses
@@ -137,8 +137,8 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .collect();
     let needs_master_key = roles.contains(&"gateway") && shared_config.master_key_file().is_some();
     if needs_master_key && bundle.master_key.is_none() {
-        // Only some of the replicas' hosts may have the master key.
-        for other_replica in replicas
+        // Not every replica's host has the master key, so try the other replicas.
+        for other_replica in replica_addresses
             .iter()
             .filter(|other_replica| **other_replica != arguments.address)
         {
@@ -151,12 +151,12 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
             }
         }
     }
-    let file = install::write_files(
+    let config_path = install::write_files(
         &config_dir,
         &assignment.text,
         &shared_config,
         &bundle,
-        &replicas,
+        &replica_addresses,
     )?;
 
     println!(
@@ -170,24 +170,24 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         .filter(|_| needs_master_key && bundle.master_key.is_none())
     {
         println!(
-            "first copy {} from another gateway's host: none of the metadata hosts has it",
+            "first copy the master key file {} from another gateway's host: none of the metadata hosts has it",
             key_file.display()
         );
     }
     start_or_print_commands(
         &arguments,
-        &file,
+        &config_path,
         &roles,
         has_systemd && config_dir == Path::new("/etc/tenfour"),
     )?;
-    print_next_steps(&shared_config, this_host, &file);
+    print_next_steps(&shared_config, this_host, &config_path);
     Ok(())
 }
 
 /// Starts the processes with `--start`; otherwise prints the commands to do so.
 fn start_or_print_commands(
     arguments: &JoinArguments,
-    file: &Path,
+    config_path: &Path,
     roles: &[&str],
     can_use_systemd_units: bool,
 ) -> Result<()> {
@@ -205,44 +205,50 @@ fn start_or_print_commands(
         }
         println!("started: {}", units.join(" "));
     } else if can_use_systemd_units {
-        println!("start it:\n  systemctl enable --now {}", units.join(" "));
+        println!(
+            "start this host's processes:\n  systemctl enable --now {}",
+            units.join(" ")
+        );
     } else {
-        println!("start it:");
+        println!("start this host's processes:");
         let host_flag = arguments
             .host
             .as_ref()
             .map(|host| format!(" --host {host}"))
             .unwrap_or_default();
-        roles
-            .iter()
-            .for_each(|role| println!("  tenfour {role} --config {}{host_flag}", file.display()));
+        roles.iter().for_each(|role| {
+            println!(
+                "  tenfour {role} --config {}{host_flag}",
+                config_path.display()
+            );
+        });
     }
     Ok(())
 }
 
 /// Prints what the operator must do once the processes are running.
-fn print_next_steps(shared_config: &SharedConfig, host: &Host, file: &Path) {
-    let file = file.display();
+fn print_next_steps(shared_config: &SharedConfig, host: &Host, config_path: &Path) {
+    let config_path = config_path.display();
     match shared_config
         .process_config(host, "meta")
         .map(|process_config| process_config.get("replaces").cloned())
     {
         Ok(Some(replaced_id)) => {
             println!(
-                "once it is running, its metadata replica replaces replica {replaced_id} as a voter"
+                "once it is running, this host's metadata replica replaces replica {replaced_id} as a voter"
             );
         }
         Ok(None) => println!(
-            "once it is running, make its metadata replica a voter:\n  tenfour admin replica add \
-             {} --config {file}",
+            "once it is running, make this host's metadata replica a voter:\n  tenfour admin replica add \
+             {} --config {config_path}",
             shared_config.replica_address(host)
         ),
         Err(_) => {}
     }
     if host.roles().any(|role| role == "node") {
         println!(
-            "once it and any other new hosts are running, add their nodes:\n  tenfour admin node \
-             add --config {file}"
+            "once this host and any other new hosts are running, add their nodes:\n  tenfour admin node \
+             add --config {config_path}"
         );
     }
 }
@@ -253,10 +259,10 @@ impl JoinArguments {
         if roles.is_empty() && self.replace.is_some() {
             roles.push("meta".to_owned());
         }
-        // Catch an invalid range before changing anything.
+        // Validate the ranges in `--disks` before changing anything.
         self.disks
             .iter()
-            .try_for_each(|disks| expand_ranges(disks).map(drop))?;
+            .try_for_each(|disk_pattern| expand_ranges(disk_pattern).map(drop))?;
         Ok(JoinOptions {
             name: self.host.clone().unwrap_or_else(hostname),
             address: self.own_address.clone().unwrap_or_default(),
@@ -264,35 +270,39 @@ impl JoinArguments {
             roles,
             disks: self.disks.clone(),
             capacity: self.capacity,
-            replaces: self.replace.clone(),
+            host_to_replace: self.replace.clone(),
         })
     }
 }
 
-/// Fetches the join bundle from a replica. Also returns the local address of the connection.
+/// Fetches the join bundle (the cluster's configuration and keys) from a replica. Also returns the
+/// local address of the connection.
 async fn fetch_bundle(
-    replica: &HostPort,
+    replica_address: &HostPort,
     token: &JoinToken,
     request: &BundleRequest,
 ) -> Result<(JoinBundle, String)> {
-    let response = request_join(replica, token, &serde_json::to_vec(request)?).await?;
+    let response = request_join(replica_address, token, &serde_json::to_vec(request)?).await?;
     let bundle = serde_json::from_slice(&response.payload)
-        .context("failed to parse the replica's response: it may run a different version")?;
+        .context("failed to parse the replica's response: the replica may run a different version of tenfour")?;
     Ok((bundle, response.local_address.to_string()))
 }
 
 /// Connects to the metadata service with the cluster key from the bundle.
 async fn connect(
-    section: &ClusterSection,
+    cluster_config: &ClusterSection,
     bundle: &JoinBundle,
-    replica: &HostPort,
+    replica_address: &HostPort,
 ) -> Result<Metadata> {
-    section.apply_to_process();
-    let other_replicas = section.metadata.iter().filter(|other| *other != replica);
+    cluster_config.apply_to_process();
+    let other_replicas = cluster_config
+        .metadata
+        .iter()
+        .filter(|address| *address != replica_address);
     let config = MetadataConfig {
-        cluster: section.cluster_id()?,
+        cluster: cluster_config.cluster_id()?,
         cluster_key: ClusterKey::from_hex(&bundle.cluster_key)?,
-        peers: [replica]
+        peers: [replica_address]
             .into_iter()
             .chain(other_replicas)
             .cloned()
@@ -335,14 +345,14 @@ async fn register_host(
         if try_update_documents(
             metadata,
             &config,
-            vec![host_document(assignment.id, section)],
+            vec![host_document_update(assignment.id, section)],
         )
         .await?
         {
             return Ok(assignment);
         }
         attempts += 1;
-        if attempts == ATTEMPTS_MAX {
+        if attempts == UPDATE_ATTEMPTS_MAX {
             bail!("too many concurrent changes to users, keys or hosts: try again");
         }
     }

@@ -8,14 +8,14 @@ use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// First disk id of the range that the cluster assigns automatically.
 const FIRST_ASSIGNED_ID: u32 = 1_000_000;
-/// First disk id of the range that a shared configuration file derives from directory names.
+/// First disk id of the range used for disks in a shared `cluster.toml`, whose ids are derived from
+/// their directory names.
 const FIRST_DIR_DERIVED_ID: u32 = 1000;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UsedIds {
     nodes: BTreeSet<u32>,
     disks: BTreeSet<u32>,
-    /// Whether the ids of removed nodes and disks are included.
     is_complete: bool,
 }
 
@@ -31,12 +31,12 @@ impl UsedIds {
         match metadata.cluster_query(ClusterQuery::RemovedIds).await {
             Ok(ClusterResponse::RemovedIds {
                 nodes,
-                disks: targets,
+                disks: disk_ids,
             }) => {
                 used_ids.nodes.extend(nodes.iter().map(|node| node.0));
                 used_ids
                     .disks
-                    .extend(targets.iter().map(|disk_id| disk_id.0));
+                    .extend(disk_ids.iter().map(|disk_id| disk_id.0));
             }
             Ok(_) => bail!("unexpected response type from the metadata service"),
             // During an upgrade, this query is unavailable until the cluster feature level has been
@@ -52,17 +52,17 @@ impl UsedIds {
             .then(|| self.nodes.last().map_or(1, |max_id| max_id + 1))
     }
 
-    /// Returns the next unused disk id. Avoids the range of directory-derived ids while lower ids
-    /// are free.
+    /// Returns the next unused disk id. Prefers ids below `FIRST_DIR_DERIVED_ID` while any are
+    /// free.
     fn next_disk_id(&self) -> Option<u32> {
-        let next_id_below = |limit| {
+        let next_unused_id_below = |limit| {
             self.disks
                 .range(..limit)
                 .next_back()
                 .map_or(1, |max_id| max_id + 1)
         };
-        let next_id = match next_id_below(FIRST_DIR_DERIVED_ID) {
-            FIRST_DIR_DERIVED_ID => next_id_below(FIRST_ASSIGNED_ID),
+        let next_id = match next_unused_id_below(FIRST_DIR_DERIVED_ID) {
+            FIRST_DIR_DERIVED_ID => next_unused_id_below(FIRST_ASSIGNED_ID),
             next_id => next_id,
         };
         (self.is_complete && next_id < FIRST_ASSIGNED_ID).then_some(next_id)
@@ -70,8 +70,8 @@ impl UsedIds {
 
     /// Formats the next free ids. Returns `None` while the cluster is being upgraded.
     pub fn to_text(&self) -> Option<String> {
-        let (node, disk) = (self.next_node_id()?, self.next_disk_id()?);
-        Some(format!("next free ids: node {node}, disk {disk}"))
+        let (node_id, disk_id) = (self.next_node_id()?, self.next_disk_id()?);
+        Some(format!("next free ids: node {node_id}, disk {disk_id}"))
     }
 
     pub fn as_json(&self) -> Value {
@@ -85,9 +85,9 @@ impl UsedIds {
 mod tests {
     use super::*;
 
-    fn next_id_for(disks: &[u32]) -> Option<u32> {
+    fn next_disk_id_given(used_disk_ids: &[u32]) -> Option<u32> {
         UsedIds {
-            disks: disks.iter().copied().collect(),
+            disks: used_disk_ids.iter().copied().collect(),
             is_complete: true,
             ..UsedIds::default()
         }
@@ -98,19 +98,19 @@ mod tests {
     fn next_disk_id_is_unused_and_not_directory_derived() {
         assert_eq!(
             (
-                next_id_for(&[]),
-                next_id_for(&[1, 2, 9]),
-                next_id_for(&[3, 1_000_004])
+                next_disk_id_given(&[]),
+                next_disk_id_given(&[1, 2, 9]),
+                next_disk_id_given(&[3, 1_000_004])
             ),
             (Some(1), Some(10), Some(4))
         );
         assert_eq!(
-            next_id_for(&[1001, 1002, 14_012]),
+            next_disk_id_given(&[1001, 1002, 14_012]),
             Some(1),
             "directory-derived ids are ignored"
         );
-        assert_eq!(next_id_for(&[7, 999, 1000, 1001]), Some(1002));
-        assert_eq!(next_id_for(&[999, 999_999]), None);
+        assert_eq!(next_disk_id_given(&[7, 999, 1000, 1001]), Some(1002));
+        assert_eq!(next_disk_id_given(&[999, 999_999]), None);
         let ids_during_upgrade = UsedIds {
             disks: [4].into(),
             ..UsedIds::default()

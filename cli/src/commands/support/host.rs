@@ -25,7 +25,7 @@ const STATE_FILES: [&str; 8] = [
 ];
 
 /// Process id, thread id, process role and thread name.
-type Thread = (u32, u32, String, String);
+type ThreadIdentity = (u32, u32, String, String);
 
 pub(super) fn read_kernel_state() -> String {
     let mut output = String::new();
@@ -43,31 +43,39 @@ pub(super) async fn measure_thread_cpu() -> Result<String> {
     sleep(SAMPLE_DURATION).await;
     let ticks_after = read_thread_ticks();
     if ticks_after.is_empty() {
-        bail!("no tenfour process is running on this host, or they belong to another user");
+        bail!(
+            "no tenfour process is running on this host, or the processes belong to another user"
+        );
     }
     let ticks_per_second = rustix::param::clock_ticks_per_second() as f64;
-    let cpu_percent = |(thread, current_ticks): (Thread, u64)| {
-        let ticks = current_ticks
+    let to_cpu_percent = |(thread, current_ticks): (ThreadIdentity, u64)| {
+        let elapsed_ticks = current_ticks
             .saturating_sub(ticks_before.get(&thread).copied().unwrap_or(current_ticks));
         (
-            ticks as f64 / ticks_per_second / SAMPLE_DURATION.as_secs_f64() * 100.0,
+            elapsed_ticks as f64 / ticks_per_second / SAMPLE_DURATION.as_secs_f64() * 100.0,
             thread,
         )
     };
-    let mut usage: Vec<_> = ticks_after.into_iter().map(cpu_percent).collect();
-    usage.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let format_line = |(percent, (pid, _, role, name)): &(f64, Thread)| {
+    let mut usage_by_thread: Vec<_> = ticks_after.into_iter().map(to_cpu_percent).collect();
+    usage_by_thread.sort_by(|a, b| b.0.total_cmp(&a.0));
+    let format_line = |(percent, (pid, _, role, name)): &(f64, ThreadIdentity)| {
         format!("{percent:5.1} %  {role:<8} {pid:>8}  {name}\n")
     };
-    Ok(usage.iter().take(THREADS_MAX).map(format_line).collect())
+    Ok(usage_by_thread
+        .iter()
+        .take(THREADS_MAX)
+        .map(format_line)
+        .collect())
 }
 
 /// Returns the CPU time of each thread, in clock ticks.
-fn read_thread_ticks() -> BTreeMap<Thread, u64> {
+fn read_thread_ticks() -> BTreeMap<ThreadIdentity, u64> {
     let mut ticks_by_thread = BTreeMap::new();
     for pid in numeric_entries(Path::new("/proc")) {
         let dir = Path::new("/proc").join(pid.to_string());
-        let Some(role) = role_of(&dir) else { continue };
+        let Some(role) = process_role(&dir) else {
+            continue;
+        };
         for thread_id in numeric_entries(&dir.join("task")) {
             let stat =
                 fs::read_to_string(dir.join("task").join(thread_id.to_string()).join("stat"));
@@ -87,10 +95,10 @@ fn numeric_entries(dir: &Path) -> Vec<u32> {
 }
 
 /// Returns `meta`, `node` or `gateway` for a tenfour process.
-fn role_of(process_dir: &Path) -> Option<String> {
-    let command = fs::read(process_dir.join("cmdline")).ok()?;
-    let command = String::from_utf8_lossy(&command).into_owned();
-    let mut args = command.split('\0');
+fn process_role(process_dir: &Path) -> Option<String> {
+    let cmdline_bytes = fs::read(process_dir.join("cmdline")).ok()?;
+    let cmdline = String::from_utf8_lossy(&cmdline_bytes).into_owned();
+    let mut args = cmdline.split('\0');
     let is_tenfour = Path::new(args.next()?)
         .file_name()
         .is_some_and(|name| name == "tenfour");
@@ -102,9 +110,9 @@ fn role_of(process_dir: &Path) -> Option<String> {
 /// Parses a `stat` file into the thread name and the sum of user and system ticks. The name is in
 /// parentheses, and may itself contain parentheses.
 fn parse_stat(text: &str) -> Option<(String, u64)> {
-    let (head, rest) = text.rsplit_once(") ")?;
-    let (_, name) = head.split_once('(')?;
-    let mut ticks = rest
+    let (pid_and_name, other_fields) = text.rsplit_once(") ")?;
+    let (_, name) = pid_and_name.split_once('(')?;
+    let mut ticks = other_fields
         .split(' ')
         .skip(11)
         .map_while(|field| field.parse::<u64>().ok());

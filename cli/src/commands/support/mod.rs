@@ -26,7 +26,7 @@ use tenfour_types::Scaled;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-/// Maximum size of the tail that is included from each log.
+/// Maximum number of bytes to include from the end of each log.
 const LOG_BYTES_MAX: u64 = 8 << 20;
 /// Maximum number of logs included, newest first.
 const LOGS_MAX: usize = 200;
@@ -77,9 +77,9 @@ impl Bundle {
         &mut self,
         name: &str,
         description: &'static str,
-        text: Result<String>,
+        text_result: Result<String>,
     ) {
-        match text {
+        match text_result {
             Ok(text) => self.add(name, description, text),
             Err(error) => self.missing_reasons.push(format!("{name}: {error:#}")),
         }
@@ -112,8 +112,7 @@ pub async fn run(SupportArguments { cluster, output }: SupportArguments) -> Resu
     let path =
         output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     let cluster = cluster.resolve()?;
-    // The cluster's location must be valid. Any other failure only leaves a part of the bundle
-    // missing.
+    // A missing cluster is the only fatal error. Any other failure just omits a part of the bundle.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "no cluster found in {}: pass its directory with --data, or a configuration file with \
@@ -121,28 +120,28 @@ pub async fn run(SupportArguments { cluster, output }: SupportArguments) -> Resu
             cluster.data.display()
         );
     }
-    let file = File::options()
+    let open_result = File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(&path);
-    let file = file.with_context(|| format!("failed to create {}", path.display()))?;
+    let file = open_result.with_context(|| format!("failed to create {}", path.display()))?;
     let bundle = collect_bundle(&cluster).await;
-    let contents = bundle.table_of_contents();
+    let table_of_contents = bundle.table_of_contents();
     let mut archive = Archive::new(file, now_ms() / 1000);
     archive
-        .add(CONTENTS_FILE, contents.as_bytes())
+        .add(CONTENTS_FILE, table_of_contents.as_bytes())
         .with_path(&path)?;
     for member in &bundle.members {
         archive.add(&member.name, &member.bytes).with_path(&path)?;
     }
-    let bytes = archive.finish().with_path(&path)?;
+    let archive_bytes = archive.finish().with_path(&path)?;
     notice(&format!(
-        "{contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object \
+        "{table_of_contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object \
          data. It does contain host names, addresses and paths and, in debug logs, bucket and \
          object names: review it before sharing it.",
         path.display(),
-        ByteSize(bytes)
+        ByteSize(archive_bytes)
     ));
     Ok(())
 }
@@ -163,7 +162,7 @@ async fn collect_bundle(cluster: &ClusterArguments) -> Bundle {
         ),
         (
             "top.txt",
-            "ten seconds of activity, and what was slow",
+            "ten seconds of request, disk and replica activity",
             &["top", "--once", "--every", "10s"],
         ),
     ] {
@@ -225,16 +224,17 @@ async fn read_journal() -> Result<String> {
 
 /// Returns a command's stdout and stderr, regardless of its exit status.
 async fn run_and_capture_output(mut command: Command) -> Result<String> {
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = timeout(COMMAND_TIMEOUT.scaled(), output)
+    let output_future = command.stdin(Stdio::null()).kill_on_drop(true).output();
+    let output = timeout(COMMAND_TIMEOUT.scaled(), output_future)
         .await
-        .context("timed out")??;
-    let combined = [output.stdout, output.stderr].concat();
-    Ok(String::from_utf8_lossy(&combined).into_owned())
+        .context("the command timed out")??;
+    let combined_output = [output.stdout, output.stderr].concat();
+    Ok(String::from_utf8_lossy(&combined_output).into_owned())
 }
 
-/// Adds the configuration files: the `--config` file and the other TOML files in its directory, or
-/// the files of every `tenfour up` process.
+/// Adds the configuration files. With `--config`, these are all TOML files in that file's
+/// directory. Otherwise they are the files of the `tenfour up` cluster and of each of its
+/// processes.
 fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
     let toml_files_in = |dir: &Path| {
         let entries = fs::read_dir(dir)
@@ -256,8 +256,8 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
                 .unwrap_or(Path::new(".")),
         ),
         None => {
-            let processes = fs::read_dir(&cluster.data).into_iter().flatten().flatten();
-            let process_files = processes
+            let process_dirs = fs::read_dir(&cluster.data).into_iter().flatten().flatten();
+            let process_files = process_dirs
                 .map(|entry| entry.path().join("config.toml"))
                 .filter(|path| path.is_file());
             toml_files_in(&cluster.data)
@@ -272,14 +272,15 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
             .parent()
             .and_then(Path::file_name)
             .filter(|_| path.ends_with("config.toml"));
-        let name = process_name
+        let file_stem = process_name
             .or(path.file_name())
             .unwrap_or_default()
             .to_string_lossy()
             .into_owned();
-        let text = config::read_table(&path).map(|table| redacted::redact_table(table).to_string());
-        let name = format!("configuration/{}.toml", name.trim_end_matches(".toml"));
-        bundle.add_or_record_missing(&name, "secrets removed", text);
+        let redacted_text =
+            config::read_table(&path).map(|table| redacted::redact_table(table).to_string());
+        let member_name = format!("configuration/{}.toml", file_stem.trim_end_matches(".toml"));
+        bundle.add_or_record_missing(&member_name, "secrets removed", redacted_text);
     }
 }
 
@@ -288,7 +289,7 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) {
     let mut logs: Vec<_> = entries
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect();
-    logs.sort_by_key(|(modified, _)| std::cmp::Reverse(*modified));
+    logs.sort_by_key(|(modified_time, _)| std::cmp::Reverse(*modified_time));
     for (_, path) in logs.into_iter().take(LOGS_MAX) {
         let name = format!(
             "logs/{}",
@@ -303,12 +304,12 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) {
 
 fn read_tail(path: &Path) -> Result<Vec<u8>> {
     let mut file = File::open(path).with_path(path)?;
-    let start = file
+    let start_offset = file
         .metadata()
         .with_path(path)?
         .len()
         .saturating_sub(LOG_BYTES_MAX);
-    file.seek(SeekFrom::Start(start)).with_path(path)?;
+    file.seek(SeekFrom::Start(start_offset)).with_path(path)?;
     let mut bytes = Vec::new();
     file.take(LOG_BYTES_MAX)
         .read_to_end(&mut bytes)

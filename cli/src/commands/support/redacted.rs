@@ -6,8 +6,9 @@ use toml::{Table, Value};
 
 /// Placeholder for a redacted value.
 const REDACTED_PLACEHOLDER: &str = "HIDDEN";
-/// Options whose names contain one of these are secret, unless they hold a file name or a size.
-const SECRET_OPTIONS: [&str; 4] = ["secret", "password", "token", "access_key"];
+/// An option is secret if its name contains one of these words, unless its value is a file name or
+/// a size.
+const SECRET_OPTION_WORDS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
 /// Hides secret options, and reduces URLs to their scheme and host.
 pub(super) fn redact_table(table: Table) -> Table {
@@ -19,7 +20,7 @@ pub(super) fn redact_table(table: Table) -> Table {
 
 fn redact_value(name: &str, value: Value) -> Value {
     let is_secret =
-        SECRET_OPTIONS.iter().any(|secret| name.contains(secret)) && !name.ends_with("_file");
+        SECRET_OPTION_WORDS.iter().any(|word| name.contains(word)) && !name.ends_with("_file");
     match value {
         Value::Table(table) => Value::Table(redact_table(table)),
         Value::Array(values) => Value::Array(
@@ -41,7 +42,7 @@ fn is_size(text: &str) -> bool {
 }
 
 /// Applies [`redact_url`] to a comma-separated list. Passwords and paths may contain commas, so a
-/// comma separates only if a URL follows.
+/// comma counts as a separator only if a URL follows it.
 fn redact_urls(text: &str) -> String {
     let mut urls = Vec::<String>::new();
     for part in text.split(',') {
@@ -65,8 +66,9 @@ fn redact_url(text: &str) -> String {
     let (authority, path) = rest
         .find(['/', '?', '#'])
         .map_or((rest, ""), |index| rest.split_at(index));
-    // An unescaped `/`, `?` or `#` in a password would make the start of the password look like the
-    // host.
+    // An `@` after the first `/`, `?` or `#` may mean that the password contains one of those
+    // characters unescaped. What was parsed as the host would then be part of the password, so hide
+    // everything.
     if path.contains('@') {
         return format!("{scheme}://{REDACTED_PLACEHOLDER}");
     }

@@ -37,7 +37,7 @@ pub struct TopArguments {
 pub async fn run(session: &Session, TopArguments { every, .. }: TopArguments) -> Result<()> {
     if every.0 < INTERVAL_MIN {
         bail!(
-            "invalid --every {every}: must be at least 1s, since nodes report their disks every \
+            "invalid --every {every}: must be at least 1s, since nodes report disk metrics only every \
              half second"
         );
     }
@@ -58,7 +58,7 @@ pub async fn run(session: &Session, TopArguments { every, .. }: TopArguments) ->
 
 async fn take_sample(metadata: &Metadata, session: &Session) -> Result<Sample> {
     let status = cluster_status(metadata).await?;
-    let disks = status.disk_metrics.into_iter().flat_map(|(node, disks)| {
+    let disk_metrics = status.disk_metrics.into_iter().flat_map(|(node, disks)| {
         disks
             .into_iter()
             .map(move |disk| ((node, disk.disk), disk))
@@ -68,7 +68,7 @@ async fn take_sample(metadata: &Metadata, session: &Session) -> Result<Sample> {
     Ok(Sample {
         taken_at: Instant::now(),
         gateways,
-        disks: disks.collect(),
+        disks: disk_metrics.collect(),
         replicas: metadata.metrics().await,
     })
 }

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 const REQUESTS_MAX: usize = 10;
 /// A disk or replica is flagged as slow if its latency exceeds the median by this factor.
 const SLOW_FACTOR: f64 = 4.0;
-/// Minimum excess over the median latency, in seconds, for a disk or replica to be flagged as slow.
-/// Keeps negligible differences from being flagged.
+/// A disk or replica is flagged as slow only if its latency also exceeds the median by this many
+/// seconds. This keeps negligible differences from being flagged.
 const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
 /// A cluster's metrics at one point in time.
@@ -26,7 +26,7 @@ pub(super) struct Sample {
 /// Rates over the interval between two samples.
 #[derive(Debug, Serialize)]
 pub(super) struct Rates {
-    /// Length of the interval.
+    /// Length of the interval, in seconds.
     pub(super) seconds: f64,
     /// Names of the gateways on this machine.
     pub(super) gateways: Vec<String>,
@@ -65,7 +65,7 @@ pub(super) struct DiskRate {
     pub(super) write_seconds: Option<f64>,
     pub(super) flush_seconds: Option<f64>,
     pub(super) read_seconds: Option<f64>,
-    /// How long the current operation has been running.
+    /// How long the disk's current operation has been running.
     pub(super) busy_seconds: f64,
     pub(super) waiting: u64,
     pub(super) errors: u64,
@@ -87,7 +87,7 @@ pub(super) struct ReplicaRate {
 
 impl Rates {
     pub(super) fn between(earlier_sample: &Sample, later_sample: &Sample) -> Self {
-        let seconds = later_sample
+        let interval_seconds = later_sample
             .taken_at
             .duration_since(earlier_sample.taken_at)
             .as_secs_f64()
@@ -100,12 +100,12 @@ impl Rates {
         slowest_requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         slowest_requests.truncate(REQUESTS_MAX);
         Self {
-            seconds,
+            seconds: interval_seconds,
             gateways: later_sample.gateways.keys().cloned().collect(),
-            operations: operation_rates(earlier_sample, later_sample, seconds),
+            operations: operation_rates(earlier_sample, later_sample, interval_seconds),
             slowest_requests,
-            disks: disk_rates(earlier_sample, later_sample, seconds),
-            replicas: replica_rates(earlier_sample, later_sample, seconds),
+            disks: disk_rates(earlier_sample, later_sample, interval_seconds),
+            replicas: replica_rates(earlier_sample, later_sample, interval_seconds),
         }
     }
 }
@@ -118,10 +118,10 @@ fn operation_rates(
     let mut totals = BTreeMap::<String, OperationMetrics>::new();
     for (gateway, metrics) in &later_sample.gateways {
         // Skip gateways that are missing from the earlier sample, since they have no baseline.
-        let Some(previous) = earlier_sample.gateways.get(gateway) else {
+        let Some(previous_metrics) = earlier_sample.gateways.get(gateway) else {
             continue;
         };
-        let mut previous_by_operation = previous.by_operation();
+        let mut previous_by_operation = previous_metrics.by_operation();
         for (operation, current) in metrics.by_operation() {
             let previous = previous_by_operation.remove(&operation).unwrap_or_default();
             let total = totals.entry(operation).or_default();
@@ -153,7 +153,8 @@ fn operation_rates(
     rates
 }
 
-/// Returns a counter's increase. A decrease means that a gateway restart reset the counter.
+/// Returns a counter's increase. If the counter decreased, a gateway restart reset it, so its
+/// current value is the increase.
 fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }
@@ -165,7 +166,11 @@ fn mean_latency(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -
         .or_else(|| after.mean())
 }
 
-fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, seconds: f64) -> f64 {
+fn operations_per_second(
+    before: Option<&HistogramSnapshot>,
+    after: &HistogramSnapshot,
+    seconds: f64,
+) -> f64 {
     before.map_or(0, |before| after.since(before).count()) as f64 / seconds
 }
 
@@ -180,8 +185,8 @@ fn disk_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> V
         DiskRate {
             node: key.0.0,
             disk: key.1.0,
-            writes_per_second: per_second(previous_writes, &disk.writes, seconds),
-            reads_per_second: per_second(previous_reads, &disk.reads, seconds),
+            writes_per_second: operations_per_second(previous_writes, &disk.writes, seconds),
+            reads_per_second: operations_per_second(previous_reads, &disk.reads, seconds),
             write_seconds: mean_latency(previous_writes, &disk.writes),
             flush_seconds: mean_latency(previous_flushes, &disk.flushes),
             read_seconds: mean_latency(previous_reads, &disk.reads),
@@ -192,23 +197,27 @@ fn disk_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> V
         }
     };
     let mut rates: Vec<_> = later_sample.disks.iter().map(to_rate).collect();
-    // A hung disk completes no operations, so also count how long its current operation has been
+    // A hung disk completes no operations, so also consider how long its current operation has been
     // running.
-    let latency = |disk: &DiskRate| {
+    let worst_latency_of = |disk: &DiskRate| {
         let write_latency = disk.write_seconds.unwrap_or(0.0) + disk.flush_seconds.unwrap_or(0.0);
         write_latency
             .max(disk.read_seconds.unwrap_or(0.0))
             .max(disk.busy_seconds)
     };
-    rates.sort_by(|a, b| latency(b).total_cmp(&latency(a)));
-    let threshold = slow_threshold(&rates.iter().map(latency).collect::<Vec<_>>());
+    rates.sort_by(|a, b| worst_latency_of(b).total_cmp(&worst_latency_of(a)));
+    let threshold = slow_threshold(&rates.iter().map(worst_latency_of).collect::<Vec<_>>());
     rates
         .iter_mut()
-        .for_each(|disk| disk.is_slow = latency(disk) > threshold);
+        .for_each(|disk| disk.is_slow = worst_latency_of(disk) > threshold);
     rates
 }
 
-fn replica_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -> Vec<ReplicaRate> {
+fn replica_rates(
+    earlier_sample: &Sample,
+    later_sample: &Sample,
+    interval_seconds: f64,
+) -> Vec<ReplicaRate> {
     let merge_commit_latencies = |metrics: &ReplicaMetrics| {
         let mut sum = HistogramSnapshot::default();
         metrics
@@ -222,7 +231,11 @@ fn replica_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -
         let previous_flushes = previous.map(|previous| &previous.flushes);
         ReplicaRate {
             replica: *id,
-            flushes_per_second: per_second(previous_flushes, &metrics.flushes, seconds),
+            flushes_per_second: operations_per_second(
+                previous_flushes,
+                &metrics.flushes,
+                interval_seconds,
+            ),
             flush_seconds: mean_latency(previous_flushes, &metrics.flushes),
             commit_seconds: mean_latency(
                 previous.map(merge_commit_latencies).as_ref(),
@@ -232,12 +245,12 @@ fn replica_rates(earlier_sample: &Sample, later_sample: &Sample, seconds: f64) -
         }
     };
     let mut rates: Vec<_> = later_sample.replicas.iter().map(to_rate).collect();
-    let latency = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
-    rates.sort_by(|a, b| latency(b).total_cmp(&latency(a)));
-    let threshold = slow_threshold(&rates.iter().map(latency).collect::<Vec<_>>());
+    let flush_latency_of = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
+    rates.sort_by(|a, b| flush_latency_of(b).total_cmp(&flush_latency_of(a)));
+    let threshold = slow_threshold(&rates.iter().map(flush_latency_of).collect::<Vec<_>>());
     rates
         .iter_mut()
-        .for_each(|replica| replica.is_slow = latency(replica) > threshold);
+        .for_each(|replica| replica.is_slow = flush_latency_of(replica) > threshold);
     rates
 }
 
@@ -258,13 +271,17 @@ mod tests {
     use tenfour_ops::counters::{CompletedRequest, Operation, RequestCounters, RequestTransport};
     use tenfour_types::metrics::Histogram;
 
-    fn histogram_of(count: usize, ms: u64) -> HistogramSnapshot {
+    fn histogram_of(count: usize, latency_ms: u64) -> HistogramSnapshot {
         let histogram = Histogram::default();
-        (0..count).for_each(|_| histogram.record(Duration::from_millis(ms)));
+        (0..count).for_each(|_| histogram.record(Duration::from_millis(latency_ms)));
         histogram.snapshot()
     }
 
-    fn sample(seconds: u64, start: Instant, disks: &[(u32, HistogramSnapshot)]) -> Sample {
+    fn sample(
+        interval_seconds: u64,
+        start: Instant,
+        flushes_by_node: &[(u32, HistogramSnapshot)],
+    ) -> Sample {
         let disk_metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
             let disk_id = DiskId(*id * 10);
             (
@@ -277,9 +294,9 @@ mod tests {
             )
         };
         Sample {
-            taken_at: start + Duration::from_secs(seconds),
+            taken_at: start + Duration::from_secs(interval_seconds),
             gateways: BTreeMap::new(),
-            disks: disks.iter().map(disk_metrics).collect(),
+            disks: flushes_by_node.iter().map(disk_metrics).collect(),
             replicas: BTreeMap::new(),
         }
     }
@@ -339,7 +356,7 @@ mod tests {
 
     #[test]
     fn rates_sum_gateways_over_the_sample_interval() {
-        let (start, requests) = (Instant::now(), RequestCounters::default());
+        let (start, request_counters) = (Instant::now(), RequestCounters::default());
         let get_request = CompletedRequest {
             operation: Operation::GetObject,
             transport: RequestTransport::Http,
@@ -351,26 +368,26 @@ mod tests {
             bytes_sent: 1000,
             bucket: None,
         };
-        let sample_at = |seconds| {
+        let sample_at = |interval_seconds| {
             let gateways = ["a", "b"]
-                .map(|name| (name.to_owned(), requests.metrics()))
+                .map(|name| (name.to_owned(), request_counters.metrics()))
                 .into();
             Sample {
                 gateways,
-                ..sample(seconds, start, &[])
+                ..sample(interval_seconds, start, &[])
             }
         };
-        requests.record(&get_request, SlowRequest::default);
-        let before = sample_at(0);
-        (0..10).for_each(|_| requests.record(&get_request, SlowRequest::default));
-        requests.record(
+        request_counters.record(&get_request, SlowRequest::default);
+        let earlier_sample = sample_at(0);
+        (0..10).for_each(|_| request_counters.record(&get_request, SlowRequest::default));
+        request_counters.record(
             &CompletedRequest {
                 status: Some(500),
                 ..get_request
             },
             SlowRequest::default,
         );
-        let rates = Rates::between(&before, &sample_at(2));
+        let rates = Rates::between(&earlier_sample, &sample_at(2));
         let [get_rate] = &rates.operations[..] else {
             panic!("{rates:?}")
         };

@@ -5,9 +5,8 @@ use crate::commands::session::{Session, outln};
 use tenfour_ops::counters::SlowRequest;
 use tenfour_report::units::ByteSize;
 
-/// Maximum number of disks shown.
-const DISKS_MAX: usize = 10;
-/// Maximum number of characters shown of a path.
+const SHOWN_DISKS_MAX: usize = 10;
+/// Paths are truncated to this many characters.
 const PATH_CHARS_MAX: usize = 60;
 
 pub(super) fn print(session: &Session, rates: &Rates) {
@@ -70,7 +69,7 @@ pub(super) fn print(session: &Session, rates: &Rates) {
         &rates
             .disks
             .iter()
-            .take(DISKS_MAX)
+            .take(SHOWN_DISKS_MAX)
             .map(disk_row)
             .collect::<Vec<_>>(),
     );
@@ -136,8 +135,8 @@ fn request_row(request: &SlowRequest) -> Vec<String> {
 }
 
 /// Replaces control characters, and truncates to `PATH_CHARS_MAX` characters.
-fn sanitize_path(text: &str) -> String {
-    let mut sanitized: String = text
+fn sanitize_path(path: &str) -> String {
+    let mut sanitized_path: String = path
         .chars()
         .take(PATH_CHARS_MAX)
         .map(|character| {
@@ -148,10 +147,10 @@ fn sanitize_path(text: &str) -> String {
             }
         })
         .collect();
-    if text.chars().nth(PATH_CHARS_MAX).is_some() {
-        sanitized.push('…');
+    if path.chars().nth(PATH_CHARS_MAX).is_some() {
+        sanitized_path.push('…');
     }
-    sanitized
+    sanitized_path
 }
 
 fn disk_row(rate: &DiskRate) -> Vec<String> {

@@ -1,7 +1,7 @@
-//! Tests that the status text, JSON, check and metrics agree on the health of one host with five
-//! disks, before and after a disk is lost.
+//! Tests that `status`, `status --json`, `status --check-disks` and the metrics agree on the health
+//! of a host with five disks, before and after a disk is lost.
 
-use super::{disk_section, is_full_width, wait_until};
+use super::{disk_section, is_fully_redundant, wait_until};
 use crate::common::{
     ChildGuard, TestCluster, TestDirectory, block_on, eventually, http_get, tenfour_binary,
 };
@@ -15,18 +15,18 @@ use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_types::DiskId;
 
-/// Polls until the output contains all `expected` strings, since a busy machine may delay a
-/// heartbeat.
+/// Polls until the output contains all `expected` strings. Polling is needed because a busy machine
+/// may delay a heartbeat.
 #[track_caller]
-fn eventually_contains(expected: &[&str], read_output: impl Fn() -> String) {
-    let start = Instant::now();
+fn wait_for_output_containing(expected: &[&str], read_output: impl Fn() -> String) {
+    let started_at = Instant::now();
     loop {
         let text = read_output();
         if expected.iter().all(|part| text.contains(part)) {
             return;
         }
         assert!(
-            start.elapsed() < Duration::from_secs(60),
+            started_at.elapsed() < Duration::from_secs(60),
             "expected {expected:?} in {text}"
         );
         std::thread::sleep(Duration::from_millis(300));
@@ -45,11 +45,11 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
             .output();
         String::from_utf8_lossy(&output.expect("failed to run the command").stdout).into_owned()
     };
-    // `up` gives each node one disk, so drain node 1 onto a five-disk node that this test
-    // configures.
+    // `tenfour up` gives each node only one disk. To get five, configure a second node here and
+    // drain node 1 onto it.
     let disk_dir = |id: u32| temp_dir.path().join(format!("disk-{id}"));
-    let mut node_config: NodeFile =
-        config::read(&cluster.dir.join("node-01/config.toml")).expect("a node configuration file");
+    let mut node_config: NodeFile = config::read(&cluster.dir.join("node-01/config.toml"))
+        .expect("failed to read the node's configuration file");
     (node_config.id, node_config.listen) = (
         2,
         vec![format!("127.0.0.1:{}", crate::common::first_free_port(1))],
@@ -57,18 +57,21 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     node_config.targets = (21..=25)
         .map(|id| disk_section(id, &disk_dir(id), 256 << 20))
         .collect();
-    (21..=25).for_each(|id| std::fs::create_dir(disk_dir(id)).expect("a mount point"));
-    let node_file = temp_dir.path().join("node.toml");
-    config::write_private(&node_file, &node_config).expect("its file");
+    (21..=25).for_each(|id| {
+        std::fs::create_dir(disk_dir(id)).expect("failed to create the disk's mount point");
+    });
+    let node_config_path = temp_dir.path().join("node.toml");
+    config::write_private(&node_config_path, &node_config)
+        .expect("failed to write the node's configuration");
     let start_node = || {
         let mut command = Command::new(tenfour_binary());
         command
             .arg("node")
             .arg("--config")
-            .arg(&node_file)
+            .arg(&node_config_path)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        ChildGuard(command.spawn().expect("failed to start"))
+        ChildGuard(command.spawn().expect("failed to start the node"))
     };
     let node = start_node();
     wait_until(&cluster, "node 2 registers", |status| {
@@ -78,7 +81,7 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
     run_tenfour(&["admin", "rebalance", "--slots", "1024"]);
     run_tenfour(&["admin", "node", "drain", "1", "--force"]);
     wait_until(&cluster, "node 1 is empty", |status| {
-        is_full_width(status) && status["nodes"][0]["state"] == "empty"
+        is_fully_redundant(status) && status["nodes"][0]["state"] == "empty"
     });
     let (client, body) = (cluster.client(0, "health"), Pattern::new(1, 1 << 20));
     block_on(async {
@@ -86,43 +89,50 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
         eventually(async || client.put("object", body).await).await;
     });
 
-    let mut exporter = Command::new(tenfour_binary());
-    exporter
+    let mut exporter_command = Command::new(tenfour_binary());
+    exporter_command
         .args(["exporter", "--listen", "127.0.0.1:0", "--data"])
         .arg(&cluster.dir)
         .stdout(Stdio::piped());
-    let mut exporter = ChildGuard(exporter.spawn().expect("failed to start"));
+    let mut exporter = ChildGuard(
+        exporter_command
+            .spawn()
+            .expect("failed to start the exporter"),
+    );
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let url = lines.next().expect("a line").expect("text");
     let address = url.split('/').nth(2).expect("an address");
     let assert_all_outputs_report =
-        |state: &str, health_gauge: u8, tolerated_disk_losses: usize, offline_disks: usize| {
+        |state: &str, health_gauge: u8, tolerated_disk_losses: usize, offline_disk_count: usize| {
             let status = wait_until(&cluster, state, |status| {
                 status["health"]["state"] == state
                     && status["disks_that_may_be_lost"] == tolerated_disk_losses
-                    && status["disks_out"].as_array().map(Vec::len) == Some(offline_disks)
+                    && status["disks_out"].as_array().map(Vec::len) == Some(offline_disk_count)
             });
-            eventually_contains(
+            wait_for_output_containing(
                 &[
                     &format!("health: {state}: "),
-                    &format!("\ndisks out: {offline_disks}; "),
+                    &format!("\ndisks out: {offline_disk_count}; "),
                 ],
                 || run_tenfour(&["status"]),
             );
-            let verdict = if tolerated_disk_losses > 0 {
+            let expected_prefix = if tolerated_disk_losses > 0 {
                 "OK: "
             } else {
                 "FAILED: "
             };
-            eventually_contains(
-                &[verdict, &format!(" {tolerated_disk_losses} more disks")],
+            wait_for_output_containing(
+                &[
+                    expected_prefix,
+                    &format!(" {tolerated_disk_losses} more disks"),
+                ],
                 || run_tenfour(&["status", "--check-disks", "1"]),
             );
-            let metrics = [
+            let expected_metrics = [
                 format!("tenfour_health_state {health_gauge}.0"),
                 format!("tenfour_disks_that_may_be_lost {tolerated_disk_losses}.0"),
             ];
-            eventually_contains(&[&metrics[0], &metrics[1]], || {
+            wait_for_output_containing(&[&expected_metrics[0], &expected_metrics[1]], || {
                 http_get(address, "/metrics")
             });
             status
@@ -141,14 +151,22 @@ fn unmounted_disk_is_reported_before_and_after_rebuild() {
 
     // Mark the disk as lost now, as the node would after ten minutes.
     block_on(async {
-        let metadata = connect(&cluster_section_of(&cluster.dir).expect("its plan"))
-            .await
-            .expect("metadata");
+        let metadata = connect(
+            &cluster_section_of(&cluster.dir).expect("failed to read the cluster's configuration"),
+        )
+        .await
+        .expect("failed to connect to the metadata service");
         let result = metadata
             .cluster_command(ClusterCommand::PoisonDisk { disk: DiskId(21) })
             .await;
-        result.expect("metadata").expect("accepted");
+        result
+            .expect("the metadata service should respond")
+            .expect("the disk should be marked as lost");
     });
-    wait_until(&cluster, "rebuilt", is_full_width);
+    wait_until(
+        &cluster,
+        "the lost disk's shards are rebuilt",
+        is_fully_redundant,
+    );
     assert_all_outputs_report("warning", 1, 1, 1);
 }

@@ -1,5 +1,5 @@
-//! Recovery of clusters that have changed since their files were written, and the readiness of
-//! restarted processes. Part of the `restore` tests.
+//! Tests the recovery of clusters whose membership has changed since their configuration files were
+//! written, and the readiness of restarted processes.
 
 use super::{Hosts, object_body, output_text};
 use crate::common::{
@@ -20,11 +20,11 @@ const CLUSTER: ClusterId = ClusterId([0x7d; 16]);
 const TIMEOUT_SCALE: &str = "1.0";
 
 fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let started = Instant::now();
+    let started_at = Instant::now();
     while !condition() {
         assert!(
-            started.elapsed() < Duration::from_secs(120),
-            "timed out: {description}"
+            started_at.elapsed() < Duration::from_secs(120),
+            "timed out waiting until {description}"
         );
         sleep(Duration::from_millis(100));
     }
@@ -37,8 +37,8 @@ fn ready_address(role: &str, host: u32) -> String {
     )
 }
 
-/// The HTTP status of `/-/ready`, or `None` if nothing listens.
-fn readiness(role: &str, host: u32) -> Option<u16> {
+/// Returns the HTTP status of `/-/ready`, or `None` if the process is not listening.
+fn readiness_status(role: &str, host: u32) -> Option<u16> {
     let address = ready_address(role, host);
     TcpStream::connect(&address).ok()?;
     http_get(&address, "/-/ready")
@@ -50,12 +50,13 @@ fn readiness(role: &str, host: u32) -> Option<u16> {
 
 fn wait_until_ready(role: &str, host: u32) {
     wait_until(&format!("{role} {host} is ready"), || {
-        readiness(role, host) == Some(200)
+        readiness_status(role, host) == Some(200)
     });
 }
 
 impl Hosts {
-    /// Hosts 1 to 3 share the original file. Each host that joined has a directory of its own.
+    /// Hosts 1 to 3 share the original configuration file. Each host that joined later has its own
+    /// directory.
     fn config_dir(&self, host: u32) -> PathBuf {
         if host <= 3 {
             self.test_dir.path().to_owned()
@@ -114,7 +115,7 @@ impl Hosts {
             .expect("failed to run the command")
     }
 
-    fn admin_ok(&self, arguments: &[&str]) -> String {
+    fn run_admin_expecting_success(&self, arguments: &[&str]) -> String {
         let (succeeded, text) = self.admin(arguments);
         assert!(succeeded, "{arguments:?}: {text}");
         text
@@ -123,7 +124,7 @@ impl Hosts {
     /// Creates the placement groups and starts a gateway. Returns the gateway and a client with a
     /// new bucket.
     fn start_serving(&self) -> (ChildGuard, S3) {
-        self.admin_ok(&["lay-groups"]);
+        self.run_admin_expecting_success(&["lay-groups"]);
         let gateway = self.start("gateway", 3, TIMEOUT_SCALE);
         self.wait_for("gateway", 3, "tenfour: ready");
         let client = S3::new(
@@ -142,7 +143,7 @@ impl Hosts {
 #[test]
 fn restore_discovers_hosts_missing_from_config_file() {
     let hosts = Hosts::new();
-    let root = hosts.test_dir.path();
+    let root_dir = hosts.test_dir.path();
     let mut replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     for host in [4, 5] {
         let join_output = hosts.join(
@@ -158,11 +159,12 @@ fn restore_discovers_hosts_missing_from_config_file() {
             output_text(&join_output)
         );
     }
-    // The three nodes in the original file hold at most nine shards of a stripe.
+    // The three nodes in the original file hold at most nine shards of a stripe, so a restore also
+    // needs the nodes that joined later.
     let nodes = hosts.start_and_wait_until_ready("node", &[1, 2, 3, 4, 5]);
-    let first_disk = root.join("1/disk-1");
+    let first_disk = root_dir.join("1/disk-1");
     wait_until(
-        "a disk knows the new nodes while the replicas are the initial ones",
+        "the topology saved on the first disk lists all five nodes",
         || read_topology_in(&first_disk, CLUSTER).is_some_and(|topology| topology.nodes.len() == 5),
     );
     drop(replicas.remove(1));
@@ -172,15 +174,16 @@ fn restore_discovers_hosts_missing_from_config_file() {
         "{}",
         output_text(&join_output)
     );
-    // With `replace_lost`, the new replica starts under the next free id, 7, which no file names.
+    // With `replace_lost`, the new replica starts under the next free id, 7, which appears in no
+    // configuration file.
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
     let (gateway, client) = hosts.start_serving();
     block_on(eventually(async || client.put("old", object_body(3)).await));
-    hosts.admin_ok(&["backup-metadata"]);
+    hosts.run_admin_expecting_success(&["backup-metadata"]);
     let disks: Vec<PathBuf> = (1..=5)
         .map(|host| {
             if host <= 3 {
-                root.join(host.to_string())
+                root_dir.join(host.to_string())
             } else {
                 hosts.config_dir(host)
             }
@@ -196,21 +199,24 @@ fn restore_discovers_hosts_missing_from_config_file() {
         })
     });
 
-    // Only the replica that the file does not name survives. It has newer data than any backup.
+    // Lose all replicas except replica 7, which the configuration file does not list. Its data is
+    // newer than any backup.
     drop((gateway, nodes, replicas.drain(..2)));
     for lost_dir in ["meta-1", "meta-2", "meta-3"] {
-        fs::remove_dir_all(root.join(lost_dir)).expect("removed");
+        fs::remove_dir_all(root_dir.join(lost_dir))
+            .expect("failed to remove the replica's directory");
     }
-    fs::remove_file(root.join("metadata-replicas")).expect("removed");
+    fs::remove_file(root_dir.join("metadata-replicas"))
+        .expect("failed to remove the cached replica list");
     let (disk_paths, output_dir) = (
         disks
             .iter()
             .map(|disk| disk.display().to_string())
             .collect::<Vec<_>>(),
-        root.join("built"),
+        root_dir.join("built"),
     );
     let restore_args = ["restore-metadata", "--host", "host-1"];
-    hosts.admin_ok(
+    hosts.run_admin_expecting_success(
         &[
             &restore_args[..],
             &[
@@ -230,9 +236,9 @@ fn restore_discovers_hosts_missing_from_config_file() {
     let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_with_readiness_probe("node", host));
     (1..=5).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
     assert_eq!(
-        readiness("node", 1),
+        readiness_status("node", 1),
         Some(503),
-        "the node listens, but only to serve the restore"
+        "a node that serves only backups should not report ready"
     );
     let (succeeded, text) = hosts.admin(&restore_args);
     assert!(
@@ -241,14 +247,16 @@ fn restore_discovers_hosts_missing_from_config_file() {
     );
 
     replicas.clear();
-    fs::remove_dir_all(hosts.config_dir(6).join("meta")).expect("removed");
-    let list_output =
-        hosts.admin_ok(&[&restore_args[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
+    fs::remove_dir_all(hosts.config_dir(6).join("meta"))
+        .expect("failed to remove the replica's directory");
+    let list_output = hosts.run_admin_expecting_success(
+        &[&restore_args[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat(),
+    );
     assert!(
         list_output.contains("whole") && !list_output.contains("skipped:"),
-        "one node is enough: {list_output}"
+        "one node's address should be enough to find the backup: {list_output}"
     );
-    let text = hosts.admin_ok(&restore_args);
+    let text = hosts.run_admin_expecting_success(&restore_args);
     assert!(
         text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"),
         "{text}"
@@ -257,12 +265,12 @@ fn restore_discovers_hosts_missing_from_config_file() {
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[1]));
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[6]));
-    wait_until("three replicas vote", || {
-        let status = hosts
+    wait_until("every metadata group has three voters", || {
+        let status_output = hosts
             .command(&["status"])
             .output()
             .expect("failed to run the command");
-        let text = output_text(&status);
+        let text = output_text(&status_output);
         text.lines()
             .filter(|line| line.contains("meta-") && line.contains("3 of 3"))
             .count()
@@ -282,9 +290,9 @@ fn join_rejects_unmounted_mount_points() {
     let hosts = Hosts::new();
     let _replicas = hosts.start_and_wait_until_ready("meta", &[1, 2, 3]);
     let mount_dir = hosts.test_dir.path().join("mnt");
-    fs::create_dir_all(mount_dir.join("disk-1")).expect("a mount point");
-    let disks = format!("{}/disk-{{1...2}}/tenfour", mount_dir.display());
-    let failed_output = hosts.join(4, &["--disks", &disks]);
+    fs::create_dir_all(mount_dir.join("disk-1")).expect("failed to create the mount point");
+    let disk_pattern = format!("{}/disk-{{1...2}}/tenfour", mount_dir.display());
+    let failed_output = hosts.join(4, &["--disks", &disk_pattern]);
     assert!(
         !failed_output.status.success()
             && output_text(&failed_output).contains("no disk is mounted"),
@@ -295,12 +303,13 @@ fn join_rejects_unmounted_mount_points() {
     assert!(!hosts.config_dir(4).join("cluster.toml").exists());
 
     for disk in ["disk-1", "disk-2"] {
-        fs::create_dir_all(mount_dir.join(disk).join("tenfour")).expect("created on purpose");
+        fs::create_dir_all(mount_dir.join(disk).join("tenfour"))
+            .expect("failed to create the disk directory");
     }
-    let join_output = hosts.join(5, &["--disks", &disks]);
+    let join_output = hosts.join(5, &["--disks", &disk_pattern]);
     assert!(
         output_text(&join_output).contains("host-5 is host 4 of"),
-        "the rejected host took no id: {}",
+        "the rejected host should not have used up an id: {}",
         output_text(&join_output)
     );
 }
@@ -332,7 +341,8 @@ fn restarted_processes_are_ready_only_when_caught_up() {
     }
     replicas.extend(hosts.start_and_wait_until_ready("meta", &[3]));
     nodes.extend(hosts.start_and_wait_until_ready("node", &[4]));
-    // A rolling restart now stops the next node and replica.
+    // Stop the next node and replica, as a rolling restart would. Reads now depend on the two
+    // restarted processes.
     drop((nodes.remove(0), replicas.remove(0)));
     for number in 6..12 {
         assert_eq!(
@@ -345,12 +355,12 @@ fn restarted_processes_are_ready_only_when_caught_up() {
 
     drop(replicas.remove(0));
     wait_until("a replica without a leader is not ready", || {
-        readiness("meta", 3) == Some(503)
+        readiness_status("meta", 3) == Some(503)
     });
 }
 
 #[test]
-fn moved_directory_starts_and_decrypts() {
+fn cluster_starts_and_decrypts_after_its_directory_is_moved() {
     let (first_dir, staging_dir) = (
         TestDirectory::new(),
         tempfile::tempdir().expect("a temporary directory"),
@@ -366,7 +376,7 @@ fn moved_directory_starts_and_decrypts() {
         first_dir.path().join("data"),
         staging_dir.path().join("data"),
     )
-    .expect("moved");
+    .expect("failed to move the data directory");
     drop(first_dir);
 
     let second_dir = TestDirectory::new();
@@ -374,7 +384,7 @@ fn moved_directory_starts_and_decrypts() {
         staging_dir.path().join("data"),
         second_dir.path().join("data"),
     )
-    .expect("moved");
+    .expect("failed to move the data directory");
     let cluster = TestCluster::start(&second_dir, 1, &[]);
     let client = cluster.client(0, "kept");
     assert_eq!(

@@ -1,10 +1,11 @@
-//! Arrays on CUDA devices (PyTorch, CuPy, JAX, Numba). DLPack is preferred, since it specifies when
-//! the array is ready; the fallback is `__cuda_array_interface__`.
+//! Exposes the memory of arrays on CUDA devices (PyTorch, CuPy, JAX, Numba) to the SDK. DLPack is
+//! preferred, because it specifies when the array's data is ready. The fallback is
+//! `__cuda_array_interface__`.
 //!
-//! The DLPack structures are those of `dlpack.h` 1.0. An unconsumed capsule releases its array when
-//! it is dropped, so capsules are held and read, but never consumed.
+//! The DLPack structures mirror `dlpack.h` 1.0. This module holds and reads a DLPack capsule, but
+//! never marks it as consumed. Dropping the capsule therefore releases its array.
 
-use super::Owner;
+use super::OwnerRef;
 use pyo3::exceptions::{PyBufferError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::{Bound, PyAny, PyAnyMethods, PyDictMethods, PyResult};
@@ -27,7 +28,7 @@ struct Tensor {
     data: u64,
     device_type: i32,
     _device_id: i32,
-    dimensions: i32,
+    dimension_count: i32,
     _code: u8,
     bits: u8,
     lanes: u16,
@@ -39,8 +40,8 @@ struct Tensor {
 /// Mirrors `DLManagedTensorVersioned` in `dlpack.h`.
 #[repr(C)]
 struct VersionedTensor {
-    major: u32,
-    _minor: u32,
+    major_version: u32,
+    _minor_version: u32,
     _context: u64,
     _deleter: u64,
     flags: u64,
@@ -53,11 +54,11 @@ pub struct CudaArray {
     bytes: usize,
     is_writable: bool,
     producer_stream: Option<u64>,
-    _owner: Owner,
+    _owner: OwnerRef,
 }
 
 // SAFETY: the memory is valid while the array lives, and `_owner` is the array or a capsule that
-// holds it. The array specifies its own stream.
+// holds it. The producer stream is the one that the array reports.
 unsafe impl CudaMemory for CudaArray {
     fn address(&self) -> u64 {
         self.address
@@ -79,17 +80,17 @@ unsafe impl CudaMemory for CudaArray {
 impl CudaArray {
     /// Accepts a contiguous CUDA array or a DLPack capsule; returns `None` for other objects.
     pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
-        if let Some(tensor) = Self::from_capsule(object)? {
-            return Ok(Some(tensor));
+        if let Some(array) = Self::from_capsule(object)? {
+            return Ok(Some(array));
         }
-        if let Some(device) = object.getattr_opt("__dlpack_device__")? {
-            let (device_type, _) = device.call0()?.extract::<(i32, i32)>()?;
+        if let Some(device_method) = object.getattr_opt("__dlpack_device__")? {
+            let (device_type, _) = device_method.call0()?.extract::<(i32, i32)>()?;
             if !CUDA_DEVICE_TYPES.contains(&device_type) {
                 return Ok(None);
             }
             let capsule = export_dlpack(object)?;
             return match Self::from_capsule(&capsule)? {
-                Some(tensor) => Ok(Some(tensor)),
+                Some(array) => Ok(Some(array)),
                 None => Err(PyTypeError::new_err(
                     "__dlpack__ did not return a DLPack capsule",
                 )),
@@ -120,10 +121,10 @@ impl CudaArray {
         } else if let Some(contents) = capsule_pointer(VERSIONED_CAPSULE_NAME) {
             // SAFETY: as above.
             let versioned_tensor = unsafe { &*contents.cast::<VersionedTensor>() };
-            if versioned_tensor.major != 1 {
+            if versioned_tensor.major_version != 1 {
                 return Err(PyBufferError::new_err(format!(
                     "unsupported DLPack version {}",
-                    versioned_tensor.major
+                    versioned_tensor.major_version
                 )));
             }
             (
@@ -135,13 +136,13 @@ impl CudaArray {
         };
         if !CUDA_DEVICE_TYPES.contains(&tensor.device_type) {
             return Err(PyBufferError::new_err(
-                "a tensor in a capsule must be on a CUDA device",
+                "a tensor in a DLPack capsule must be on a CUDA device",
             ));
         }
-        let dimensions = usize::try_from(tensor.dimensions).unwrap_or(0);
+        let dimension_count = usize::try_from(tensor.dimension_count).unwrap_or(0);
         let read_array = |array: *const i64| {
             // SAFETY: the array has one element per dimension.
-            (0..dimensions)
+            (0..dimension_count)
                 .map(|index| unsafe { *array.add(index) })
                 .collect::<Vec<i64>>()
         };
@@ -153,7 +154,7 @@ impl CudaArray {
             bytes: (element_count(&shape, strides.as_deref(), 1)? * element_bits).div_ceil(8),
             is_writable,
             producer_stream: Some(DEFAULT_STREAM),
-            _owner: Owner(Some(object.clone().unbind())),
+            _owner: OwnerRef(Some(object.clone().unbind())),
         }))
     }
 
@@ -202,18 +203,19 @@ impl CudaArray {
             } else {
                 Some(DEFAULT_STREAM)
             },
-            _owner: Owner(Some(object.clone().unbind())),
+            _owner: OwnerRef(Some(object.clone().unbind())),
         })
     }
 }
 
-/// Exports an array as a capsule whose data is ready for work queued on the default stream.
+/// Exports an array as a DLPack capsule. The array's library makes the default stream wait for any
+/// pending writes to the array.
 fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = object.py();
     let kwargs = [("stream", DEFAULT_STREAM)].into_py_dict(py)?;
     kwargs.set_item("max_version", (1, 0))?;
     match object.call_method("__dlpack__", (), Some(&kwargs)) {
-        // The producer predates `max_version`.
+        // The array's library is too old to accept `max_version`, so retry without it.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => {
             kwargs.del_item("max_version")?;
             object.call_method("__dlpack__", (), Some(&kwargs))
@@ -222,8 +224,8 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
     }
 }
 
-/// Returns the number of elements; fails unless the array is contiguous in C or Fortran order.
-/// `element_stride` is the stride of one element.
+/// Returns the number of elements. Fails unless the array is contiguous in C or Fortran order.
+/// `element_stride` is the size of one element in the unit of `strides` (elements or bytes).
 fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) -> PyResult<usize> {
     let count = shape
         .iter()
@@ -237,7 +239,7 @@ fn element_count(shape: &[i64], strides: Option<&[i64]>, element_stride: i64) ->
     });
     if count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
-            "the array is not contiguous: make a contiguous copy (tensor.contiguous(), \
+            "the array is not contiguous: make a contiguous copy (for example, tensor.contiguous() or \
              cupy.ascontiguousarray(array))",
         ));
     }

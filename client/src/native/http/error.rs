@@ -2,7 +2,7 @@
 
 use crate::ClientError;
 use crate::native::error::{Error, Failure};
-use crate::xml::text_of;
+use crate::xml::element_text;
 use http::StatusCode;
 use tenfour_types::native::{Refusal, Retry};
 
@@ -13,9 +13,9 @@ pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
             ..
         } => Failure::not_applied(Error::NotModified),
         ClientError::Status { status, text } => {
-            let reported_code = text_of(&text, "Code");
+            let reported_code = element_text(&text, "Code");
             let is_s3_error = reported_code.is_some();
-            let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
+            let message = element_text(&text, "Message").unwrap_or_else(|| status.to_string());
             let mut s3_error = rejection_from_code(
                 reported_code.unwrap_or_else(|| code_for_status(status).to_owned()),
                 message,
@@ -82,29 +82,26 @@ mod tests {
 
     #[test]
     fn failures_report_whether_outcome_is_known() {
-        let outcome = |error: ClientError| {
+        let classify_error = |error: ClientError| {
             let failure = to_failure(error, true);
             (failure.may_have_applied, failure.error.is_retryable())
         };
-        let outcome_of_status = |code: u16| {
-            outcome(ClientError::Status {
+        let classify_status = |code: u16| {
+            classify_error(ClientError::Status {
                 status: StatusCode::from_u16(code).unwrap(),
                 text: String::new(),
             })
         };
         assert_eq!(
-            outcome(ClientError::Unreachable("refused".into())),
+            classify_error(ClientError::Unreachable("refused".into())),
             (false, true)
         );
         assert_eq!(
-            outcome(ClientError::Connection("reset".into())),
+            classify_error(ClientError::Connection("reset".into())),
             (true, true)
         );
-        assert_eq!(
-            [500, 502, 503, 504].map(outcome_of_status),
-            [(true, true); 4]
-        );
-        assert_eq!([429, 408].map(outcome_of_status), [(false, true); 2]);
-        assert_eq!([400, 403, 404].map(outcome_of_status), [(false, false); 3]);
+        assert_eq!([500, 502, 503, 504].map(classify_status), [(true, true); 4]);
+        assert_eq!([429, 408].map(classify_status), [(false, true); 2]);
+        assert_eq!([400, 403, 404].map(classify_status), [(false, false); 3]);
     }
 }

@@ -31,7 +31,7 @@ const STANDARD_HEADERS: [&str; 6] = [
     "expires",
 ];
 
-/// Response headers with an object's version id and that version's attributes.
+/// Response headers that carry an object's version id and that version's attributes.
 const VERSION_HEADERS: [&str; 10] = [
     "x-amz-version-id",
     "x-amz-storage-class",
@@ -44,8 +44,8 @@ const VERSION_HEADERS: [&str; 10] = [
     "x-amz-server-side-encryption-bucket-key-enabled",
     "x-amz-server-side-encryption-customer-algorithm",
 ];
-/// Request headers that set a version's tags, lock, storage class or encryption. SSE-C keys are
-/// excluded, since this client's HTTP traffic can be read in transit.
+/// Request headers that set a version's tags, lock, storage class or encryption. SSE-C key headers
+/// are excluded, because this client's HTTP traffic is not encrypted.
 const ATTRIBUTE_HEADERS: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",
@@ -72,8 +72,8 @@ pub(super) fn encode_base64(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-pub(super) fn checksum_type_name(full_object: bool) -> &'static str {
-    if full_object {
+pub(super) fn checksum_type_name(is_full_object: bool) -> &'static str {
+    if is_full_object {
         "FULL_OBJECT"
     } else {
         "COMPOSITE"
@@ -92,9 +92,9 @@ fn quote_etags(etags: &[ETag]) -> String {
         .join(", ")
 }
 
-pub(super) fn precondition_header(condition: &Precondition) -> Option<(String, String)> {
+pub(super) fn precondition_header(precondition: &Precondition) -> Option<(String, String)> {
     let header = |name: &str, value: String| Some((name.to_owned(), value));
-    match condition {
+    match precondition {
         Precondition::None => None,
         Precondition::Absent => header("if-none-match", "*".to_owned()),
         Precondition::Present => header("if-match", "*".to_owned()),
@@ -102,11 +102,11 @@ pub(super) fn precondition_header(condition: &Precondition) -> Option<(String, S
     }
 }
 
-/// Requests the object's checksums in the response.
-pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
+/// The request header that asks for the object's checksums in the response.
+pub(super) const CHECKSUM_MODE_HEADER: &str = "x-amz-checksum-mode";
 
-/// Builds the range, condition and checksum-mode headers. An empty or inverted range is rejected
-/// here, as in the native protocol, because HTTP would return the whole object.
+/// Builds the range, condition and checksum-mode headers. Rejects an empty or inverted range, as
+/// the native protocol does; an HTTP server would ignore it and return the whole object.
 pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions {
         matches: if_match,
@@ -120,12 +120,12 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
     };
     let range = match options.range {
         Range::All | Range::Part(_) => None,
-        Range::From(first, None) => Some(format!("bytes={first}-")),
-        Range::From(first, Some(end)) if first < end => Some(format!("bytes={first}-{}", end - 1)),
+        Range::From(start, None) => Some(format!("bytes={start}-")),
+        Range::From(start, Some(end)) if start < end => Some(format!("bytes={start}-{}", end - 1)),
         Range::From(..) => {
             return Err(local_rejection(
                 "InvalidArgument",
-                "The range ends before it starts.",
+                "The range is empty or ends before it starts.",
             ));
         }
         Range::Last(bytes) => Some(format!("bytes=-{bytes}")),
@@ -135,7 +135,7 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         IfRange::Date(seconds) => format_http_date(seconds),
     });
     let headers = [
-        (CHECKSUM_MODE, Some("ENABLED".to_owned())),
+        (CHECKSUM_MODE_HEADER, Some("ENABLED".to_owned())),
         ("range", range),
         ("if-match", if_match.as_ref().map(format_tag)),
         ("if-none-match", if_none_match.as_ref().map(format_tag)),
@@ -152,7 +152,7 @@ pub(super) fn read_request_headers(options: &GetOptions) -> Result<HeaderList, F
         .collect())
 }
 
-/// Builds a client-side error that matches what a gateway returns in the native protocol.
+/// Builds, on the client, the same error that a gateway would return in the native protocol.
 fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     Refusal {
         code: code.to_owned(),
@@ -162,7 +162,7 @@ fn local_rejection(code: &str, message: impl Into<String>) -> Failure {
     .into()
 }
 
-pub(super) fn invalid_name(error: NameError) -> Failure {
+pub(super) fn invalid_name_error(error: NameError) -> Failure {
     let code = match error {
         NameError::Bucket => "InvalidBucketName",
         NameError::Key => "KeyTooLongError",
@@ -201,11 +201,11 @@ pub(super) fn validate_stored_headers(headers: &Headers) -> Result<HeaderList, F
 /// Parses the object's metadata and the returned range from a GET or HEAD response.
 pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
     let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let length: u64 = header_value("content-length")
+    let content_length: u64 = header_value("content-length")
         .and_then(|text| text.parse().ok())
         .ok_or_else(unexpected_response)?;
     let (range, size) = match header_value("content-range") {
-        None => ((0, length), length),
+        None => ((0, content_length), content_length),
         Some(text) => parse_content_range(text).ok_or_else(unexpected_response)?,
     };
     let is_reported = |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
@@ -254,39 +254,39 @@ pub(super) fn etag_from_headers(headers: &HeaderMap) -> Option<ETag> {
 /// Parses an ETag, with or without quotes.
 pub fn parse_etag(text: &str) -> Option<ETag> {
     let text = text.trim_matches('"');
-    let (digits, parts) = match text.split_once('-') {
+    let (digits, part_count) = match text.split_once('-') {
         Some((digits, parts)) => (digits, Some(parts.parse().ok()?)),
         None => (text, None),
     };
     if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
-    let number = u128::from_str_radix(digits, 16).ok()?;
+    let md5_value = u128::from_str_radix(digits, 16).ok()?;
     Some(ETag {
-        md5: number.to_be_bytes(),
-        parts,
+        md5: md5_value.to_be_bytes(),
+        parts: part_count,
     })
 }
 
 pub(super) fn checksums_from_headers(headers: &HeaderMap) -> Vec<Checksum> {
-    let checksum_for = |kind: ChecksumKind| {
+    let find_checksum = |kind: ChecksumKind| {
         parse_checksum(kind, headers.get(checksum_header(kind))?.to_str().ok()?)
     };
     CHECKSUM_KINDS
         .into_iter()
-        .filter_map(checksum_for)
+        .filter_map(find_checksum)
         .collect()
 }
 
 pub(super) fn parse_checksum(kind: ChecksumKind, text: &str) -> Option<Checksum> {
-    let (value, parts) = match text.split_once('-') {
+    let (value, part_count) = match text.split_once('-') {
         Some((value, parts)) => (value, Some(parts.parse().ok()?)),
         None => (text, None),
     };
     Some(Checksum {
         kind,
         value: STANDARD.decode(value).ok()?,
-        parts,
+        parts: part_count,
     })
 }
 
@@ -297,7 +297,8 @@ const MONTHS: [&str; 12] = [
 
 /// Formats Unix seconds as an HTTP date.
 fn format_http_date(seconds: i64) -> String {
-    let (days_since_epoch, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
+    let (days_since_epoch, second_of_day) =
+        (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
     let date = tenfour_types::native::login::format_date(days_since_epoch);
     let date_field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
     let month = date_field(4..6)
@@ -310,7 +311,11 @@ fn format_http_date(seconds: i64) -> String {
         weekday.copied().unwrap_or_default(),
         month.copied().unwrap_or_default(),
     );
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
+    let (hour, minute, second) = (
+        second_of_day / 3600,
+        second_of_day / 60 % 60,
+        second_of_day % 60,
+    );
     format!(
         "{weekday}, {} {month} {} {hour:02}:{minute:02}:{second:02} GMT",
         date_field(6..8),
@@ -337,8 +342,8 @@ fn to_unix_ms(date: &str, time: &str) -> Option<u64> {
     let mut fields = hms.split(':').map(|field| field.parse::<u64>().ok());
     let (hour, minute, second) = (fields.next()??, fields.next()??, fields.next()??);
     let ms: u64 = format!("{fraction:0<3}").get(..3)?.parse().ok()?;
-    let day = u64::try_from(day_number(date)?).ok()?;
-    Some(((day * 24 + hour) * 3600 + minute * 60 + second) * 1000 + ms)
+    let days_since_epoch = u64::try_from(day_number(date)?).ok()?;
+    Some(((days_since_epoch * 24 + hour) * 3600 + minute * 60 + second) * 1000 + ms)
 }
 
 #[cfg(test)]
@@ -389,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn unrepresentable_requests_are_rejected() {
+    fn requests_that_http_cannot_express_are_rejected() {
         let error_code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
         for (first, end) in [(0, 0), (5, 5), (5, 2)] {
             let options = GetOptions {
@@ -419,7 +424,7 @@ mod tests {
         }
         assert!(validate_header("x-amz-meta-a", "ä, and more").is_ok());
         assert_eq!(
-            error_code(invalid_name(NameError::Bucket)),
+            error_code(invalid_name_error(NameError::Bucket)),
             "InvalidBucketName"
         );
     }

@@ -12,18 +12,18 @@ const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\netag: \"00000000000000000000000000
      0\r\nconnection: close\r\n\r\n";
 const BAD_GATEWAY_RESPONSE: &str =
     "HTTP/1.1 502 Bad Gateway\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-/// A proxy's response when it lost its upstream, possibly mid-request.
+/// A proxy's response after it lost its connection to the gateway, possibly mid-request.
 const UPSTREAM_LOST_RESPONSE: &str = "HTTP/1.1 503 Service Unavailable\r\ncontent-type: text/plain\r\ncontent-length: \
      19\r\nconnection: close\r\n\r\nupstream disconnect";
 
 /// Starts a mock server that sends `response` after `delay` on each connection and then stays
 /// silent. Returns a client for it.
 async fn mock_server_client(response: &'static str, delay: Duration) -> Client {
-    mock_server_client_with(move |_| response, delay).await
+    mock_server_client_with_handler(move |_| response, delay).await
 }
 
 /// Like `mock_server_client`, with a response that depends on the request.
-async fn mock_server_client_with(
+async fn mock_server_client_with_handler(
     respond: impl Fn(&str) -> &'static str + Clone + Send + 'static,
     delay: Duration,
 ) -> Client {
@@ -60,8 +60,8 @@ async fn client_for_url(url: &str) -> Client {
     Client::connect(config).await.unwrap()
 }
 
-async fn put(client: &Client, bytes: usize) -> Result<(), Error> {
-    let body = client.buffer(bytes).await.unwrap().freeze();
+async fn put(client: &Client, size: usize) -> Result<(), Error> {
+    let body = client.buffer(size).await.unwrap().freeze();
     client
         .put_object("bucket", "key", &body, &PutOptions::default())
         .await
@@ -76,11 +76,11 @@ async fn head(client: &Client) -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn timeout_grows_only_with_transfer_size() {
+async fn response_timeout_grows_with_transfer_size() {
     let slow_client = mock_server_client(OK_RESPONSE, 3 * RESPONSE_TIMEOUT).await;
-    let started = Instant::now();
+    let start_time = Instant::now();
     put(&slow_client, 1 << 20).await.unwrap();
-    assert!(started.elapsed() > 2 * RESPONSE_TIMEOUT);
+    assert!(start_time.elapsed() > 2 * RESPONSE_TIMEOUT);
     let small_put_result = put(&slow_client, 100).await;
     assert!(
         matches!(small_put_result, Err(Error::OutcomeUnknown)),
@@ -106,8 +106,8 @@ async fn silent_gateway_does_not_block_http_fallback() {
 }
 
 #[tokio::test]
-async fn failed_connect_means_not_applied() {
-    // A port that was just closed.
+async fn failure_to_connect_is_reported_as_having_no_effect() {
+    // Get the address of a closed port: the listener is dropped at once.
     let address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
@@ -123,7 +123,7 @@ async fn failed_connect_means_not_applied() {
 }
 
 #[tokio::test]
-async fn never_reached_address_gets_shorter_timeout() {
+async fn call_to_never_reached_address_gives_up_after_connect_timeout() {
     let address = TcpListener::bind("127.0.0.1:0")
         .await
         .unwrap()
@@ -135,7 +135,9 @@ async fn never_reached_address_gets_shorter_timeout() {
         (Duration::from_secs(24 * 3600), Duration::ZERO);
     let head_result = timeout(Duration::from_secs(60), head(&unreachable_client))
         .await
-        .expect("the operation should finish in time");
+        .expect(
+            "a HEAD to an address that never responded should give up after the connect timeout",
+        );
     assert!(
         matches!(head_result, Err(Error::Broken)) && !unreachable_client.has_reached_server(),
         "{head_result:?}"
@@ -146,7 +148,7 @@ async fn never_reached_address_gets_shorter_timeout() {
 }
 
 #[tokio::test]
-async fn proxy_failure_makes_only_writes_outcome_unknown() {
+async fn proxy_failure_leaves_outcome_unknown_only_for_writes() {
     for (response, code) in [
         (BAD_GATEWAY_RESPONSE, "InternalError"),
         (UPSTREAM_LOST_RESPONSE, "ServiceUnavailable"),
@@ -183,7 +185,7 @@ async fn head_succeeds_without_checksum_permission() {
             OK_RESPONSE
         }
     };
-    let client = mock_server_client_with(respond, Duration::ZERO).await;
+    let client = mock_server_client_with_handler(respond, Duration::ZERO).await;
     head(&client).await.unwrap();
     let error = head(&mock_server_client(FORBIDDEN_RESPONSE, Duration::ZERO).await)
         .await

@@ -2,25 +2,25 @@
 
 use super::headers::{parse_etag, parse_iso_date_ms};
 use crate::native::results::Bucket;
-use crate::xml::{check_root, elements, text_of, url_decode};
+use crate::xml::{check_root, element_text, elements, url_decode};
 use tenfour_types::ETag;
 use tenfour_types::native::{NamedPart, VersionEntry};
 
 /// Returns an element's text, URL-decoded.
 fn url_decoded_text(xml: &str, name: &str) -> Option<String> {
-    url_decode(&text_of(xml, name)?)
+    url_decode(&element_text(xml, name)?)
 }
 
 /// Parses a ListBuckets response.
 pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
     check_root(xml, "ListAllMyBucketsResult").ok()?;
     let parse_bucket = |entry| {
-        let created_ms = text_of(entry, "CreationDate")
+        let created_ms = element_text(entry, "CreationDate")
             .as_deref()
             .and_then(parse_iso_date_ms)
             .unwrap_or(0);
         Some(Bucket {
-            name: text_of(entry, "Name")?,
+            name: element_text(entry, "Name")?,
             created_ms,
         })
     };
@@ -28,26 +28,26 @@ pub(super) fn parse_buckets(xml: &str) -> Option<Vec<Bucket>> {
 }
 
 /// Parses a ListObjectVersions response into entries and a continuation token. Entries are sorted
-/// by key, latest version first. S3 does not otherwise order a key's versions relative to its
-/// delete markers, so they are sorted by date.
+/// by key, with each key's latest version first. A key's other entries are sorted by date, newest
+/// first, because the response does not order versions relative to delete markers.
 pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)> {
     let mut entries = Vec::new();
-    for (name, is_marker) in [("Version", false), ("DeleteMarker", true)] {
-        for entry in elements(xml, name) {
+    for (element_name, is_marker) in [("Version", false), ("DeleteMarker", true)] {
+        for entry in elements(xml, element_name) {
             entries.push(VersionEntry::Version {
                 key: url_decoded_text(entry, "Key")?,
-                version: text_of(entry, "VersionId")?,
-                is_latest: text_of(entry, "IsLatest")? == "true",
+                version: element_text(entry, "VersionId")?,
+                is_latest: element_text(entry, "IsLatest")? == "true",
                 is_marker,
-                size: text_of(entry, "Size").map_or(Some(0), |size| size.parse().ok())?,
-                etag: match text_of(entry, "ETag") {
+                size: element_text(entry, "Size").map_or(Some(0), |size| size.parse().ok())?,
+                etag: match element_text(entry, "ETag") {
                     Some(etag) => parse_etag(&etag)?,
                     None => ETag {
                         md5: [0; 16],
                         parts: None,
                     },
                 },
-                modified_ms: text_of(entry, "LastModified")
+                modified_ms: element_text(entry, "LastModified")
                     .as_deref()
                     .and_then(parse_iso_date_ms)
                     .unwrap_or(0),
@@ -69,9 +69,12 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
         VersionEntry::CommonPrefix(prefix) => (prefix.clone(), false, 0),
     };
     entries.sort_by_cached_key(sort_key);
-    let next_token = (text_of(xml, "IsTruncated")? == "true").then(|| {
-        let id = text_of(xml, "NextVersionIdMarker").unwrap_or_default();
-        Some(format!("{id} {}", url_decoded_text(xml, "NextKeyMarker")?))
+    let next_token = (element_text(xml, "IsTruncated")? == "true").then(|| {
+        let version_id = element_text(xml, "NextVersionIdMarker").unwrap_or_default();
+        Some(format!(
+            "{version_id} {}",
+            url_decoded_text(xml, "NextKeyMarker")?
+        ))
     });
     Some((
         entries,
@@ -82,7 +85,7 @@ pub(super) fn parse_versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<Str
     ))
 }
 
-/// The body of CompleteMultipartUpload.
+/// Builds the body of a CompleteMultipartUpload request.
 pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
     let mut xml = "<CompleteMultipartUpload>".to_owned();
     for NamedPart {
@@ -91,18 +94,18 @@ pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
         checksum,
     } in parts
     {
-        let checksum = checksum.as_ref().map(|checksum| {
-            let name = super::headers::checksum_name(checksum.kind).to_uppercase();
+        let checksum_xml = checksum.as_ref().map(|checksum| {
+            let algorithm_name = super::headers::checksum_name(checksum.kind).to_uppercase();
             format!(
-                "<Checksum{name}>{}</Checksum{name}>",
+                "<Checksum{algorithm_name}>{}</Checksum{algorithm_name}>",
                 super::headers::encode_base64(&checksum.value)
             )
         });
-        let checksum = checksum.unwrap_or_default();
-        let part = format!(
-            "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag>{checksum}</Part>"
+        let checksum_xml = checksum_xml.unwrap_or_default();
+        let part_xml = format!(
+            "<Part><PartNumber>{number}</PartNumber><ETag>\"{etag}\"</ETag>{checksum_xml}</Part>"
         );
-        xml.push_str(&part);
+        xml.push_str(&part_xml);
     }
     xml + "</CompleteMultipartUpload>"
 }
@@ -114,10 +117,10 @@ mod tests {
     #[test]
     fn elements_are_found_and_unescaped() {
         let xml = "<Error><Code>NoSuchKey</Code><Message>a &lt;b&gt; &amp;amp;</Message></Error>";
-        assert_eq!(text_of(xml, "Code").as_deref(), Some("NoSuchKey"));
-        assert_eq!(text_of(xml, "Message").as_deref(), Some("a <b> &amp;"));
-        assert_eq!(text_of(xml, "Key"), None);
-        assert_eq!(text_of("<Code>cut", "Code"), None);
+        assert_eq!(element_text(xml, "Code").as_deref(), Some("NoSuchKey"));
+        assert_eq!(element_text(xml, "Message").as_deref(), Some("a <b> &amp;"));
+        assert_eq!(element_text(xml, "Key"), None);
+        assert_eq!(element_text("<Code>cut", "Code"), None);
     }
 
     #[test]
@@ -172,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn completion_body_lists_parts() {
+    fn complete_upload_body_lists_parts() {
         let part = NamedPart {
             number: 3,
             etag: ETag {

@@ -1,8 +1,8 @@
 //! The caller's side of one request on a link: sending it, sending its chunks, and receiving its
 //! response.
 //!
-//! Invariant: a request that was never sent leaves neither an entry in the link's table nor any
-//! grants behind.
+//! Invariant: dropping a request that was never sent removes its entry from the link's table and
+//! releases its grants.
 
 use super::{Event, Link, Reply, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
@@ -14,8 +14,8 @@ use tenfour_types::native::{Request, ToGateway};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The caller's handle to a request. Dropping it abandons the response, but does not cancel the
-/// request.
+/// The caller's handle to a request. Dropping the handle abandons the response, but does not cancel
+/// the request.
 pub(in crate::native) struct Call {
     pub(super) link: Arc<Link>,
     pub(in crate::native) id: u32,
@@ -24,7 +24,7 @@ pub(in crate::native) struct Call {
 }
 
 impl Call {
-    /// Builds the request's message, with the customer key if it applies.
+    /// Builds the request's message, including the customer key if the operation takes one.
     pub(in crate::native) fn build_message(&self, request: Request) -> ToGateway {
         match self
             .link
@@ -50,12 +50,12 @@ impl Call {
         self.link
             .send(&message)
             .await
-            .map_err(|error| self.send_failure(error))?;
+            .map_err(|error| self.to_send_failure(error))?;
         self.is_sent = true;
         Ok(())
     }
 
-    /// Sends the request in a slot, with the object's bytes.
+    /// Sends the request and the object's bytes by writing them to a slot in the gateway.
     pub(in crate::native) async fn send_in_slot(
         &mut self,
         staging: Buffer,
@@ -64,7 +64,7 @@ impl Call {
         content: &[u8],
     ) -> Result<(), Failure> {
         let result = self.link.write_slot(staging, slot, message, content).await;
-        result.map_err(|error| self.send_failure(error))?;
+        result.map_err(|error| self.to_send_failure(error))?;
         self.is_sent = true;
         Ok(())
     }
@@ -94,7 +94,7 @@ impl Call {
         self.link.send(message).await
     }
 
-    /// Writes a chunk, and notifies the gateway.
+    /// Writes a chunk of a push-mode PUT into the gateway's memory, and notifies the gateway.
     pub(in crate::native) async fn write_chunk(
         &self,
         source: Frozen,
@@ -113,8 +113,8 @@ impl Call {
             .await
     }
 
-    /// Waits for the request's next event. A timeout closes the connection, which is the only
-    /// reliable way to stop the gateway from using the grants.
+    /// Waits for the request's next event. On a timeout, closes the connection, because that is the
+    /// only reliable way to stop the gateway from using the request's grants.
     pub(in crate::native) async fn next_event(&mut self, response_timeout: Duration) -> Event {
         match timeout(response_timeout.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,
@@ -144,7 +144,7 @@ impl Call {
         }
     }
 
-    fn send_failure(&self, error: OperationError) -> Failure {
+    fn to_send_failure(&self, error: OperationError) -> Failure {
         match error {
             OperationError::MessageTooLong => Failure::not_applied(Error::Buffer(
                 "the request's names and headers exceed the maximum message size",

@@ -1,5 +1,6 @@
-//! Binds the connection's encryption to the login, so that an intermediary can neither eavesdrop on
-//! the connection nor downgrade it. The binding is needed because the handshake key is public.
+//! Binds the connection's encryption to the login, so that a man in the middle can neither read the
+//! traffic nor downgrade it to plaintext. Encryption alone would prevent neither, because the
+//! handshake key is public.
 
 use crate::native::config::ClientConfig;
 use crate::native::error::Error;
@@ -8,34 +9,35 @@ use tenfour_types::WireEncryption;
 use tenfour_types::native::login::TransportBinding;
 use tenfour_types::native::{CustomerKey, Greeting};
 
-/// Builds the client's greeting, which says whether it allows encryption.
-pub(super) fn greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
+/// Builds the client's greeting, which says whether the client allows encryption.
+pub(super) fn build_greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
     Greeting::new(nonce).with_encryption(config.encryption != WireEncryption::Never)
 }
 
-/// Returns the connection properties that the login proofs cover.
+/// Returns the connection's properties that both sides include in their login proofs. Fails if it
+/// detects a downgrade to plain text.
 pub(super) fn transport_binding(
     connection: &Connection,
     peer_greeting: &Greeting,
 ) -> Result<TransportBinding, Error> {
-    let (provider_name, binding) = (
+    let (provider_name, channel_binding) = (
         connection.provider().to_string(),
         connection.channel_binding(),
     );
-    let transport = TransportBinding::new(
+    let transport_binding = TransportBinding::new(
         &provider_name,
-        binding,
+        channel_binding,
         connection.requested_encryption(),
         peer_greeting,
     );
-    transport.ok_or(Error::Untrusted(
+    transport_binding.ok_or(Error::Untrusted(
         "encryption was disabled by an intermediary (downgrade detected)",
     ))
 }
 
 /// Returns the customer key to send with requests, if any. Fails if a key is configured and the
 /// connection is not encrypted.
-pub(super) fn customer_key(
+pub(super) fn customer_key_to_send(
     connection: &Connection,
     config: &ClientConfig,
 ) -> Result<Option<CustomerKey>, Error> {

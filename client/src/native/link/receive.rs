@@ -7,20 +7,20 @@ use tenfour_rdma::Received;
 use tenfour_types::native::{Opener, SHUTTING_DOWN_MESSAGE, ToClient};
 use tokio::time::Instant;
 
-/// Runs until the connection ends, then fails all pending requests.
+/// Receives messages until the connection ends, then fails all pending requests.
 pub(super) async fn run(core: Arc<LinkCore>, mut opener: Opener) {
     let error = receive_until_error(&core, &mut opener).await;
     if let Error::Untrusted(reason) = error {
         tracing::warn!(
             connection = core.connection.id(),
             why = reason,
-            "closing a connection to a gateway"
+            "closing the connection to a gateway that violated the protocol"
         );
     }
     core.state().is_dead = true;
     core.connection.close().await;
-    let pending = std::mem::take(&mut core.state().pending);
-    for (_, PendingRequest { events, grants, .. }) in pending {
+    let pending_requests = std::mem::take(&mut core.state().pending);
+    for (_, PendingRequest { events, grants, .. }) in pending_requests {
         // If the caller is gone, the grants are dropped with the event.
         drop(events.send(Event::Broken(grants)));
     }
@@ -59,8 +59,8 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
                     matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
                 let is_unavailable =
                     matches!(&result, Err(rejection) if rejection.code == "ServiceUnavailable");
-                state.failing_since =
-                    is_unavailable.then(|| state.failing_since.unwrap_or_else(Instant::now));
+                state.unavailable_since =
+                    is_unavailable.then(|| state.unavailable_since.unwrap_or_else(Instant::now));
                 let Some(PendingRequest { events, grants, .. }) = state.pending.remove(&id) else {
                     return Error::Untrusted("it responded to an unknown request");
                 };
@@ -77,8 +77,8 @@ async fn receive_until_error(core: &LinkCore, opener: &mut Opener) -> Error {
 }
 
 /// Delivers an event to a request; drops it if the request is unknown or abandoned.
-fn dispatch(core: &LinkCore, id: u32, event: Event) {
-    if let Some(pending) = core.state().pending.get(&id) {
+fn dispatch(core: &LinkCore, request_id: u32, event: Event) {
+    if let Some(pending) = core.state().pending.get(&request_id) {
         drop(pending.events.send(event));
     }
 }

@@ -1,8 +1,8 @@
-//! Tests of requests that are cancelled or fail while waiting to be sent. Holding the sealer's lock
-//! blocks all sends, which makes the timing deterministic.
+//! Tests requests that are cancelled or fail while waiting to be sent. The tests hold the link's
+//! `sealer` lock to block all sends, which makes the timing deterministic.
 
 use super::*;
-use crate::native::{Client, GetOptions, Inner, PutOptions, Route, SharedLink};
+use crate::native::{Client, ClientInner, GetOptions, PutOptions, Route, SharedLink};
 use tenfour_rdma::{ClusterKey, DomainConfig, Provider};
 use tenfour_types::native::{
     ObjectInfo, Operation, PUBLIC_HANDSHAKE_KEY, Range, Request, Retry, SHUTTING_DOWN_MESSAGE,
@@ -13,8 +13,8 @@ use tokio::net::TcpListener;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A client connected to a passive mock gateway that granted one slot. The listener is closed, so
-/// reconnecting fails.
+/// A client connected to a mock gateway. The mock has granted one slot, and responds only when a
+/// test tells it to. Its listener is closed, so reconnecting fails.
 struct Fixture {
     client: Client,
     link: Arc<Link>,
@@ -82,10 +82,10 @@ impl Fixture {
         config.retry.attempts_max = 2;
         (config.retry.patience, config.retry.pause) = (Duration::ZERO, Duration::from_millis(1));
         let mut shared_link = SharedLink::default();
-        shared_link.record_result(&Ok((link.clone(), 0)));
+        shared_link.record_connect_result(&Ok((link.clone(), 0)));
         let (shared_link, copied_bytes) = (Mutex::new(shared_link), Default::default());
         let cuda_devices = Default::default();
-        let inner = Inner {
+        let inner = ClientInner {
             config,
             domain: client_domain,
             http: None,
@@ -104,7 +104,8 @@ impl Fixture {
         }
     }
 
-    /// Like `new`, but with a listener at the client's endpoint.
+    /// Like `new`, but also returns a TCP listener at the client's endpoint, on which a test can
+    /// observe attempts to reconnect.
     async fn with_listener() -> (TcpListener, Self) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut config = ClientConfig::new("user", "secret");
@@ -126,9 +127,9 @@ impl Fixture {
         }
     }
 
-    async fn reply(&self, sealer: &mut Sealer, id: u32, result: Result<Response, Refusal>) {
+    async fn reply(&self, sealer: &mut Sealer, request_id: u32, result: Result<Response, Refusal>) {
         let reply = ToClient::Reply {
-            id,
+            id: request_id,
             slot: None,
             fabric: String::new(),
             result,
@@ -140,26 +141,26 @@ impl Fixture {
         sealer.advance();
     }
 
-    fn pending_and_free_slots(&self) -> (usize, usize) {
+    fn pending_request_and_free_slot_counts(&self) -> (usize, usize) {
         let state = self.link.core.state();
         (state.pending.len(), state.slots.len())
     }
 
-    async fn wait_for_counts(&self, counts: (usize, usize)) {
+    async fn wait_for_request_and_slot_counts(&self, expected_counts: (usize, usize)) {
         let poll_loop = async {
-            while self.pending_and_free_slots() != counts {
+            while self.pending_request_and_free_slot_counts() != expected_counts {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        timeout(TIMEOUT, poll_loop)
-            .await
-            .expect("pending requests and free slots reach the expected counts");
+        timeout(TIMEOUT, poll_loop).await.expect(
+            "timed out waiting for the expected numbers of pending requests and free slots",
+        );
     }
 }
 
-/// Returns whether no connection is pending. The runtime polls `accept` at least once before the
-/// timeout fires.
-async fn has_no_connection(listener: &TcpListener) -> bool {
+/// Returns whether no client is trying to connect to `listener`. The short timeout is enough,
+/// because the runtime polls `accept` at least once before the timeout fires.
+async fn has_no_incoming_connection(listener: &TcpListener) -> bool {
     timeout(Duration::from_millis(10), listener.accept())
         .await
         .is_err()
@@ -178,7 +179,7 @@ async fn unsent_get_is_retried_with_its_buffer() {
             .get_object("bucket", "key", destination, &GetOptions::default())
             .await
     });
-    fixture.wait_for_counts((1, 1)).await;
+    fixture.wait_for_request_and_slot_counts((1, 1)).await;
     fixture.link.core.connection.close().await;
     drop(send_lock);
     let (buffer, result) = timeout(TIMEOUT, get_task).await.unwrap().unwrap();
@@ -187,7 +188,7 @@ async fn unsent_get_is_retried_with_its_buffer() {
         matches!(result, Err(Error::Connect(_))),
         "the retry should have reconnected: {result:?}"
     );
-    assert_eq!(fixture.pending_and_free_slots().0, 0);
+    assert_eq!(fixture.pending_request_and_free_slot_counts().0, 0);
 }
 
 #[tokio::test]
@@ -215,7 +216,7 @@ async fn unsendable_get_returns_its_buffer() {
         (buffer.unwrap().len(), foreign_buffer.unwrap().len()),
         (100, 10)
     );
-    assert_eq!(fixture.pending_and_free_slots(), (0, 1));
+    assert_eq!(fixture.pending_request_and_free_slot_counts(), (0, 1));
 }
 
 #[tokio::test]
@@ -232,18 +233,18 @@ async fn cancelled_small_put_releases_its_slot() {
                 .is_err()
         );
         assert_eq!(
-            fixture.pending_and_free_slots(),
+            fixture.pending_request_and_free_slot_counts(),
             (1, 0),
-            "the PUT is waiting to be sent"
+            "the PUT should hold the slot while it waits to be sent"
         );
         drop(put_future);
-        assert_eq!(fixture.pending_and_free_slots(), (0, 1));
+        assert_eq!(fixture.pending_request_and_free_slot_counts(), (0, 1));
     }
     drop(send_lock);
     // The next PUT uses the slot.
     let mut put_future = Box::pin(fixture.client.put_object("bucket", "key", &body, &options));
     let recv_result = tokio::select! {
-        _ = &mut put_future => panic!("the mock gateway never responds"),
+        _ = &mut put_future => panic!("the PUT completed although the mock gateway never responded"),
         received = timeout(TIMEOUT, fixture.gateway_connection.recv()) => received.unwrap().unwrap(),
     };
     assert!(
@@ -252,9 +253,9 @@ async fn cancelled_small_put_releases_its_slot() {
     );
     drop(put_future);
     assert_eq!(
-        fixture.pending_and_free_slots(),
+        fixture.pending_request_and_free_slot_counts(),
         (1, 0),
-        "a written request stays pending until the gateway responds"
+        "a request that was written to a slot should stay pending until the gateway responds"
     );
 }
 
@@ -267,21 +268,21 @@ async fn connection_is_replaced_before_session_expiry() {
         .endpoints
         .push(Endpoint::Tcp(other_listener.local_addr().unwrap()));
     let accept_and_close = async { drop(listener.accept().await.unwrap()) };
-    fixture.client.inner.shared_link().replace_at = Some(tokio::time::Instant::now());
+    fixture.client.inner.shared_link().replacement_time = Some(tokio::time::Instant::now());
     let (route, ()) = timeout(TIMEOUT, async {
         tokio::join!(fixture.client.route(), accept_and_close)
     })
     .await
-    .expect("the client tries to open a replacement connection");
+    .expect("the client did not try to open a replacement connection");
     assert!(matches!(route, Ok(Route::Rdma(link)) if Arc::ptr_eq(&link, &fixture.link)));
     assert!(
-        has_no_connection(&other_listener).await,
-        "no failover while this gateway still serves"
+        has_no_incoming_connection(&other_listener).await,
+        "the client should not fail over while its current gateway still serves requests"
     );
 }
 
 #[tokio::test]
-async fn fails_over_on_shutdown_but_not_on_request_error() {
+async fn reconnects_on_gateway_shutdown_but_not_on_request_error() {
     let (listener, fixture) = Fixture::with_listener().await;
     let (mut opener, mut sealer) = (Opener::new([1; 32]), Sealer::new([2; 32]));
     let options = GetOptions::default();
@@ -306,8 +307,8 @@ async fn fails_over_on_shutdown_but_not_on_request_error() {
     .unwrap();
     assert!(matches!(result, Err(Error::Refused(_))), "{result:?}");
     assert!(
-        has_no_connection(&listener).await,
-        "there is no other gateway to fail over to"
+        has_no_incoming_connection(&listener).await,
+        "the client should keep its connection, because there is no other gateway to fail over to"
     );
     let accept_and_close = async {
         reject_next(SHUTTING_DOWN_MESSAGE).await;
@@ -348,7 +349,7 @@ async fn fails_over_from_unavailable_gateway() {
         };
         // Pretend that the gateway has been failing for a while.
         let failing_since = tokio::time::Instant::now().checked_sub(TIMEOUT);
-        fixture.link.core.state().failing_since = failing_since;
+        fixture.link.core.state().unavailable_since = failing_since;
         fixture
             .reply(&mut Sealer::new([2; 32]), id, Err(error))
             .await;
@@ -357,12 +358,12 @@ async fn fails_over_from_unavailable_gateway() {
     let head_future = fixture.client.head_object("bucket", "key", &options);
     let (result, ()) = timeout(TIMEOUT, async { tokio::join!(head_future, mock_gateway) })
         .await
-        .expect("the client tries the other gateway");
+        .expect("the client did not fail over to the other gateway");
     assert!(matches!(result, Err(Error::Connect(_))), "{result:?}");
 }
 
 #[tokio::test]
-async fn timeout_grows_only_with_transfer_size() {
+async fn response_timeout_grows_with_transfer_size() {
     let mut config = ClientConfig::new("user", "secret");
     config.answer_deadline = Duration::from_millis(100);
     let fixture = Fixture::with_config(config).await;

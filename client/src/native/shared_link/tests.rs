@@ -1,4 +1,4 @@
-//! Tests of connect attempts, against mock gateways that count connections and close them
+//! Tests connection attempts, against mock gateways that count connections and close them
 //! immediately.
 
 use super::*;
@@ -6,12 +6,13 @@ use crate::native::{GetOptions, ListOptions, WireEncryption};
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::net::TcpListener;
 
-const ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 /// Longer than any test takes.
 const LONG_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Starts a mock gateway, and returns its endpoint and its connection counter.
-async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
+/// Starts a mock gateway that closes every connection at once. Returns its endpoint and its
+/// connection counter.
+async fn start_disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
     let connection_count = Arc::new(AtomicU32::new(0));
@@ -28,7 +29,7 @@ async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
 fn test_config(endpoints: Vec<Endpoint>) -> ClientConfig {
     let mut config = ClientConfig::new("user", "secret");
     config.endpoints = endpoints;
-    (config.retry.attempts_max, config.retry.pause) = (ATTEMPTS, Duration::from_millis(1));
+    (config.retry.attempts_max, config.retry.pause) = (MAX_ATTEMPTS, Duration::from_millis(1));
     config.retry.patience = Duration::ZERO;
     config
 }
@@ -47,9 +48,10 @@ async fn disconnected_client(endpoints: Vec<Endpoint>) -> Client {
 }
 
 #[tokio::test]
-async fn every_call_makes_configured_connect_attempts() {
-    let (endpoint, connection_count) = disconnecting_gateway().await;
-    // This machine or build may have no RDMA device, which must not stop the retries.
+async fn each_call_tries_to_connect_the_configured_number_of_times() {
+    let (endpoint, connection_count) = start_disconnecting_gateway().await;
+    // The `verbs` endpoint fails permanently if this machine or build has no RDMA device. That must
+    // not stop the retries of the TCP endpoint.
     let endpoints = vec![endpoint.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
     let error = Client::connect(test_config(endpoints.clone()))
         .await
@@ -61,7 +63,7 @@ async fn every_call_makes_configured_connect_attempts() {
             error.is_retryable(),
             connection_count.swap(0, Ordering::Relaxed)
         ),
-        (true, ATTEMPTS),
+        (true, MAX_ATTEMPTS),
         "{error}"
     );
     let client = disconnected_client(endpoints).await;
@@ -71,7 +73,7 @@ async fn every_call_makes_configured_connect_attempts() {
             error.is_retryable(),
             connection_count.swap(0, Ordering::Relaxed)
         ),
-        (true, ATTEMPTS),
+        (true, MAX_ATTEMPTS),
         "{error}"
     );
     let error = client
@@ -83,7 +85,7 @@ async fn every_call_makes_configured_connect_attempts() {
             error.is_retryable(),
             connection_count.load(Ordering::Relaxed)
         ),
-        (true, ATTEMPTS),
+        (true, MAX_ATTEMPTS),
         "{error}"
     );
 }
@@ -101,23 +103,24 @@ async fn required_encryption_rejects_plain_http() {
 }
 
 #[tokio::test]
-async fn concurrent_calls_share_one_connect() {
-    let (endpoint, connection_count) = disconnecting_gateway().await;
+async fn concurrent_calls_share_one_connection_attempt() {
+    let (endpoint, connection_count) = start_disconnecting_gateway().await;
     let mut client = disconnected_client(vec![endpoint]).await;
-    let retry = &mut Arc::get_mut(&mut client.inner).unwrap().config.retry;
-    (retry.attempts_max, retry.patience) = (1, LONG_TIMEOUT);
+    let retry_policy = &mut Arc::get_mut(&mut client.inner).unwrap().config.retry;
+    (retry_policy.attempts_max, retry_policy.patience) = (1, LONG_TIMEOUT);
     let options = GetOptions::default();
-    let head = || client.head_object("bucket", "key", &options);
-    let (first, second, third) = tokio::join!(head(), head(), head());
-    for error in [first, second, third].map(Result::unwrap_err) {
+    let send_head = || client.head_object("bucket", "key", &options);
+    let (first_result, second_result, third_result) =
+        tokio::join!(send_head(), send_head(), send_head());
+    for error in [first_result, second_result, third_result].map(Result::unwrap_err) {
         assert!(error.is_retryable(), "{error}");
     }
     assert_eq!(connection_count.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn waits_for_unavailable_gateway() {
-    let (endpoint, connection_count) = disconnecting_gateway().await;
+async fn retries_continue_past_attempt_limit_within_retry_timeout() {
+    let (endpoint, connection_count) = start_disconnecting_gateway().await;
     let mut client = disconnected_client(vec![endpoint]).await;
     Arc::get_mut(&mut client.inner)
         .unwrap()
@@ -126,7 +129,7 @@ async fn waits_for_unavailable_gateway() {
         .patience = LONG_TIMEOUT;
     let options = GetOptions::default();
     let wait_for_attempts = async {
-        while connection_count.load(Ordering::Relaxed) <= 3 * ATTEMPTS {
+        while connection_count.load(Ordering::Relaxed) <= 3 * MAX_ATTEMPTS {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

@@ -9,7 +9,8 @@ use toml::{Table, Value};
 /// Size of each node's disk id range: the disks of node 7 have the ids 7001 to 7999.
 pub(super) const DISKS_PER_NODE: u32 = 1000;
 
-/// Appends a node's `disks` to its `target` list.
+/// Appends one `[[target]]` section to a node's configuration for each directory in its `disks`
+/// option.
 ///
 /// An id in `disk_ids` is fixed. The node chooses all others, preferring the one that follows from
 /// the number in the directory's name, which earlier releases require.
@@ -20,10 +21,10 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
         config.remove("disk_ids"),
     );
     let Some(disks) = disks else { return Ok(()) };
-    let disks: Vec<String> = disks
+    let dir_patterns: Vec<String> = disks
         .try_into()
         .context("`disks` must be a list of directories")?;
-    let dirs = disks
+    let dirs = dir_patterns
         .iter()
         .map(|dir| expand_ranges(dir))
         .collect::<Result<Vec<_>>>()?
@@ -68,13 +69,13 @@ pub(super) fn expand_disks(config: &mut Table, node: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the last number in a path, if it is a valid disk number.
+/// Returns the last number in a path, if it is a valid disk number (1 to 999).
 fn disk_number(dir: &str) -> Option<u32> {
-    let digits = dir.trim_end_matches(|character: char| !character.is_ascii_digit());
-    let start = digits
+    let path_up_to_number = dir.trim_end_matches(|character: char| !character.is_ascii_digit());
+    let start = path_up_to_number
         .rfind(|character: char| !character.is_ascii_digit())
         .map_or(0, |index| index + 1);
-    let number = digits.get(start..)?.parse().ok()?;
+    let number = path_up_to_number.get(start..)?.parse().ok()?;
     (1..DISKS_PER_NODE).contains(&number).then_some(number)
 }
 
@@ -85,7 +86,9 @@ mod tests {
     fn disk_ids(text: &str) -> Result<Vec<i64>> {
         let mut config: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
         expand_disks(&mut config, 7)?;
-        let disk_sections = config["target"].as_array().context("targets")?;
+        let disk_sections = config["target"]
+            .as_array()
+            .context("`target` is not a list")?;
         Ok(disk_sections
             .iter()
             .filter_map(|section| section.get("id")?.as_integer())
@@ -93,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_id_is_stable_when_others_change() {
+    fn disk_id_is_stable_when_other_disks_change() {
         let all_ids = disk_ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
         assert_eq!(all_ids, [7001, 7002, 7003, 7004]);
         let ids_after_removal =

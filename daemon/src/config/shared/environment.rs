@@ -6,8 +6,8 @@ use toml::{Table, Value};
 
 const PREFIX: &str = "TENFOUR__";
 
-/// Applies `TENFOUR__ROLE__OPTION` variables for this role, and `TENFOUR__CLUSTER__OPTION`
-/// variables for any role. `__` also separates nested options.
+/// Applies the `TENFOUR__<ROLE>__<OPTION>` variables of `role`, and all
+/// `TENFOUR__CLUSTER__<OPTION>` variables. In the option's name, `__` separates nested options.
 pub(super) fn apply_overrides(
     table: &mut Table,
     role: &str,
@@ -18,10 +18,10 @@ pub(super) fn apply_overrides(
         .collect();
     variables.sort();
     for (name, text) in variables {
-        let path: Vec<String> = name.split("__").map(str::to_lowercase).collect();
-        let path = match path.split_first() {
+        let option_path: Vec<String> = name.split("__").map(str::to_lowercase).collect();
+        let option_path = match option_path.split_first() {
             Some((section, rest)) if section == role && !rest.is_empty() => rest,
-            Some((section, rest)) if section == "cluster" && !rest.is_empty() => &path,
+            Some((section, rest)) if section == "cluster" && !rest.is_empty() => &option_path,
             Some((section, _)) if ["meta", "node", "gateway"].contains(&section.as_str()) => {
                 continue;
             }
@@ -30,13 +30,13 @@ pub(super) fn apply_overrides(
                  {PREFIX}GATEWAY__POOL or {PREFIX}CLUSTER__ID"
             ),
         };
-        set_option(table, path, parse_value(&text))
+        set_option(table, option_path, parse_value(&text))
             .with_context(|| format!("invalid environment variable {PREFIX}{name}"))?;
     }
     Ok(())
 }
 
-/// Parses a TOML value such as a number, boolean or list. Anything else is taken as an unquoted
+/// Parses a TOML value such as a number, boolean or list. Any other text is treated as a plain
 /// string.
 fn parse_value(text: &str) -> Value {
     let value = format!("value = {text}")
@@ -46,17 +46,17 @@ fn parse_value(text: &str) -> Value {
     value.unwrap_or_else(|| Value::String(text.to_owned()))
 }
 
-fn set_option(table: &mut Table, path: &[String], value: Value) -> Result<()> {
-    match path {
-        [] => bail!("no option name given"),
+fn set_option(table: &mut Table, option_path: &[String], value: Value) -> Result<()> {
+    match option_path {
+        [] => bail!("the environment variable has no option name"),
         [name] => drop(table.insert(name.clone(), value)),
         [name, rest @ ..] => {
             let section = table
                 .entry(name)
                 .or_insert_with(|| Value::Table(Table::new()));
-            let section = section
-                .as_table_mut()
-                .with_context(|| format!("{name} is not a section"))?;
+            let section = section.as_table_mut().with_context(|| {
+                format!("the option {name} is not a section, so it has no nested options")
+            })?;
             set_option(section, rest, value)?;
         }
     }

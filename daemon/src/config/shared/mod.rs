@@ -1,8 +1,8 @@
 //! A configuration file shared by all hosts of a cluster. Each process finds its host's section by
 //! host name.
 //!
-//! The section is expanded into the options of a per-process file, so both kinds of file accept the
-//! same options.
+//! The host's section is expanded into the options of a per-process file, so both kinds of file
+//! accept the same options.
 
 mod disks;
 mod environment;
@@ -23,14 +23,14 @@ use toml::{Table, Value};
 /// Default path of the shared configuration file.
 pub const SHARED_FILE: &str = "/etc/tenfour/cluster.toml";
 
-/// Default listen ports of the roles.
+/// Default listen ports of metadata replicas, nodes and gateways.
 const META_PORT: u16 = 9101;
 const NODE_PORT: u16 = 9201;
 const GATEWAY_PORT: u16 = 9000;
 /// Socket on which a node serves the gateway on the same host.
 const NODE_SOCKET: &str = "/run/tenfour/node.sock";
 
-/// The configuration of one role, which selects the part of a shared file to read.
+/// The configuration type of one role. `ROLE` selects the part of a shared file to read.
 pub trait ProcessFile: DeserializeOwned {
     /// The role's subcommand name, as in `tenfour node`.
     const ROLE: &'static str;
@@ -82,8 +82,8 @@ struct HostSection {
     gateway: RoleSetting,
 }
 
-/// A role's entry in a host section: a boolean that enables the role, or a table of host-specific
-/// options.
+/// A role's entry in a host section: either a boolean that enables or disables the role, or a table
+/// of host-specific options, which enables it.
 #[derive(Deserialize, Clone)]
 #[serde(untagged)]
 enum RoleSetting {
@@ -112,7 +112,7 @@ pub struct Host {
     pub id: u32,
     address: String,
     rack: Option<String>,
-    replaces: Option<u32>,
+    replaced_host_id: Option<u32>,
     /// Host-specific options of each role that the host runs.
     role_options: BTreeMap<&'static str, Table>,
 }
@@ -137,8 +137,8 @@ impl Host {
         )
     }
 
-    /// Returns the host's address with `port`. Peers connect to this address regardless of the
-    /// listen address.
+    /// Returns the host's address with `port`. Peers connect to this address, whatever address the
+    /// process listens on.
     pub fn endpoint(&self, port: u16) -> String {
         let host = if self.address.contains(':') {
             format!("[{}]", self.address)
@@ -172,15 +172,15 @@ impl SharedConfig {
             meta,
             node,
             gateway,
-            hosts: sections,
+            hosts: host_sections,
         } = table.try_into()?;
         let mut hosts = Vec::new();
-        for section in sections {
+        for section in host_sections {
             hosts.extend(section.expand_hosts()?);
         }
-        let (mut names, mut ids) = (BTreeSet::new(), BTreeSet::new());
+        let (mut seen_names, mut seen_ids) = (BTreeSet::new(), BTreeSet::new());
         for host in &hosts {
-            if !ids.insert(host.id) {
+            if !seen_ids.insert(host.id) {
                 bail!(
                     "duplicate host id {}, used by {:?} and another host",
                     host.id,
@@ -188,12 +188,15 @@ impl SharedConfig {
                 );
             }
         }
-        let replaced_ids: BTreeSet<u32> = hosts.iter().filter_map(|host| host.replaces).collect();
+        let replaced_ids: BTreeSet<u32> = hosts
+            .iter()
+            .filter_map(|host| host.replaced_host_id)
+            .collect();
         let (replaced_hosts, hosts): (Vec<_>, Vec<_>) = hosts
             .into_iter()
             .partition(|host| replaced_ids.contains(&host.id));
         for host in &hosts {
-            if !names.insert(&host.name) {
+            if !seen_names.insert(&host.name) {
                 bail!("duplicate host name {:?}", host.name);
             }
         }
@@ -252,8 +255,9 @@ impl SharedConfig {
                 .map(str::to_owned)
         };
         let host_listen = host.role_options.get("meta").and_then(listen_option);
-        let listen = host_listen.or_else(|| self.role_defaults.get("meta").and_then(listen_option));
-        let port = listen.and_then(|listen| listen.rsplit_once(':')?.1.parse().ok());
+        let listen_address =
+            host_listen.or_else(|| self.role_defaults.get("meta").and_then(listen_option));
+        let port = listen_address.and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         host.endpoint(port.unwrap_or(META_PORT))
     }
 
@@ -275,20 +279,20 @@ impl SharedConfig {
     pub fn cluster_section(&self) -> Result<ClusterSection> {
         Value::Table(self.cluster_table())
             .try_into()
-            .context("[cluster]")
+            .context("invalid [cluster] section")
     }
 
     /// Returns the `[cluster]` table, with `metadata` defaulting to the replicas' addresses.
     fn cluster_table(&self) -> Table {
         let mut cluster = self.cluster.clone();
-        let addresses = || {
+        let replica_addresses = || {
             self.replica_hosts()
                 .map(|host| Value::String(self.replica_address(host)))
                 .collect()
         };
         cluster
             .entry("metadata")
-            .or_insert_with(|| Value::Array(addresses()));
+            .or_insert_with(|| Value::Array(replica_addresses()));
         cluster
     }
 
@@ -309,7 +313,7 @@ impl SharedConfig {
 
     /// Finds a host by its full name or, if unambiguous, by its name without the domain.
     pub fn find_host(&self, name: &str) -> Result<&Host> {
-        let short_name = |name: &str| {
+        let strip_domain = |name: &str| {
             name.split('.')
                 .next()
                 .unwrap_or_default()
@@ -322,19 +326,19 @@ impl SharedConfig {
         let mut short_matches = self
             .hosts
             .iter()
-            .filter(|host| short_name(&host.name) == short_name(name));
+            .filter(|host| strip_domain(&host.name) == strip_domain(name));
         match (exact_match, short_matches.next(), short_matches.next()) {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
-                let names: Vec<&str> = self
+                let known_names: Vec<&str> = self
                     .hosts
                     .iter()
                     .take(20)
                     .map(|host| host.name.as_str())
                     .collect();
                 bail!(
-                    "no host is named {name:?}: select one with --host ({} …)",
-                    names.join(", ")
+                    "no host is named {name:?} in the configuration file: select one with --host ({} …)",
+                    known_names.join(", ")
                 )
             }
         }
@@ -343,7 +347,7 @@ impl SharedConfig {
     /// Returns the options of `role` on `host`, in the form of a per-process file.
     pub fn process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
         let Some(host_options) = host.role_options.get(role) else {
-            return Err(RoleNotOnHost {
+            return Err(RoleNotOnHostError {
                 host: host.name.clone(),
                 role,
             }
@@ -365,20 +369,21 @@ impl SharedConfig {
                     )
                 });
                 set_default("peers", Value::Table(peers.collect()));
-                if let Some(replaced_id) = host.replaces {
+                if let Some(replaced_id) = host.replaced_host_id {
                     let replaced_host = self
                         .replaced_hosts
                         .iter()
                         .find(|host| host.id == replaced_id);
                     let replica_id =
                         replaced_host.map_or(Some(replaced_id.into()), Host::replica_id);
-                    let replica_id = replica_id.and_then(|replica| i64::try_from(replica).ok());
+                    let replica_id = replica_id.and_then(|id| i64::try_from(id).ok());
                     replica_id
                         .into_iter()
                         .for_each(|replica_id| set_default("replaces", Value::Integer(replica_id)));
                 }
-                // `bootstrap` is ignored once the cluster exists. A replica with an explicit id is
-                // a replacement, and never bootstraps.
+                // The replica on the host with the lowest id bootstraps the cluster. The
+                // `bootstrap` option is ignored once the cluster exists. A replica with an explicit
+                // id replaces a lost one, so it never bootstraps.
                 let lowest_host_id = self
                     .replica_hosts()
                     .chain(&self.replaced_hosts)
@@ -393,11 +398,11 @@ impl SharedConfig {
             }
             "node" => {
                 set_default("id", Value::Integer(host.id.into()));
-                let mut listen = vec![Value::String(host.endpoint(NODE_PORT))];
+                let mut listen_addresses = vec![Value::String(host.endpoint(NODE_PORT))];
                 if host.role_options.contains_key("gateway") {
-                    listen.insert(0, Value::String(NODE_SOCKET.to_owned()));
+                    listen_addresses.insert(0, Value::String(NODE_SOCKET.to_owned()));
                 }
-                set_default("listen", Value::Array(listen));
+                set_default("listen", Value::Array(listen_addresses));
                 host.rack
                     .iter()
                     .for_each(|rack| set_default("rack", Value::String(rack.clone())));
@@ -427,7 +432,7 @@ impl HostSection {
         };
         if addresses.len() != names.len() {
             bail!(
-                "{:?} expands to {} hosts, but its address expands to {}",
+                "host name {:?} expands to {} hosts, but its `address` expands to {} addresses",
                 self.name,
                 names.len(),
                 addresses.len()
@@ -450,7 +455,7 @@ impl HostSection {
         }
         if self.replaces.is_some() && names.len() > 1 {
             bail!(
-                "{:?} expands to {} hosts, but `replaces` applies to a single host",
+                "host name {:?} expands to {} hosts, but `replaces` applies to a single host",
                 self.name,
                 names.len()
             );
@@ -460,12 +465,12 @@ impl HostSection {
             id,
             address: strip_brackets(&address).to_owned(),
             rack: self.rack.clone(),
-            replaces: self.replaces,
+            replaced_host_id: self.replaces,
             role_options: role_options.clone(),
         };
         if self.id == 0 || self.id as usize + names.len() > DISKS_PER_NODE as usize {
             bail!(
-                "{:?}: host ids must be between 1 and {}",
+                "host {:?}: host ids must be between 1 and {}",
                 self.name,
                 DISKS_PER_NODE - 1
             );
@@ -479,36 +484,36 @@ impl HostSection {
     }
 }
 
-/// The host is not configured to run this role. This is not a failure, and the process should not
-/// be restarted.
+/// The error for a host that is not configured to run the requested role. This is not a fault, so
+/// the process should not be restarted.
 #[derive(Clone, Debug)]
-pub struct RoleNotOnHost {
+pub struct RoleNotOnHostError {
     host: String,
     role: &'static str,
 }
 
-impl std::error::Error for RoleNotOnHost {}
+impl std::error::Error for RoleNotOnHostError {}
 
-impl fmt::Display for RoleNotOnHost {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for RoleNotOnHostError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, role } = self;
         write!(
-            out,
-            "{host} does not run `tenfour {role}`: its section has no `{role} = true`"
+            formatter,
+            "{host} does not run `tenfour {role}`: its [[host]] section has no `{role} = true`"
         )
     }
 }
 
 /// No configuration file was given, and none exists at the default paths.
 #[derive(Clone, Copy, Debug)]
-pub struct NoConfigFile;
+pub struct NoConfigFileError;
 
-impl std::error::Error for NoConfigFile {}
+impl std::error::Error for NoConfigFileError {}
 
-impl fmt::Display for NoConfigFile {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for NoConfigFileError {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
-            out,
+            formatter,
             "{SHARED_FILE} does not exist: pass a configuration file with --config"
         )
     }
@@ -516,13 +521,13 @@ impl fmt::Display for NoConfigFile {
 
 /// Returns the default configuration file of a role: its own file if that exists, otherwise the
 /// shared one.
-pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
+pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFileError> {
     let shared_path = Path::new(SHARED_FILE);
     let role_file = shared_path.with_file_name(format!("{role}.toml"));
     [role_file, shared_path.to_owned()]
         .into_iter()
         .find(|file| file.exists())
-        .ok_or(NoConfigFile)
+        .ok_or(NoConfigFileError)
 }
 
 /// Reads a process's configuration from a per-process or shared file, and applies environment
@@ -631,32 +636,40 @@ node = { disks = ["/ssd"], capacity = "1TiB", disk_ids = { "/ssd" = 77 } }
 gateway = { region = "us-1" }
 "#;
 
-    fn parse_role_config<T: ProcessFile>(host: &str) -> Result<T> {
+    fn parse_role_config<T: ProcessFile>(host_name: &str) -> Result<T> {
         let shared_config = SharedConfig::from_table(FILE.parse().unwrap())?;
         Ok(shared_config
-            .process_config(shared_config.find_host(host)?, T::ROLE)?
+            .process_config(shared_config.find_host(host_name)?, T::ROLE)?
             .try_into()?)
     }
 
     #[test]
     fn each_process_gets_its_config() {
-        let meta: MetaFile = parse_role_config("storage-2").unwrap();
+        let meta_config: MetaFile = parse_role_config("storage-2").unwrap();
         assert_eq!(
-            (meta.id, meta.listen.to_string(), meta.bootstrap),
+            (
+                meta_config.id,
+                meta_config.listen.to_string(),
+                meta_config.bootstrap
+            ),
             (2, "10.0.0.2:9101".into(), false)
         );
-        assert_eq!(meta.peers["3"].to_string(), "10.0.0.3:9101");
+        assert_eq!(meta_config.peers["3"].to_string(), "10.0.0.3:9101");
         assert!(
             parse_role_config::<MetaFile>("STORAGE-1.lan")
                 .unwrap()
                 .bootstrap
         );
-        let node: NodeFile = parse_role_config("storage-2").unwrap();
+        let node_config: NodeFile = parse_role_config("storage-2").unwrap();
         assert_eq!(
-            (node.id, node.rack.as_str(), node.listen),
+            (
+                node_config.id,
+                node_config.rack.as_str(),
+                node_config.listen
+            ),
             (2, "a", vec!["10.0.0.2:9201".to_owned()])
         );
-        let disks: Vec<_> = node
+        let disks: Vec<_> = node_config
             .targets
             .iter()
             .map(|disk| (disk.id, disk.folder.to_str().unwrap()))
@@ -665,7 +678,7 @@ gateway = { region = "us-1" }
             disks,
             [(2001, "/mnt/disk-1/tenfour"), (2002, "/mnt/disk-2/tenfour")]
         );
-        assert_eq!(node.cluster.metadata.len(), 3);
+        assert_eq!(node_config.cluster.metadata.len(), 3);
         let edge_node: NodeFile = parse_role_config("edge").unwrap();
         assert_eq!(
             (
@@ -675,9 +688,12 @@ gateway = { region = "us-1" }
             ),
             (1, 77, NODE_SOCKET)
         );
-        let gateway: GatewayFile = parse_role_config("edge").unwrap();
+        let gateway_config: GatewayFile = parse_role_config("edge").unwrap();
         assert_eq!(
-            (gateway.region.as_str(), gateway.listen.to_string()),
+            (
+                gateway_config.region.as_str(),
+                gateway_config.listen.to_string()
+            ),
             ("us-1", "edge.lan:9000".into())
         );
     }
@@ -694,10 +710,11 @@ gateway = { region = "us-1" }
 
     #[test]
     fn replacement_host_may_reuse_name() {
-        let replacement = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
+        let replacement_section = "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta \
              = true\n";
         let shared_config =
-            SharedConfig::from_table(format!("{FILE}\n{replacement}").parse().unwrap()).unwrap();
+            SharedConfig::from_table(format!("{FILE}\n{replacement_section}").parse().unwrap())
+                .unwrap();
         assert_eq!(
             (shared_config.hosts.len(), shared_config.host_ids().max()),
             (4, Some(21))
@@ -744,16 +761,16 @@ gateway = { region = "us-1" }
 
     #[test]
     fn errors_name_the_problem() {
-        let error_after_edit = |old: &str, new: &str| {
-            let text = FILE.replacen(old, new, 1);
+        let error_after_edit = |old_text: &str, new_text: &str| {
+            let text = FILE.replacen(old_text, new_text, 1);
             assert_ne!(text, FILE);
             let shared_config = text
                 .parse::<Table>()
                 .map_err(Into::into)
                 .and_then(SharedConfig::from_table);
-            let result = shared_config.and_then(|shared_file| {
-                let host = shared_file.find_host("edge")?;
-                shared_file
+            let result = shared_config.and_then(|shared_config| {
+                let host = shared_config.find_host("edge")?;
+                shared_config
                     .process_config(host, "node")
                     .and_then(|table| Ok(table.try_into::<NodeFile>()?))
             });
@@ -783,7 +800,7 @@ gateway = { region = "us-1" }
             parse_role_config::<GatewayFile>("storage-1")
                 .err()
                 .unwrap()
-                .is::<RoleNotOnHost>()
+                .is::<RoleNotOnHostError>()
         );
     }
 }

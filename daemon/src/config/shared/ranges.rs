@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result, bail};
 
-/// Maximum size of an expansion; more is probably a typo.
+/// Maximum number of names that one text may expand to. A larger number is probably a typo.
 const NAMES_MAX: usize = 10_000;
 
-/// Expands all ranges in `text`, in order. Text without a range yields itself. A range that starts
-/// with 0 is zero-padded.
+/// Expands all ranges in `text`, in order. Text without a range is returned unchanged. If a range's
+/// first number has a leading zero, all its numbers are padded with zeros to that width.
 pub fn expand_ranges(text: &str) -> Result<Vec<String>> {
     let Some((prefix, rest)) = text.split_once('{') else {
         return Ok(vec![text.to_owned()]);
@@ -33,8 +33,8 @@ pub fn expand_ranges(text: &str) -> Result<Vec<String>> {
     }
     let mut names = Vec::new();
     for number in first..=last {
-        for rest in expand_ranges(suffix)? {
-            names.push(format!("{prefix}{number:0width$}{rest}"));
+        for expanded_suffix in expand_ranges(suffix)? {
+            names.push(format!("{prefix}{number:0width$}{expanded_suffix}"));
         }
         if names.len() > NAMES_MAX {
             bail!("{text:?} expands to more than {NAMES_MAX} names");

@@ -4,7 +4,7 @@ use super::plan::NODES_MAX;
 use super::{ClusterOptions, METADATA_REPLICAS};
 use crate::config::{self, Credentials, Plan};
 use crate::files::{PathContext, write_private_text};
-use crate::local::addresses::{free_addresses_on, round_robin};
+use crate::local::addresses::{assign_hosts_round_robin, find_free_addresses_on_hosts};
 use crate::local::capacity::node_capacity;
 use crate::local::keys;
 use anyhow::{Result, bail};
@@ -12,8 +12,8 @@ use rand::RngExt;
 use std::fs;
 use std::path::Path;
 
-/// Creates a cluster. The plan is written last, so that the next start redoes a creation
-/// interrupted by a crash.
+/// Creates a cluster. The plan is written last, so that if a crash interrupts the creation, the
+/// next start finds no plan and starts over.
 pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
     let unexpected_entries: Vec<String> = fs::read_dir(root)
         .with_path(root)?
@@ -50,7 +50,8 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
         &root.join("cluster.key"),
         &format!("{}\n", hex::encode(rng.random::<[u8; 32]>())),
     )?;
-    let metadata_hosts = round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
+    let metadata_hosts =
+        assign_hosts_round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
     let plan = Plan {
         format: 1,
         cluster: hex::encode(rng.random::<[u8; 16]>()),
@@ -60,7 +61,7 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
             .unwrap_or_else(|| "us-east-1".to_owned()),
         nodes: node_count,
         removed: Vec::new(),
-        metadata: free_addresses_on(&metadata_hosts, &[])?,
+        metadata: find_free_addresses_on_hosts(&metadata_hosts, &[])?,
         node_capacity: node_capacity(root, node_count)?,
     };
     config::write_private(&root.join("cluster.toml"), &plan)?;

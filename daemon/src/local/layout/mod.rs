@@ -25,8 +25,8 @@ use crate::config::{
 };
 use crate::connect::cluster_section;
 use crate::files::PathContext;
-use crate::local::addresses::{free_addresses_on, round_robin};
-use crate::local::console::{ConsoleListen, PortClaim};
+use crate::local::addresses::{assign_hosts_round_robin, find_free_addresses_on_hosts};
+use crate::local::console::{ConsoleListen, PortReservation};
 use crate::local::fabric::FabricArguments;
 use crate::local::keys;
 use crate::local::lost_metadata::initialized_node_count;
@@ -53,11 +53,12 @@ const SOCKET_PATH_BYTES_MAX: usize = 100;
 /// Options of a single-machine cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// S3 address of the first gateway. The others use the following ports.
+    /// S3 address of the first gateway. The other gateways use the ports that follow.
     pub s3_address: SocketAddr,
     /// Console address, served by the first gateway.
     pub console: ConsoleListen,
-    /// RDMA address of the first gateway, if enabled. The others use the following ports.
+    /// RDMA address of the first gateway, if RDMA is enabled. The other gateways use the ports that
+    /// follow.
     pub rdma_address: Option<SocketAddr>,
     /// Certificate and key for serving S3 over TLS.
     pub tls: Option<TlsFiles>,
@@ -85,11 +86,10 @@ pub struct ClusterOptions {
     pub metadata_backup_every: Period,
     /// Length of a day in lifecycle rules.
     pub lifecycle_day: Period,
-    /// Whether objects are encrypted by default.
     pub encrypt: bool,
     /// Whether SSE-C keys are accepted over plain HTTP.
     pub sse_c_without_tls: bool,
-    /// Where SigV2 is accepted: `off`, `presigned` or `on`.
+    /// Which requests may use Signature Version 2: `off`, `presigned` or `on`.
     pub sigv2: String,
     /// Targets for bucket notifications.
     pub events: Vec<EventsSection>,
@@ -107,7 +107,7 @@ pub struct Layout {
     pub plan: Plan,
     /// The root user's keys.
     pub credentials: Credentials,
-    console: Option<(SocketAddr, Option<PortClaim>)>,
+    console: Option<(SocketAddr, Option<PortReservation>)>,
     options: ClusterOptions,
     master_key_file: Option<PathBuf>,
     _lock: File,
@@ -124,7 +124,7 @@ impl Layout {
                 .is_none()
         {
             bail!(
-                "invalid --s3 {}: specify a port that starts a range of {} ports, one per gateway",
+                "invalid --s3 {}: the port must be the first of {} consecutive ports, one per gateway",
                 options.s3_address,
                 options.gateway_count
             );
@@ -168,23 +168,23 @@ impl Layout {
         self.console.as_ref().map(|(address, _)| *address)
     }
 
-    /// Names of all metadata replicas, in order.
-    pub fn meta_names(&self) -> Vec<String> {
+    /// Returns the names of all metadata replicas, in order.
+    pub fn replica_names(&self) -> Vec<String> {
         (1..=self.plan.metadata.len())
             .map(|number| format!("meta-{number}"))
             .collect()
     }
-    /// Names of all nodes, in order.
+    /// Returns the names of all nodes, in order.
     pub fn node_names(&self) -> Vec<String> {
         self.plan.node_ids().into_iter().map(node_name).collect()
     }
-    /// Names of all gateways, in order.
+    /// Returns the names of all gateways, in order.
     pub fn gateway_names(&self) -> Vec<String> {
         (1..=self.options.gateway_count)
             .map(|number| format!("gateway-{number}"))
             .collect()
     }
-    /// The S3 addresses, in the order of the gateways.
+    /// Returns the gateways' S3 addresses, in order.
     pub fn s3_addresses(&self) -> Vec<SocketAddr> {
         let first_address = self.options.s3_address;
         (0..self.options.gateway_count)
@@ -229,13 +229,13 @@ impl Layout {
             .chain(self.plan.metadata.iter().copied())
             .collect())
     }
-    /// The configuration file of a process.
-    pub fn config_file(&self, process: &str) -> PathBuf {
-        self.root.join(process).join("config.toml")
+    /// Returns the path of a process's configuration file.
+    pub fn config_file(&self, process_name: &str) -> PathBuf {
+        self.root.join(process_name).join("config.toml")
     }
-    /// The log file of a process.
-    pub fn log_file(&self, process: &str) -> PathBuf {
-        self.root.join("logs").join(format!("{process}.log"))
+    /// Returns the path of a process's log file.
+    pub fn log_file(&self, process_name: &str) -> PathBuf {
+        self.root.join("logs").join(format!("{process_name}.log"))
     }
     /// Returns the `[cluster]` section common to all processes.
     pub fn cluster_section(&self) -> ClusterSection {
@@ -246,46 +246,50 @@ impl Layout {
         let socket_directory = create_socket_dir(&self.root, &self.plan)?;
         let log_dir = self.root.join("logs");
         fs::create_dir_all(&log_dir).with_path(&log_dir)?;
-        for (number, name) in (1u64..).zip(self.meta_names()) {
-            let file = self.meta_file(number);
-            if file.bootstrap {
-                self.remove_bootstrap_markers(&name, &file.folder)?;
+        for (replica_id, replica_name) in (1u64..).zip(self.replica_names()) {
+            let replica_config = self.build_replica_config(replica_id);
+            if replica_config.bootstrap {
+                self.remove_bootstrap_markers(&replica_name, &replica_config.folder)?;
             }
-            self.write_config(&name, &file)?;
+            self.write_config(&replica_name, &replica_config)?;
         }
         self.write_node_configs(&self.plan.node_ids(), &socket_directory)?;
         let mut rdma_endpoints = self.gateway_rdma_endpoints()?.into_iter();
-        for (address, name) in self.s3_addresses().into_iter().zip(self.gateway_names()) {
+        for (address, gateway_name) in self.s3_addresses().into_iter().zip(self.gateway_names()) {
             let endpoints = rdma_endpoints
                 .next()
-                .map(|endpoint| endpoint.to_config())
+                .map(|endpoint| endpoint.to_listen_option())
                 .unwrap_or_default();
-            let mut file = self.gateway_file(&name, address, &socket_directory);
-            file.rdma_listen = endpoints;
-            self.write_config(&name, &file)?;
+            let mut gateway_config =
+                self.build_gateway_config(&gateway_name, address, &socket_directory);
+            gateway_config.rdma_listen = endpoints;
+            self.write_config(&gateway_name, &gateway_config)?;
         }
         Ok(())
     }
 
     fn write_node_configs(&self, node_ids: &[u32], socket_directory: &Path) -> Result<()> {
-        for (number, listen) in node_ids
+        for (node_id, listen_endpoints) in node_ids
             .iter()
             .zip(self.node_endpoints(node_ids, socket_directory)?)
         {
-            self.write_config(&node_name(*number), &self.node_file(*number, listen))?;
+            self.write_config(
+                &node_name(*node_id),
+                &self.build_node_config(*node_id, listen_endpoints),
+            )?;
         }
         Ok(())
     }
 
-    fn write_config<T: Serialize>(&self, process: &str, file: &T) -> Result<()> {
-        create_private(&self.root.join(process))?;
-        config::write_private(&self.config_file(process), file)
+    fn write_config<T: Serialize>(&self, process_name: &str, process_config: &T) -> Result<()> {
+        create_private(&self.root.join(process_name))?;
+        config::write_private(&self.config_file(process_name), process_config)
     }
 
-    fn meta_file(&self, replica_id: u64) -> MetaFile {
+    fn build_replica_config(&self, replica_id: u64) -> MetaFile {
         let addresses = (1u64..).zip(self.plan.metadata.iter().copied());
         let peers: BTreeMap<u64, HostPort> = addresses
-            .map(|(number, address)| (number, address.into()))
+            .map(|(replica_id, address)| (replica_id, address.into()))
             .collect();
         MetaFile {
             cluster: self.cluster_section(),
@@ -296,7 +300,7 @@ impl Layout {
                 .unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
             peers: peers
                 .into_iter()
-                .map(|(number, address)| (number.to_string(), address))
+                .map(|(replica_id, address)| (replica_id.to_string(), address))
                 .collect(),
             folder: meta_dir(&self.root, replica_id),
             index_groups: defaults::index_groups(),
@@ -326,10 +330,10 @@ impl Layout {
         let fabric = self.options.fabric.fabric;
         let mut endpoints = vec![Vec::new(); node_ids.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
-            for (endpoints, number) in endpoints.iter_mut().zip(node_ids) {
+            for (endpoints, node_id) in endpoints.iter_mut().zip(node_ids) {
                 endpoints.push(
                     socket_directory
-                        .join(node_name(*number))
+                        .join(node_name(*node_id))
                         .with_extension("sock")
                         .display()
                         .to_string(),
@@ -337,19 +341,20 @@ impl Layout {
             }
         }
         if fabric != Fabric::Only(Provider::Shm) {
-            // Assign by node id, so that a node added later continues the rotation.
-            let assigned_addresses = round_robin(
+            // Assign addresses by node id, so that a node added later continues the round-robin
+            // order.
+            let assigned_addresses = assign_hosts_round_robin(
                 &self.options.fabric.node_addresses,
                 node_ids.iter().max().map_or(0, |max_id| *max_id as usize),
             );
             let hosts: Vec<_> = node_ids
                 .iter()
-                .filter_map(|number| assigned_addresses.get(*number as usize - 1).copied())
+                .filter_map(|node_id| assigned_addresses.get(*node_id as usize - 1).copied())
                 .collect();
             let reserved_addresses = [&self.plan.metadata[..], &self.s3_addresses()].concat();
             for (endpoints, address) in endpoints
                 .iter_mut()
-                .zip(free_addresses_on(&hosts, &reserved_addresses)?)
+                .zip(find_free_addresses_on_hosts(&hosts, &reserved_addresses)?)
             {
                 endpoints.push(address.to_string());
             }
@@ -357,13 +362,13 @@ impl Layout {
         Ok(endpoints)
     }
 
-    fn node_file(&self, node_id: u32, listen: Vec<String>) -> NodeFile {
+    fn build_node_config(&self, node_id: u32, listen_endpoints: Vec<String>) -> NodeFile {
         NodeFile {
             cluster: self.cluster_section(),
             id: node_id,
             rack: defaults::rack(),
             fabric: self.options.fabric.fabric.to_string(),
-            listen,
+            listen: listen_endpoints,
             targets: vec![DiskSection {
                 id: node_id,
                 automatic_id: false,
@@ -371,7 +376,7 @@ impl Layout {
                 capacity: Some(self.plan.node_capacity),
                 replace_lost: true,
             }],
-            // All nodes share the memory of this machine.
+            // Use less than the default, because all nodes share this machine's memory.
             staging: ByteSize::mib(96),
             segment: self.options.segment,
             repair_memory: defaults::repair_memory(),
@@ -387,11 +392,16 @@ impl Layout {
         }
     }
 
-    fn gateway_file(&self, name: &str, listen: SocketAddr, socket_directory: &Path) -> GatewayFile {
+    fn build_gateway_config(
+        &self,
+        name: &str,
+        listen_address: SocketAddr,
+        socket_directory: &Path,
+    ) -> GatewayFile {
         GatewayFile {
             cluster: self.cluster_section(),
             name: Some(name.to_owned()),
-            listen: listen.into(),
+            listen: listen_address.into(),
             console: self
                 .console()
                 .filter(|_| name == "gateway-1")
@@ -438,19 +448,19 @@ impl Layout {
                 .options
                 .audit_log
                 .as_deref()
-                .map(|file| AuditSection::to_file(audit_log_path(file, name))),
+                .map(|log_path| AuditSection::for_file(audit_log_path(log_path, name))),
         }
     }
 }
 
-/// Returns a gateway's audit log path. The first gateway uses `log_path`; the others prefix it with
-/// their names.
-fn audit_log_path(log_path: &Path, gateway: &str) -> PathBuf {
-    let name = log_path.file_name().unwrap_or_default().to_string_lossy();
-    if gateway == "gateway-1" {
+/// Returns a gateway's audit log path. The first gateway uses `log_path`. Each other gateway puts
+/// its own name in front of the file name.
+fn audit_log_path(log_path: &Path, gateway_name: &str) -> PathBuf {
+    let file_name = log_path.file_name().unwrap_or_default().to_string_lossy();
+    if gateway_name == "gateway-1" {
         log_path.to_owned()
     } else {
-        log_path.with_file_name(format!("{gateway}-{name}"))
+        log_path.with_file_name(format!("{gateway_name}-{file_name}"))
     }
 }
 
@@ -502,8 +512,9 @@ pub fn lock_cluster_dir(root: &Path) -> Result<File> {
     Ok(file)
 }
 
-/// Returns the directory for the fabric's sockets: in the cluster's directory, or in the system's
-/// temporary directory if that path would be too long.
+/// Returns the directory for the cluster's Unix sockets. It is normally inside the cluster's
+/// directory. If that would make the socket paths too long, it is in the system's temporary
+/// directory instead.
 fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let run_dir = root.join("run");
     if run_dir.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
@@ -513,7 +524,8 @@ fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     }
 }
 
-/// Like `socket_dir`, but also creates the directory. Only for the process that runs the cluster.
+/// Like `socket_dir`, but also creates the directory. Only the process that runs the cluster may
+/// call this.
 fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
     let dir = socket_dir(root, plan);
     create_private(&dir).context("failed to create the directory for the cluster's sockets")?;

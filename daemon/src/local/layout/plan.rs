@@ -1,5 +1,6 @@
-//! The plan of a single-machine cluster: its fixed settings and its nodes. Operator commands may
-//! add or remove nodes while `tenfour up` runs, by rewriting the plan file that it watches.
+//! The plan (`cluster.toml`) of a single-machine cluster: its fixed settings and its nodes.
+//! `tenfour up` watches this file, so operator commands can add or remove nodes in a running
+//! cluster by rewriting it.
 //!
 //! Invariant: node ids only increase. A removed node's id is never reused, and its directory is
 //! left for the operator to delete.
@@ -18,23 +19,23 @@ use std::path::Path;
 pub(super) const NODES_MAX: u32 = 64;
 
 impl Layout {
-    /// Clears `bootstrap`, so that no replica bootstraps a second cluster, even if all replicas
-    /// lose their stores.
+    /// Clears `bootstrap` in meta-1's configuration, so that no replica bootstraps a second
+    /// cluster, even if all replicas lose their data.
     pub fn mark_bootstrapped(&self) -> Result<()> {
         self.write_config(
             "meta-1",
             &MetaFile {
                 bootstrap: false,
-                ..self.meta_file(1)
+                ..self.build_replica_config(1)
             },
         )
     }
 
-    /// Removes the markers of an earlier bootstrap. Called when no node holds data, so that a
-    /// cluster whose directories were emptied can start afresh. A replica that still has its store
-    /// recreates the markers.
-    pub(super) fn remove_bootstrap_markers(&self, replica: &str, dir: &Path) -> Result<()> {
-        for marker in bootstrap_markers(&self.config_file(replica), dir) {
+    /// Removes the marker files that record an earlier bootstrap and prevent another one. Called
+    /// when no node holds data, so that a cluster whose directories were emptied can start afresh.
+    /// A replica that still has its data recreates the markers.
+    pub(super) fn remove_bootstrap_markers(&self, replica_name: &str, dir: &Path) -> Result<()> {
+        for marker in bootstrap_markers(&self.config_file(replica_name), dir) {
             match fs::remove_file(&marker) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
                     return Err(error)
@@ -49,37 +50,37 @@ impl Layout {
     /// Rereads the plan, and writes the configurations of added nodes.
     pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
-        let known_nodes = self.plan.node_ids();
-        let added_nodes: Vec<u32> = plan
+        let old_node_ids = self.plan.node_ids();
+        let added_node_ids: Vec<u32> = plan
             .node_ids()
             .into_iter()
-            .filter(|number| !known_nodes.contains(number))
+            .filter(|node_id| !old_node_ids.contains(node_id))
             .collect();
-        if !added_nodes.is_empty() {
-            self.write_node_configs(&added_nodes, &create_socket_dir(&self.root, &self.plan)?)?;
+        if !added_node_ids.is_empty() {
+            self.write_node_configs(&added_node_ids, &create_socket_dir(&self.root, &self.plan)?)?;
         }
         (self.plan.nodes, self.plan.removed) = (plan.nodes, plan.removed);
         Ok(())
     }
 }
 
-/// Rejects options that contradict the existing cluster. A different root secret key only causes a
-/// notice, since it may have been rotated.
+/// Rejects options that contradict the existing cluster. If only the root secret key differs,
+/// prints a notice instead, because the key may have been rotated.
 pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
     let dir = root.display();
     if plan.format != 1 {
         bail!(
-            "{dir}: format {} was written by a newer version of tenfour; use that version",
+            "{dir}: cluster.toml has format version {}, which needs a newer release of tenfour",
             plan.format
         );
     }
     let node_count = plan.node_ids().len();
-    if let Some(nodes) = options
+    if let Some(requested_count) = options
         .node_count
-        .filter(|nodes| *nodes as usize != node_count)
+        .filter(|count| *count as usize != node_count)
     {
         bail!(
-            "{dir} contains a cluster of {node_count} nodes; omit --nodes {nodes} (use `tenfour \
+            "{dir} contains a cluster of {node_count} nodes; omit --nodes {requested_count} (use `tenfour \
              admin node add` to add nodes), or choose another directory with --data"
         );
     }
@@ -101,7 +102,7 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
         {
             bail!(
                 "{dir} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; \
-             unset it and TENFOUR_SECRET_KEY, or choose another directory with --data"
+             unset that variable and TENFOUR_SECRET_KEY, or choose another directory with --data"
             )
         }
         Some(requested_credentials)
@@ -133,14 +134,15 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
     })
 }
 
-/// Removes a node from the plan, which stops its process. Returns whether it was listed.
+/// Removes a node from the plan, which makes a running `tenfour up` stop its process. Returns
+/// whether the node was in the plan.
 pub fn remove_node(root: &Path, node_id: u32) -> Result<bool> {
     update_plan(root, |plan| {
-        let was_listed = plan.node_ids().contains(&node_id);
-        if was_listed {
+        let was_in_plan = plan.node_ids().contains(&node_id);
+        if was_in_plan {
             plan.removed.push(node_id);
         }
-        Ok(was_listed)
+        Ok(was_in_plan)
     })
 }
 
@@ -167,10 +169,10 @@ mod tests {
     use std::os::unix::fs::{MetadataExt, chown, symlink};
     use tenfour_report::units::ByteSize;
 
-    fn plan(cluster: u128) -> Plan {
+    fn plan(cluster_id: u128) -> Plan {
         Plan {
             format: 1,
-            cluster: format!("{cluster:032x}"),
+            cluster: format!("{cluster_id:032x}"),
             region: "here".to_owned(),
             nodes: 3,
             removed: Vec::new(),
@@ -200,7 +202,8 @@ mod tests {
         let file = dir.path().join("cluster.toml");
         config::write_private(&file, &plan(0)).unwrap();
         chown(&file, Some(65_534), Some(65_534)).unwrap();
-        // Symlinks planted by the cluster's user must not be followed.
+        // `add_nodes` and `remove_node` must not follow symlinks that the cluster's user has
+        // planted.
         let root_owned_file = dir.path().join("the superuser's");
         std::fs::write(&root_owned_file, "secret").unwrap();
         for name in ["cluster.new", "plan.lock"] {

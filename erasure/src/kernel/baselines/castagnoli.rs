@@ -1,5 +1,5 @@
-//! CRC-32C fused into the encoder in the same way as CRC-64/NVME, to measure what that alternative
-//! would cost.
+//! An encoder that computes CRC-32C instead of CRC-64/NVME in the same pass, to measure what that
+//! alternative would cost.
 
 use std::arch::x86_64::{__m512i, _mm_crc32_u64, _mm512_setzero_si512};
 
@@ -11,11 +11,11 @@ use crate::kernel::x86::crc64::split_halves;
 use crate::kernel::x86::crc512::{fold_step, from_lanes, xor_lanes};
 use crate::kernel::x86::gfni512::V;
 
-/// The polynomial with its highest term, bit-reversed; bit 63 is the coefficient of `x^0`, bit 31
-/// that of `x^32`.
+/// The CRC-32C polynomial including its highest term, bit-reversed: bit 63 is the coefficient of
+/// `x^0`, and bit 31 is the coefficient of `x^32`.
 const POLYNOMIAL: u64 = 0x82f6_3b78 << 32 | 1 << 31;
 
-/// `value · x^power` modulo the polynomial; a negative power divides.
+/// Returns `value · x^power` modulo the polynomial. `power` may be negative.
 const fn shift_by_power(mut value: u64, power: i32) -> u64 {
     let mut step = 0;
     while step < power {
@@ -101,9 +101,9 @@ mod summed {
 
 /// Can only be constructed if the CPU supports the required instructions.
 #[derive(Debug)]
-pub(crate) struct Castagnoli(());
+pub(crate) struct Crc32cEncoder(());
 
-impl Castagnoli {
+impl Crc32cEncoder {
     pub(crate) fn detect() -> Option<Self> {
         let is_supported = is_x86_feature_detected!("avx512f")
             && is_x86_feature_detected!("avx512bw")
@@ -114,7 +114,7 @@ impl Castagnoli {
         is_supported.then_some(Self(()))
     }
 
-    /// Encodes a block, and returns the CRC-32C of all 14 shards over it.
+    /// Encodes one block of each shard, and returns that block's CRC-32C for each of the 14 shards.
     pub(crate) fn encode_block(
         &self,
         data: &[&[u8]; DATA_SHARDS],
@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn folded_crcs_match_a_separate_pass() {
-        let Some(kernel) = Castagnoli::detect() else {
+        let Some(kernel) = Crc32cEncoder::detect() else {
             return;
         };
         for cache_lines in [1, 2, 3, 61, 256] {
@@ -167,7 +167,10 @@ mod tests {
                 .chain(parity.iter().map(|shard| &shard[..]));
             let expected =
                 shards.map(|shard| crc_fast::checksum(crc_fast::CrcAlgorithm::Crc32Iscsi, shard));
-            assert!(expected.eq(sums), "{cache_lines} lines");
+            assert!(
+                expected.eq(sums),
+                "CRC mismatch for shards of {cache_lines} cache lines"
+            );
         }
     }
 }

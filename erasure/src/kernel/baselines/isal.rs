@@ -9,23 +9,23 @@ use tenfour_types::limits::DATA_SHARDS;
 
 use crate::kernel::dispatch::common_length;
 
-/// Bytes of tables per coefficient.
+/// Size of ISA-L's lookup tables for one coefficient, in bytes.
 const TABLE_BYTES: usize = 32;
 
-type InitTables = unsafe extern "C" fn(c_int, c_int, *mut u8, *mut u8);
-type EncodeData = unsafe extern "C" fn(c_int, c_int, c_int, *mut u8, *mut *mut u8, *mut *mut u8);
+type InitTablesFn = unsafe extern "C" fn(c_int, c_int, *mut u8, *mut u8);
+type EncodeDataFn = unsafe extern "C" fn(c_int, c_int, c_int, *mut u8, *mut *mut u8, *mut *mut u8);
 
 /// A matrix multiplication routine loaded from ISA-L.
 pub(crate) struct IsaL {
-    init_tables: InitTables,
-    encode_data: EncodeData,
+    init_tables: InitTablesFn,
+    encode_data: EncodeDataFn,
     /// Keeps the function pointers valid.
     _library: Library,
 }
 
 /// A matrix, expanded into ISA-L's lookup tables.
 #[derive(Debug)]
-pub(crate) struct Tables {
+pub(crate) struct IsaLTables {
     bytes: Vec<u8>,
     rows: usize,
 }
@@ -43,8 +43,9 @@ impl IsaL {
         Self::load(path, "ec_encode_data", &["ec_init_tables"])
     }
 
-    /// Loads the AVX2 routine. It needs the base table format, because newer versions prepare GFNI
-    /// tables by default.
+    /// Loads the AVX2 routine. That routine needs tables in the base format, so
+    /// `ec_init_tables_base` is preferred: in newer ISA-L versions, `ec_init_tables` may prepare
+    /// GFNI tables.
     pub(crate) fn avx2(path: &Path) -> Result<Self, IsaLLoadError> {
         Self::load(
             path,
@@ -53,29 +54,34 @@ impl IsaL {
         )
     }
 
-    fn load(path: &Path, encode_data: &str, init_tables: &[&str]) -> Result<Self, IsaLLoadError> {
+    fn load(
+        path: &Path,
+        encode_symbol: &str,
+        init_symbols: &[&str],
+    ) -> Result<Self, IsaLLoadError> {
         let load_error = |reason: String| IsaLLoadError {
             path: path.display().to_string(),
             reason,
         };
-        // SAFETY: the user vouches for the file, and ISA-L runs no code when it is loaded.
+        // SAFETY: the user supplied the path and is trusted to name ISA-L, which runs no code when
+        // it is loaded.
         let library =
             unsafe { Library::new(path) }.map_err(|error| load_error(error.to_string()))?;
         // SAFETY: the functions have had these types in all versions of `erasure_code.h`.
         let symbols = unsafe {
             let encode_data = library
-                .get::<EncodeData>(encode_data)
+                .get::<EncodeDataFn>(encode_symbol)
                 .ok()
                 .map(|symbol| *symbol);
-            let mut init_tables = init_tables
+            let mut init_functions = init_symbols
                 .iter()
-                .filter_map(|name| library.get::<InitTables>(*name).ok());
-            encode_data.zip(init_tables.next().map(|symbol| *symbol))
+                .filter_map(|name| library.get::<InitTablesFn>(*name).ok());
+            encode_data.zip(init_functions.next().map(|symbol| *symbol))
         };
         let (encode_data, init_tables) = symbols.ok_or_else(|| {
             load_error(format!(
-                "missing symbols {encode_data} and {}",
-                init_tables.join(" or ")
+                "missing symbols {encode_symbol} and {}",
+                init_symbols.join(" or ")
             ))
         })?;
         Ok(Self {
@@ -85,10 +91,10 @@ impl IsaL {
         })
     }
 
-    /// Expands a matrix with one row per output.
-    pub(crate) fn tables(&self, rows: &[[u8; DATA_SHARDS]]) -> Tables {
+    /// Expands a matrix, which has one row per output, into ISA-L's lookup tables.
+    pub(crate) fn build_tables(&self, rows: &[[u8; DATA_SHARDS]]) -> IsaLTables {
         let mut matrix = rows.concat();
-        let mut tables = Tables {
+        let mut tables = IsaLTables {
             bytes: vec![0; TABLE_BYTES * matrix.len()],
             rows: rows.len(),
         };
@@ -107,22 +113,26 @@ impl IsaL {
     /// `outputs[n] = Σ rows[n][s] · sources[s]`.
     pub(crate) fn product(
         &self,
-        tables: &mut Tables,
+        tables: &mut IsaLTables,
         sources: &[&[u8]; DATA_SHARDS],
         outputs: &mut [&mut [u8]],
     ) {
-        assert_eq!(outputs.len(), tables.rows, "each output needs one row");
-        let bytes = c_int::try_from(common_length(sources, outputs)).unwrap_or_default();
+        assert_eq!(
+            outputs.len(),
+            tables.rows,
+            "the matrix must have one row per output"
+        );
+        let shard_bytes = c_int::try_from(common_length(sources, outputs)).unwrap_or_default();
         let mut inputs = sources.map(|source| source.as_ptr().cast_mut());
         let mut output_pointers: Vec<*mut u8> = outputs
             .iter_mut()
             .map(|output| output.as_mut_ptr())
             .collect();
-        // SAFETY: ten inputs, which are only read, and the outputs are all at least `bytes` long;
-        // `&mut` excludes overlap.
+        // SAFETY: the ten inputs and all outputs are at least `shard_bytes` long. ISA-L only reads
+        // the inputs, and `&mut` rules out overlap.
         unsafe {
             (self.encode_data)(
-                bytes,
+                shard_bytes,
                 DATA_SHARDS as c_int,
                 tables.rows as c_int,
                 tables.bytes.as_mut_ptr(),

@@ -9,8 +9,8 @@ mod pages;
 mod traffic;
 
 #[cfg(target_arch = "x86_64")]
-pub(crate) use {castagnoli::Castagnoli, traffic::TrafficGenerator};
+pub(crate) use {castagnoli::Crc32cEncoder, traffic::TrafficGenerator};
 pub(crate) use {
-    isal::{IsaL, IsaLLoadError, Tables},
+    isal::{IsaL, IsaLLoadError, IsaLTables},
     pages::Pages,
 };

@@ -1,5 +1,5 @@
-//! The encoder's memory traffic without its arithmetic: reads ten streams, and writes one or four.
-//! This is an upper bound on any encoder's speed.
+//! Generates the encoder's memory traffic without its arithmetic: reads ten shards and writes one
+//! or four. The resulting throughput is an upper bound on any encoder's speed.
 
 use std::arch::asm;
 use std::arch::x86_64::{__m256i, __m512i};
@@ -11,18 +11,18 @@ use crate::kernel::vector::Vector;
 use crate::kernel::vector::{load_all, store_all};
 use crate::kernel::x86::{avx2, gfni512};
 
-/// The register width with which the traffic is generated.
+/// Generates the memory traffic, with one variant per register width.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TrafficGenerator {
     /// Requires AVX2.
-    Bits256(Detected),
+    Bits256(CpuSupport),
     /// Requires AVX-512F.
-    Bits512(Detected),
+    Bits512(CpuSupport),
 }
 
 /// Proof of CPU support; only [`TrafficGenerator::all`] constructs it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Detected(());
+pub(crate) struct CpuSupport(());
 
 impl TrafficGenerator {
     /// Returns the widths that this CPU supports.
@@ -30,11 +30,11 @@ impl TrafficGenerator {
         let widths = [
             (
                 is_x86_feature_detected!("avx2"),
-                Self::Bits256(Detected(())),
+                Self::Bits256(CpuSupport(())),
             ),
             (
                 is_x86_feature_detected!("avx512f"),
-                Self::Bits512(Detected(())),
+                Self::Bits512(CpuSupport(())),
             ),
         ];
         widths
@@ -43,7 +43,7 @@ impl TrafficGenerator {
             .collect()
     }
 
-    /// Reads all of `sources`, and fills each of one or four outputs.
+    /// Reads all of `sources`, and fills every output. There must be one or four outputs.
     pub(crate) fn run(
         self,
         sources: &[&[u8]; DATA_SHARDS],
@@ -57,28 +57,28 @@ impl TrafficGenerator {
         unsafe {
             match (self, outputs.len(), non_temporal && is_aligned) {
                 (Self::Bits256(_), 1, false) => {
-                    move_256::<1, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<1, false>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits256(_), 1, true) => {
-                    move_256::<1, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<1, true>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits256(_), 4, false) => {
-                    move_256::<4, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<4, false>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits256(_), 4, true) => {
-                    move_256::<4, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_256::<4, true>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits512(_), 1, false) => {
-                    move_512::<1, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<1, false>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits512(_), 1, true) => {
-                    move_512::<1, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<1, true>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits512(_), 4, false) => {
-                    move_512::<4, false>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<4, false>(&inputs, &output_pointers, bytes);
                 }
                 (Self::Bits512(_), 4, true) => {
-                    move_512::<4, true>(&inputs, &output_pointers, bytes);
+                    generate_traffic_512::<4, true>(&inputs, &output_pointers, bytes);
                 }
                 (_, output_count, _) => panic!("expected 1 or 4 outputs, got {output_count}"),
             }
@@ -97,7 +97,7 @@ impl KeepAlive for avx2::V {
     #[inline(always)]
     unsafe fn keep_alive(self) {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { keep_256(self.0) };
+        unsafe { keep_alive_256(self.0) };
     }
 }
 
@@ -105,57 +105,60 @@ impl KeepAlive for gfni512::V {
     #[inline(always)]
     unsafe fn keep_alive(self) {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { keep_512(self.0) };
+        unsafe { keep_alive_512(self.0) };
     }
 }
 
 #[target_feature(enable = "avx2")]
 #[inline]
-fn keep_256(value: __m256i) {
+fn keep_alive_256(value: __m256i) {
     // SAFETY: the assembly is only a comment.
     unsafe { asm!("/* {0} */", in(ymm_reg) value, options(nostack, nomem, preserves_flags)) };
 }
 
 #[target_feature(enable = "avx512f")]
 #[inline]
-fn keep_512(value: __m512i) {
+fn keep_alive_512(value: __m512i) {
     // SAFETY: the assembly is only a comment.
     unsafe { asm!("/* {0} */", in(zmm_reg) value, options(nostack, nomem, preserves_flags)) };
 }
 
 /// # Safety
-/// The CPU must support AVX2; as [`crate::kernel::generic::encode`] otherwise.
+/// The CPU must support AVX2. The other requirements of [`crate::kernel::generic::encode`] also
+/// apply.
 #[target_feature(enable = "avx2")]
-unsafe fn move_256<const WRITES: usize, const STREAM: bool>(
+unsafe fn generate_traffic_256<const WRITES: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { move_all::<avx2::V, WRITES, STREAM>(inputs, outputs, bytes) };
+    unsafe { generate_traffic::<avx2::V, WRITES, STREAM>(inputs, outputs, bytes) };
 }
 
 /// # Safety
-/// The CPU must support AVX-512F; as [`crate::kernel::generic::encode`] otherwise.
+/// The CPU must support AVX-512F. The other requirements of [`crate::kernel::generic::encode`] also
+/// apply.
 #[target_feature(enable = "avx512f")]
-unsafe fn move_512<const WRITES: usize, const STREAM: bool>(
+unsafe fn generate_traffic_512<const WRITES: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
     // SAFETY: guaranteed by the caller.
-    unsafe { move_all::<gfni512::V, WRITES, STREAM>(inputs, outputs, bytes) };
+    unsafe { generate_traffic::<gfni512::V, WRITES, STREAM>(inputs, outputs, bytes) };
 }
 
 /// # Safety
-/// The CPU must support the instruction set; as [`crate::kernel::generic::encode`] otherwise.
+/// The CPU must support the instruction set. The other requirements of
+/// [`crate::kernel::generic::encode`] also apply.
 #[inline(always)]
-unsafe fn move_all<V: KeepAlive, const WRITES: usize, const STREAM: bool>(
+unsafe fn generate_traffic<V: KeepAlive, const WRITES: usize, const STREAM: bool>(
     inputs: &[*const u8; DATA_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
     bytes: usize,
 ) {
-    // SAFETY: guaranteed by the caller; every offset is at least one vector below `bytes`.
+    // SAFETY: guaranteed by the caller; a whole vector fits between every offset and `bytes`.
     unsafe {
         let mut offset = 0;
         while offset < bytes {

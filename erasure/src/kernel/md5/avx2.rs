@@ -97,7 +97,8 @@ impl Words for W {
                     rows[lane] = _mm256_loadu_si256(inputs[lane].add(offset + half * 32).cast());
                     lane += 1;
                 }
-                // Half q of `columns[4 g + w]` is word 4 q + w of lanes 4 g to 4 g + 3.
+                // After this loop, half `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
+                // `4*g` to `4*g + 3`.
                 let mut columns = rows;
                 let mut group = 0;
                 while group < 8 {

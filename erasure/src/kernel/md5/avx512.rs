@@ -26,7 +26,7 @@ struct W(__m512i);
 impl W {
     /// Adds the three-input boolean function with the truth table `TABLE` to `self`.
     #[inline(always)]
-    unsafe fn add_table<const TABLE: i32>(self, b: Self, c: Self, d: Self) -> Self {
+    unsafe fn add_ternary_logic<const TABLE: i32>(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
         unsafe { self.add(Self(_mm512_ternarylogic_epi32::<TABLE>(b.0, c.0, d.0))) }
     }
@@ -56,25 +56,25 @@ impl Words for W {
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { self.add_table::<0b1100_1010>(b, c, d) }
+        unsafe { self.add_ternary_logic::<0b1100_1010>(b, c, d) }
     }
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { self.add_table::<0b1110_0100>(b, c, d) }
+        unsafe { self.add_ternary_logic::<0b1110_0100>(b, c, d) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { self.add_table::<0b1001_0110>(b, c, d) }
+        unsafe { self.add_ternary_logic::<0b1001_0110>(b, c, d) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: the CPU supports the instruction set.
-        unsafe { self.add_table::<0b0011_1001>(b, c, d) }
+        unsafe { self.add_ternary_logic::<0b0011_1001>(b, c, d) }
     }
 
     /// Transposes a 16×16 matrix of words, by interleaving words, then pairs, then vector quarters.
@@ -88,8 +88,8 @@ impl Words for W {
                 rows[lane] = _mm512_loadu_si512(inputs[lane].add(offset).cast());
                 lane += 1;
             }
-            // Four lanes in each quarter: after this, quarter q of `columns[4 g + w]` is word 4 q +
-            // w of lanes 4 g to 4 g + 3.
+            // After this loop, quarter `q` of `columns[4*g + w]` holds word `4*q + w` of lanes
+            // `4*g` to `4*g + 3`.
             let mut columns = rows;
             let mut group = 0;
             while group < 16 {
@@ -152,7 +152,7 @@ impl Words for W {
     }
 }
 
-/// Returns the offset of each chain, in words.
+/// Returns the offset of each stream's state in an array of `Chain`s, in words.
 #[inline(always)]
 unsafe fn chain_offsets() -> __m512i {
     // SAFETY: the CPU supports the instruction set.

@@ -1,11 +1,12 @@
 //! The MD5 compression function, for one stream or for many in parallel, with one stream per vector
 //! lane.
 //!
-//! A single stream is bound by the latency of its 64 dependent steps, so a vector processes 8 or 16
-//! streams in the same time as one. RFC 1321 defines the function and the names `f`, `g`, `h`, `i`.
+//! Hashing a single stream is limited by the latency of MD5's 64 dependent steps, not by
+//! throughput. A vector can therefore process 8 or 16 streams in the time that one stream takes.
+//! RFC 1321 defines the compression function and the names `f`, `g`, `h`, `i`.
 //!
-//! Avoid closures here: they would be compiled without the target features of the function that
-//! they are inlined into.
+//! Avoid closures here: a closure would be compiled without the target features of the function
+//! that it is inlined into.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -27,10 +28,10 @@ pub(crate) use portable::{Portable4, compress};
 #[cfg(target_arch = "x86_64")]
 pub(crate) use {avx2::Avx2, avx512::Avx512};
 
-/// The chaining state of a stream: a, b, c, d.
+/// The MD5 state (chaining value) of one stream: the words a, b, c and d.
 pub(crate) type Chain = [u32; 4];
 
-/// Maximum number of streams of any kernel.
+/// Maximum number of streams that any kernel processes in parallel.
 pub(crate) const LANES_MAX: usize = 16;
 /// MD5 block size.
 pub(crate) const BLOCK_BYTES: usize = 64;
@@ -44,8 +45,9 @@ pub(crate) trait Kernel: Send + Sync + Debug {
     fn lanes(&self) -> usize;
     /// Returns the minimum number of streams for which the kernel beats sequential hashing.
     fn least(&self) -> usize;
-    /// Compresses each input into its chain. There must be equally many chains and inputs, at most
-    /// `lanes`, and all inputs must have the same length, a multiple of 64. Panics otherwise.
+    /// Compresses each input into the corresponding MD5 state in `chains`. Panics unless there are
+    /// as many states as inputs, there are at most `lanes` inputs, and all inputs have the same
+    /// length, a multiple of 64.
     fn advance(&self, chains: &mut [Chain], inputs: &[&[u8]]);
 }
 
@@ -133,8 +135,10 @@ trait Words: Copy {
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self;
-    /// Returns `self + f(b, c, d)`; likewise for `g`, `h` and `i`. Implementations minimize the
-    /// dependency chain from `b`, which is ready last.
+    /// Returns `self + f(b, c, d)`. The next three functions do the same for `g`, `h` and `i`. `b`
+    /// is the result of the previous step and is available last, so implementations minimize the
+    /// operations that depend on `b`.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self;
@@ -152,17 +156,20 @@ trait Words: Copy {
     /// The CPU must support the instruction set, and 64 bytes at `offset` from each of the first
     /// `LANES` inputs must be readable.
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS];
-    /// Loads word `word` of the first `LANES` chains.
+    /// Loads state word `word` of the first `LANES` streams into a vector.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self;
-    /// Stores the lanes to word `word` of the chains.
+    /// Stores each lane to state word `word` of its stream.
+    ///
     /// # Safety
     /// The CPU must support the instruction set.
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize);
 }
 
-/// Doubles the lane count with two vectors, so that each hides the other's latency.
+/// Two vectors used as one. This doubles the lane count, and each vector's instructions hide the
+/// other's latency.
 #[derive(Clone, Copy)]
 struct Pair<W>(W, W);
 
@@ -220,7 +227,7 @@ impl<W: Words> Words for Pair<W> {
     unsafe fn block(inputs: &[*const u8; LANES_MAX], offset: usize) -> [Self; BLOCK_WORDS] {
         let mut upper_inputs = *inputs;
         upper_inputs.rotate_left(W::LANES);
-        // SAFETY: as above; the second half's inputs now come first.
+        // SAFETY: as above; `upper_inputs` starts with the second vector's inputs.
         let (lower_words, upper_words) =
             unsafe { (W::block(inputs, offset), W::block(&upper_inputs, offset)) };
         let mut words = [Self(lower_words[0], upper_words[0]); BLOCK_WORDS];
@@ -252,7 +259,7 @@ impl<W: Words> Words for Pair<W> {
     }
 }
 
-/// Runs one round of 16 steps, in groups of four that update each state word once.
+/// Runs one MD5 round: 16 steps, as four groups of four. Each group updates every state word once.
 macro_rules! four_steps {
     ($function:ident, $chain:ident, $words:ident, $first:expr, $index:expr, $($place:tt: $left:literal),*) => {
         let mut step = 0;
@@ -270,7 +277,8 @@ macro_rules! four_steps {
     };
 }
 
-/// `round_1_word` to `round_4_word` return the index of the message word that a step uses.
+/// Returns the index of the message word that a step of round 1 uses. The next three functions do
+/// the same for the other rounds.
 const fn round_1_word(step: usize) -> usize {
     step % 16
 }
@@ -284,18 +292,19 @@ const fn round_4_word(step: usize) -> usize {
     (7 * step) % 16
 }
 
-/// Compresses `blocks` blocks of each input into its chain.
+/// Compresses `block_count` blocks of each input into the corresponding MD5 state in `chains`.
 ///
 /// # Safety
-/// The CPU must support the instruction set, and `64 * blocks` bytes at each of the first
+/// The CPU must support the instruction set, and `64 * block_count` bytes at each of the first
 /// `W::LANES` inputs must be readable.
 #[inline(always)]
 unsafe fn advance<W: Words>(
     chains: &mut [Chain; LANES_MAX],
     inputs: &[*const u8; LANES_MAX],
-    blocks: usize,
+    block_count: usize,
 ) {
-    // SAFETY: guaranteed by the caller; every offset is at least one block below `64 * blocks`.
+    // SAFETY: guaranteed by the caller; a whole block fits between every offset and `64 *
+    // block_count`.
     unsafe {
         let mut chain = [
             W::take(chains, 0),
@@ -303,9 +312,9 @@ unsafe fn advance<W: Words>(
             W::take(chains, 2),
             W::take(chains, 3),
         ];
-        let mut block = 0;
-        while block < blocks {
-            let words = W::block(inputs, block * BLOCK_BYTES);
+        let mut block_index = 0;
+        while block_index < block_count {
+            let words = W::block(inputs, block_index * BLOCK_BYTES);
             let previous_chain = chain;
             four_steps!(add_f, chain, words, 0, round_1_word, 0: 7, 3: 12, 2: 17, 1: 22);
             four_steps!(add_g, chain, words, 16, round_2_word, 0: 5, 3: 9, 2: 14, 1: 20);
@@ -317,7 +326,7 @@ unsafe fn advance<W: Words>(
                 chain[2].add(previous_chain[2]),
                 chain[3].add(previous_chain[3]),
             ];
-            block += 1;
+            block_index += 1;
         }
         let [a, b, c, d] = chain;
         a.put(chains, 0);
@@ -327,22 +336,22 @@ unsafe fn advance<W: Words>(
     }
 }
 
-/// Compresses whole blocks of one stream, like [`compress`]. Also extends the CRC-64/NVME
-/// `previous_crc` over `blocks`, and returns the result.
+/// Compresses whole blocks of one stream, like [`compress`]. Also continues the CRC-64/NVME
+/// `previous_crc` over `blocks`, and returns the new CRC.
 pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], previous_crc: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the CPU supports these instructions.
-        return unsafe { summed::compress(chain, blocks, previous_crc) };
+        return unsafe { summed::compress_and_fold_crc(chain, blocks, previous_crc) };
     }
     compress(chain, blocks);
     crc64_combine(previous_crc, crc64(blocks), blocks.len() as u64)
 }
 
-/// Validates the lengths and calls `advance`. Unused lanes process the first stream, and their
-/// results are discarded.
+/// Validates the lengths, pads the inputs to `LANES_MAX` lanes, and calls `advance`. Unused lanes
+/// process the first stream's data, and their results are discarded.
 fn advance_padded_lanes(
-    lanes: usize,
+    lane_count: usize,
     chains: &mut [Chain],
     inputs: &[&[u8]],
     advance: impl FnOnce(&mut [Chain; LANES_MAX], &[*const u8; LANES_MAX], usize),
@@ -351,18 +360,22 @@ fn advance_padded_lanes(
         return;
     };
     assert!(
-        inputs.len() <= lanes && lanes <= LANES_MAX,
-        "{} streams in {lanes} lanes",
+        inputs.len() <= lane_count && lane_count <= LANES_MAX,
+        "{} MD5 streams do not fit into {lane_count} lanes",
         inputs.len()
     );
-    assert_eq!(inputs.len(), chains.len(), "each input needs one chain");
+    assert_eq!(
+        inputs.len(),
+        chains.len(),
+        "each MD5 input needs exactly one state"
+    );
     assert!(
         inputs.iter().all(|input| input.len() == first_input.len()),
-        "inputs of unequal length"
+        "MD5 inputs differ in length"
     );
     assert!(
         first_input.len().is_multiple_of(BLOCK_BYTES),
-        "length is not a multiple of the block size"
+        "MD5 input length is not a multiple of the block size"
     );
     let mut lane_chains = [Chain::default(); LANES_MAX];
     let mut pointers = [first_input.as_ptr(); LANES_MAX];
@@ -380,8 +393,10 @@ fn advance_padded_lanes(
     }
 }
 
-/// Defines the kernel for an instruction set: two wrappers that enable the target features for the
-/// generic loop, one for few lanes and one for all. The type `$kernel` must only be constructible
+/// Defines the MD5 kernel for an instruction set. Generates two wrappers of the generic loop that
+/// enable the target features. The wrapper for the narrow vector type `$few` is used if the streams
+/// fit into its lanes, and the wrapper for the wide type `$all` otherwise. `$least` is the minimum
+/// number of streams for which the kernel pays off. The type `$kernel` must only be constructible
 /// if the CPU has the features.
 macro_rules! kernel {
     ($kernel:ident, $name:literal, $few:ty, $all:ty, least $least:literal $(, #[$enable:meta])?) => {

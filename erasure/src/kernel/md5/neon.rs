@@ -1,7 +1,9 @@
-//! Multi-stream MD5 with NEON: 16 streams in four vectors. Four vectors take as long as one,
-//! because each instruction of a step depends on the previous one. Up to four streams are twice as
-//! fast in general-purpose registers (according to LLVM's models of Neoverse V2 and N1; not
-//! measured on hardware).
+//! Multi-stream MD5 with NEON: 16 streams in four vectors.
+//!
+//! Four vectors take no longer than one, because a single vector is limited by the latency of its
+//! dependent instructions. For up to four streams, general-purpose registers are twice as fast as
+//! NEON. Both results come from LLVM's models of Neoverse V2 and N1, and were not measured on
+//! hardware.
 
 use std::arch::aarch64::{
     uint32x4_t, vaddq_u32, vbslq_u32, vdupq_n_u32, veorq_u32, vld1q_u32, vornq_u32,

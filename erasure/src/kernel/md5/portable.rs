@@ -1,9 +1,10 @@
-//! Portable MD5 without intrinsics: one stream in general-purpose registers, or four that the
-//! compiler vectorizes, or keeps in general-purpose registers if the target has enough.
+//! Portable MD5 without intrinsics, for one stream or four. One stream runs in general-purpose
+//! registers. For four streams, the compiler either vectorizes the code or uses general-purpose
+//! registers, if the architecture has enough of them.
 
 use super::{BLOCK_WORDS, Chain, LANES_MAX, Words, kernel};
 
-/// Four streams, on any processor.
+/// A kernel that hashes four streams in parallel on any processor.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Portable4;
 
@@ -50,7 +51,7 @@ impl<const N: usize> Lanes<N> {
     /// For a single stream, the compiler would otherwise reorder the additions and lengthen the
     /// critical path.
     #[inline(always)]
-    fn opaque(self) -> Self {
+    fn optimization_barrier(self) -> Self {
         #[cfg(all(target_arch = "x86_64", not(miri)))]
         if N == 1 {
             let mut word = self.0[0];
@@ -85,7 +86,7 @@ impl<const N: usize> Words for Lanes<N> {
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: uses only portable instructions.
-        unsafe { self.opaque().add(c.xor(d).and(b).xor(d)) }
+        unsafe { self.optimization_barrier().add(c.xor(d).and(b).xor(d)) }
     }
 
     #[inline(always)]
@@ -93,19 +94,19 @@ impl<const N: usize> Words for Lanes<N> {
         // The two terms have no bits in common, so they can be added separately, and only the
         // second depends on `b`.
         // SAFETY: uses only portable instructions.
-        unsafe { self.add(d.and_not(c)).opaque().add(d.and(b)) }
+        unsafe { self.add(d.and_not(c)).optimization_barrier().add(d.and(b)) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: uses only portable instructions.
-        unsafe { self.opaque().add(c.xor(d).xor(b)) }
+        unsafe { self.optimization_barrier().add(c.xor(d).xor(b)) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: uses only portable instructions.
-        unsafe { self.opaque().add(c.xor(b.or_not(d))) }
+        unsafe { self.optimization_barrier().add(c.xor(b.or_not(d))) }
     }
 
     #[inline(always)]
@@ -157,7 +158,8 @@ kernel!(Portable4, "portable", W, W, least 3);
 pub(crate) fn compress(chain: &mut Chain, input: &[u8]) {
     let mut chains = [*chain; LANES_MAX];
     let inputs = [input.as_ptr(); LANES_MAX];
-    // SAFETY: uses only portable instructions, and the slice holds that many whole blocks.
+    // SAFETY: uses only portable instructions, and the block count is derived from the length of
+    // `input`.
     unsafe { super::advance::<Lanes<1>>(&mut chains, &inputs, input.len() / super::BLOCK_BYTES) };
     *chain = chains[0];
 }

@@ -1,5 +1,5 @@
 //! MD5 and CRC-64/NVME of one stream in a single pass. MD5's dependent steps leave most execution
-//! units idle, so the CRC is folded in parallel.
+//! units idle, so those units compute the CRC at the same time.
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_loadu_si128, _mm_set_epi64x, _mm_setzero_si128,
@@ -10,21 +10,25 @@ use super::portable::Lanes;
 use super::{BLOCK_BYTES, Chain, LANES_MAX, advance};
 use crate::kernel::x86::crc64::{fold_constants, reduce_to_crc};
 
-/// Bytes folded per step.
+/// Bytes folded into the CRC per step.
 const FOLD_BYTES: usize = size_of::<__m128i>();
 
-/// Compresses the stream's whole blocks, of which there must be at least one. Also extends the
-/// CRC-64/NVME `previous_crc` over those blocks, and returns the result.
+/// Compresses the stream's whole blocks, of which there must be at least one. Also continues the
+/// CRC-64/NVME `previous_crc` over those blocks, and returns the new CRC.
 ///
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[target_feature(enable = "pclmulqdq")]
-pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], previous_crc: u64) -> u64 {
+pub(super) unsafe fn compress_and_fold_crc(
+    chain: &mut Chain,
+    input: &[u8],
+    previous_crc: u64,
+) -> u64 {
     const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut chains = [*chain; LANES_MAX];
     let constants = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
-    // The previous CRC is XORed into the first bytes.
-    let (mut crc_state, mut carry) = (
+    // To continue the previous CRC, XOR it into the first bytes of the input.
+    let (mut crc_state, mut initial_crc) = (
         _mm_setzero_si128(),
         _mm_set_epi64x(0, (!previous_crc).cast_signed()),
     );
@@ -38,9 +42,9 @@ pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], previous_crc: u64
             let high_product = _mm_clmulepi64_si128::<0x11>(crc_state, constants);
             crc_state = _mm_xor_si128(
                 _mm_xor_si128(low_product, high_product),
-                _mm_xor_si128(data, carry),
+                _mm_xor_si128(data, initial_crc),
             );
-            carry = _mm_setzero_si128();
+            initial_crc = _mm_setzero_si128();
         }
     }
     *chain = chains[0];

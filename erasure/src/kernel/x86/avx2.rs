@@ -1,5 +1,5 @@
-//! The AVX2 kernel: multiplies with two nibble shuffles. With VPCLMULQDQ, it also computes block
-//! CRCs in the same registers.
+//! The AVX2 kernel, which multiplies with two nibble shuffles. With VPCLMULQDQ, the kernel also
+//! computes block CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_loadu_si128, _mm_sfence, _mm256_and_si256, _mm256_broadcastsi128_si256,
@@ -92,7 +92,7 @@ impl Vector for V {
     }
 }
 
-impl crc256::Register for V {
+impl crc256::Register256 for V {
     #[inline(always)]
     fn register(self) -> __m256i {
         self.0

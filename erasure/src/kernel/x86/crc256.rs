@@ -15,7 +15,7 @@ pub(super) fn detect() -> bool {
 }
 
 /// A vector held in a single 256-bit register.
-pub(super) trait Register: Vector {
+pub(super) trait Register256: Vector {
     fn register(self) -> __m256i;
 }
 
@@ -25,7 +25,7 @@ pub(super) struct Folded {
     fold_constants: __m256i,
 }
 
-impl<V: Register> Checksum<V> for Folded {
+impl<V: Register256> Checksum<V> for Folded {
     type State = __m256i;
 
     #[inline(always)]
@@ -74,16 +74,16 @@ unsafe fn from_lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
     unsafe { _mm256_set_epi64x(d, c, b, a) }
 }
 
-/// Advances each 128-bit lane of `folded` by the fold distance, and adds `next`.
+/// Advances each 128-bit lane of `state` by the fold distance, and adds `next_vector`.
 ///
 /// # Safety
 /// The CPU must support AVX2 and VPCLMULQDQ.
 #[inline(always)]
-unsafe fn fold_step(folded: __m256i, fold_constants: __m256i, next: __m256i) -> __m256i {
+unsafe fn fold_step(state: __m256i, fold_constants: __m256i, next_vector: __m256i) -> __m256i {
     // SAFETY: guaranteed by the caller.
     unsafe {
-        let low_product = _mm256_clmulepi64_epi128::<0x00>(folded, fold_constants);
-        let high_product = _mm256_clmulepi64_epi128::<0x11>(folded, fold_constants);
-        _mm256_xor_si256(_mm256_xor_si256(low_product, high_product), next)
+        let low_product = _mm256_clmulepi64_epi128::<0x00>(state, fold_constants);
+        let high_product = _mm256_clmulepi64_epi128::<0x11>(state, fold_constants);
+        _mm256_xor_si256(_mm256_xor_si256(low_product, high_product), next_vector)
     }
 }

@@ -10,7 +10,7 @@ use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
 /// A vector held in a single 512-bit register.
-pub(in crate::kernel) trait Register: Vector {
+pub(in crate::kernel) trait Register512: Vector {
     fn register(self) -> __m512i;
 }
 
@@ -20,7 +20,7 @@ pub(in crate::kernel) struct Folded {
     fold_constants: __m512i,
 }
 
-impl<V: Register> Checksum<V> for Folded {
+impl<V: Register512> Checksum<V> for Folded {
     type State = __m512i;
 
     #[inline(always)]
@@ -74,21 +74,21 @@ pub(in crate::kernel) unsafe fn from_lanes(
     unsafe { _mm512_set_epi64(h, g, f, e, d, c, b, a) }
 }
 
-/// Advances each 128-bit lane of `folded` by the fold distance, and adds `next`.
+/// Advances each 128-bit lane of `state` by the fold distance, and adds `next_vector`.
 ///
 /// # Safety
 /// The CPU must support AVX-512F and VPCLMULQDQ.
 #[inline(always)]
 pub(in crate::kernel) unsafe fn fold_step(
-    folded: __m512i,
+    state: __m512i,
     fold_constants: __m512i,
-    next: __m512i,
+    next_vector: __m512i,
 ) -> __m512i {
     // SAFETY: guaranteed by the caller. 0x96 is the truth table of a three-way XOR.
     unsafe {
-        let low_product = _mm512_clmulepi64_epi128::<0x00>(folded, fold_constants);
-        let high_product = _mm512_clmulepi64_epi128::<0x11>(folded, fold_constants);
-        _mm512_ternarylogic_epi64::<0x96>(low_product, high_product, next)
+        let low_product = _mm512_clmulepi64_epi128::<0x00>(state, fold_constants);
+        let high_product = _mm512_clmulepi64_epi128::<0x11>(state, fold_constants);
+        _mm512_ternarylogic_epi64::<0x96>(low_product, high_product, next_vector)
     }
 }
 

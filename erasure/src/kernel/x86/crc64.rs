@@ -1,10 +1,12 @@
 //! CRC-64/NVME by carry-less multiplication: the folding constants and the final reduction.
 //!
-//! A message of any length is folded into a vector with the same remainder, which the caller keeps
-//! in a register. Like the CRC, values are bit-reflected: the first bit of the message, the highest
-//! power, is bit 0 of the first byte. The carry-less product of two reflected numbers is one bit
-//! short, hence each `- 1` (Gopal et al., "Fast CRC Computation for Generic Polynomials Using
-//! PCLMULQDQ", 2009).
+//! A message of any length is folded into one vector that has the same remainder modulo the
+//! polynomial. The caller keeps that vector in a register.
+//!
+//! As in the CRC itself, values are bit-reflected: the first bit of the message, which has the
+//! highest power, is bit 0 of the first byte. The carry-less product of two reflected numbers is
+//! off by one bit position. The `- 1` in each exponent compensates for this (Gopal et al., "Fast
+//! CRC Computation for Generic Polynomials Using PCLMULQDQ", 2009).
 
 use std::arch::x86_64::{
     __m128i, _mm_clmulepi64_si128, _mm_cvtsi64_si128, _mm_cvtsi128_si64, _mm_unpackhi_epi64,
@@ -13,8 +15,8 @@ use std::arch::x86_64::{
 /// The polynomial, reflected.
 const POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;
 
-/// `value · x^power` modulo the polynomial; a negative power divides. Bit 63 is the coefficient of
-/// `x^0`.
+/// Returns `value · x^power` modulo the polynomial. `power` may be negative. Bit 63 is the
+/// coefficient of `x^0`.
 const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
     let mut step = 0;
     while step < power {
@@ -32,26 +34,26 @@ const fn multiply_by_x_power(mut value: u64, power: i32) -> u64 {
     value
 }
 
-const ONE: u64 = 1 << 63;
+const POLYNOMIAL_ONE: u64 = 1 << 63;
 
 /// Returns the factors that advance the two halves of a 128-bit lane by `bits` bits.
 pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     [
-        multiply_by_x_power(ONE, bits + 64 - 1).cast_signed(),
-        multiply_by_x_power(ONE, bits - 1).cast_signed(),
+        multiply_by_x_power(POLYNOMIAL_ONE, bits + 64 - 1).cast_signed(),
+        multiply_by_x_power(POLYNOMIAL_ONE, bits - 1).cast_signed(),
     ]
 }
 
-/// Returns the CRC's initial value (all ones, XORed into the first 8 bytes), shifted back by one
-/// vector of `vector_bits` bits.
+/// Returns the initial folding state. This is the CRC's initial value (all ones, XORed into the
+/// first 8 bytes), shifted back by `vector_bits` bits so that the first fold moves it into place.
 pub(super) const fn seed(vector_bits: i32) -> i64 {
     multiply_by_x_power(u64::MAX, -vector_bits).cast_signed()
 }
 
-/// `x^128` divided by the polynomial, without its highest term.
-const QUOTIENT: u64 = quotient();
+/// The Barrett constant: `x^128` divided by the polynomial, without the quotient's highest term.
+const BARRETT_QUOTIENT: u64 = barrett_quotient();
 
-const fn quotient() -> u64 {
+const fn barrett_quotient() -> u64 {
     // Long division. After the first step the dividend is x^64, which reduces to the polynomial
     // itself.
     let mut remainder = POLYNOMIAL;
@@ -73,14 +75,16 @@ const fn quotient() -> u64 {
 /// # Safety
 /// The CPU must support PCLMULQDQ.
 #[inline(always)]
-pub(in crate::kernel) unsafe fn reduce_to_crc(folded: __m128i) -> u64 {
+pub(in crate::kernel) unsafe fn reduce_to_crc(folded_state: __m128i) -> u64 {
     // SAFETY: guaranteed by the caller; every x86-64 processor has SSE2.
     unsafe {
-        let [first_half, second_half] = split_halves(folded);
-        let [carry, low] =
-            carryless_multiply(first_half, const { multiply_by_x_power(ONE, 2 * 64 - 1) });
+        let [first_half, second_half] = split_halves(folded_state);
+        let [carry, low] = carryless_multiply(
+            first_half,
+            const { multiply_by_x_power(POLYNOMIAL_ONE, 2 * 64 - 1) },
+        );
         let high = carry ^ second_half;
-        let quotient = high ^ (carryless_multiply(high, QUOTIENT)[0] << 1);
+        let quotient = high ^ (carryless_multiply(high, BARRETT_QUOTIENT)[0] << 1);
         let [product_low, product_high] = carryless_multiply(quotient, POLYNOMIAL);
         !(low ^ (product_high << 1 | product_low >> 63))
     }

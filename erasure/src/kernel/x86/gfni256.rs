@@ -1,5 +1,5 @@
-//! The 256-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes
-//! block CRCs in the same registers.
+//! The 256-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, the kernel also
+//! computes block CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m256i, _mm_sfence, _mm256_gf2p8affine_epi64_epi8, _mm256_loadu_si256, _mm256_set1_epi64x,
@@ -78,7 +78,7 @@ impl Vector for V {
     }
 }
 
-impl crc256::Register for V {
+impl crc256::Register256 for V {
     #[inline(always)]
     fn register(self) -> __m256i {
         self.0

@@ -1,5 +1,5 @@
-//! The 512-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, it also computes
-//! block CRCs in the same registers.
+//! The 512-bit GFNI kernel: one instruction per multiplication. With VPCLMULQDQ, the kernel also
+//! computes block CRCs while the data is in registers.
 
 use std::arch::x86_64::{
     __m512i, _mm_sfence, _mm512_gf2p8affine_epi64_epi8, _mm512_loadu_si512, _mm512_set1_epi64,
@@ -81,7 +81,7 @@ impl Vector for V {
     }
 }
 
-impl crc512::Register for V {
+impl crc512::Register512 for V {
     #[inline(always)]
     fn register(self) -> __m512i {
         self.0
@@ -130,7 +130,7 @@ mod tests {
                     .chain(parity.iter().map(|shard| &shard[..]));
                 assert!(
                     shards.map(crc64).eq(checksums),
-                    "{cache_lines} lines, carryless {carryless}"
+                    "CRC mismatch for shards of {cache_lines} cache lines (VPCLMULQDQ: {carryless})"
                 );
             }
         }

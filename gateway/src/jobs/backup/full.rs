@@ -1,5 +1,4 @@
-//! The background task that stores a full backup alongside the incremental ones, and its
-//! cancellation.
+//! The background task that takes a full backup while incremental backups continue.
 
 use super::BackupError;
 use std::future::Future;
@@ -14,19 +13,20 @@ pub(super) struct FullBackupTask {
     task: JoinSet<Result<BackupInfo, BackupError>>,
     /// The backup's number; 0 until it is allocated.
     number: Arc<AtomicU64>,
-    /// Whether the backup is rate-limited, because incremental backups were possible when it
+    /// Whether the backup is rate-limited. It is if incremental backups were possible when it
     /// started.
     is_throttled: bool,
 }
 
 impl FullBackupTask {
-    /// Spawns `store`, which must record the backup's number in its argument.
-    pub(super) fn start<F>(is_throttled: bool, store: impl FnOnce(Arc<AtomicU64>) -> F) -> Self
+    /// Spawns `run_backup`, which must write the backup's number to the `AtomicU64` that it is
+    /// given.
+    pub(super) fn start<F>(is_throttled: bool, run_backup: impl FnOnce(Arc<AtomicU64>) -> F) -> Self
     where
         F: Future<Output = Result<BackupInfo, BackupError>> + Send + 'static,
     {
         let (mut task, number) = (JoinSet::new(), Arc::<AtomicU64>::default());
-        task.spawn(store(Arc::clone(&number)));
+        task.spawn(run_backup(Arc::clone(&number)));
         Self {
             task,
             number,
@@ -38,15 +38,17 @@ impl FullBackupTask {
         !self.task.is_empty()
     }
 
-    /// Returns the backup's number and error, if it has finished.
+    /// If the backup has finished, returns its number and its error, if any.
     pub(super) fn try_join(&mut self) -> Option<(u64, Option<BackupError>)> {
         let result = self.task.try_join_next()?;
         Some((self.number(), result.ok().and_then(Result::err)))
     }
 
-    /// Cancels a throttled backup if incremental backups have become impossible, as after a
-    /// metadata group split, and returns its number. Otherwise there would be no new backup until
-    /// the throttled one completed, and no increment could build on it.
+    /// Cancels a throttled backup if incremental backups have become impossible, for example after
+    /// a metadata group split. Returns the cancelled backup's number.
+    ///
+    /// Letting the slow backup continue would block all other backups until it completed. It could
+    /// not even serve as the base of later incremental backups.
     pub(super) fn cancel_if_blocking(&mut self, can_take_increment: bool) -> Option<u64> {
         let is_blocking = self.is_throttled && !can_take_increment && self.is_running();
         is_blocking.then(|| std::mem::take(self).number())
@@ -76,7 +78,7 @@ mod tests {
             assert_eq!(
                 full_backup.cancel_if_blocking(true),
                 None,
-                "incremental backups continue"
+                "the backup must keep running while incremental backups are possible"
             );
             assert_eq!(
                 full_backup.cancel_if_blocking(false),

@@ -1,15 +1,20 @@
 //! Keeps the data referenced by the newest metadata backup readable, independently of any one
 //! gateway.
 //!
-//! Otherwise, an object overwritten or deleted since the backup would be unrecoverable after a loss
-//! of the metadata: its new version is not in the backup, and its old data would have been
-//! collected. A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader that started before
-//! the snapshot, which prevents garbage collection of any data released later. The lease's
-//! watermark advances when a later backup completes. If no backup completes for a long time, or a
-//! disk is full, the lease is ended to free space, until the next backup starts.
+//! Without this hold, an object overwritten or deleted since the backup would be unrecoverable
+//! after a loss of the metadata: the object's new version is not in the backup, and its old data
+//! would have been garbage collected.
 //!
-//! All gateways maintain the lease, with idempotent commands. If no gateway is running, the
-//! metadata service ends the lease after a day, as it does a gateway's lease.
+//! A dedicated lease ([`BACKUP_HOLDER`]) therefore acts as a reader that started before the
+//! snapshot. The lease prevents garbage collection of any data that is replaced or deleted later.
+//! When another backup completes, the lease's watermark (the log index before which replaced data
+//! may be collected) advances to that backup's log indexes.
+//!
+//! If no backup completes for a long time, or a disk is full, the lease is ended to free space. The
+//! next backup creates a new lease.
+//!
+//! All gateways maintain the lease, with idempotent commands. If no gateway is running, the lease
+//! expires after a day, like a gateway's own lease.
 
 use crate::gateway::Gateway;
 use tenfour_metadata_client::MetadataError;
@@ -24,7 +29,7 @@ use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};
 #[derive(Default)]
 pub(super) struct BackupHold {
     lease: Option<LeaseId>,
-    /// The backup to which the watermark was last advanced.
+    /// Number of the backup to which the watermark was last advanced.
     backup_number: u64,
 }
 
@@ -35,7 +40,7 @@ impl BackupHold {
         gateway: &Gateway,
         newest_backup: &BackupInfo,
     ) -> Result<(), MetadataError> {
-        let Some(lease) = self.live_lease(gateway).await? else {
+        let Some(lease) = self.find_live_lease(gateway).await? else {
             return Ok(());
         };
         if self.backup_number != newest_backup.number {
@@ -44,7 +49,7 @@ impl BackupHold {
                 .iter()
                 .filter(|(group, _)| *group != MetaGroupId(0));
             for (group, applied_index) in group_positions {
-                release_before(gateway, lease, *group, *applied_index).await?;
+                release_data_replaced_before(gateway, lease, *group, *applied_index).await?;
             }
             self.backup_number = newest_backup.number;
         }
@@ -54,7 +59,7 @@ impl BackupHold {
     /// Ends the lease, which releases all data held for the backup. Returns whether there was a
     /// lease.
     pub(super) async fn release(&mut self, gateway: &Gateway) -> Result<bool, MetadataError> {
-        let Some(lease) = self.live_lease(gateway).await? else {
+        let Some(lease) = self.find_live_lease(gateway).await? else {
             return Ok(false);
         };
         let result = gateway
@@ -67,7 +72,10 @@ impl BackupHold {
             .map_err(|error| MetadataError::Rejected(error.to_string()))
     }
 
-    async fn live_lease(&mut self, gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
+    async fn find_live_lease(
+        &mut self,
+        gateway: &Gateway,
+    ) -> Result<Option<LeaseId>, MetadataError> {
         if let Some(lease) = self.lease
             && is_alive(gateway, lease).await?
         {
@@ -82,9 +90,11 @@ impl BackupHold {
 }
 
 /// Ensures that the lease exists, so that replaced data is held from now on. Must be called before
-/// a backup's snapshot. If two backups start concurrently and find no lease, the later lease ends
-/// the earlier one, and some data that the earlier backup references may be released; the next
-/// backup is complete again.
+/// a backup's snapshot.
+///
+/// If two backups start concurrently and both find no lease, the later lease ends the earlier one.
+/// Some data that the earlier backup references may then be released. The next backup is not
+/// affected.
 pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     if let Some(lease) = find_backup_lease(gateway).await?
         && is_alive(gateway, lease).await?
@@ -126,7 +136,7 @@ async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, Metadat
 
 /// Lets the group release data that was replaced before the log index `reads_below`. Repeated and
 /// delayed commands are harmless.
-async fn release_before(
+async fn release_data_replaced_before(
     gateway: &Gateway,
     lease: LeaseId,
     group: MetaGroupId,

@@ -1,15 +1,15 @@
 //! Schedules periodic metadata backups across all gateways, and decides how long the data
 //! referenced by the newest backup is retained.
 //!
-//! Every gateway polls, and starts a backup if the newest is too old. If several gateways do so,
-//! the cluster configuration group (group 0) accepts only one. Clocks affect only the timing. From
-//! cluster feature level 3 on, these backups are incremental, with an occasional full backup
-//! alongside them.
+//! Every gateway polls, and starts a backup if the newest one is too old. If several gateways do so
+//! at once, the cluster configuration group (group 0) accepts only one of the backups. Clock errors
+//! can therefore only make a backup early or late. From cluster feature level 3 on, periodic
+//! backups are incremental, and an occasional full backup runs alongside them.
 
 use super::BackupError;
 use super::full::FullBackupTask;
 use super::hold::BackupHold;
-use super::series::{Series, lost_disks_of_cluster};
+use super::series::{Series, load_lost_disks};
 use crate::gateway::Gateway;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,17 +26,18 @@ const POLL_INTERVAL_RANGE: (Duration, Duration) =
     (Duration::from_millis(200), Duration::from_secs(60));
 /// Interval between checks for full disks.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After this many intervals without a new backup, the data retained for the newest backup is
-/// released.
-const RETENTION_INTERVALS: u32 = 6;
-/// The timeout of a full backup grows with each consecutive abandoned attempt, up to this factor.
-/// Otherwise a backup that is slower than expected would always time out.
+/// After this many backup intervals without a new backup, the deleted data that is retained for the
+/// newest backup is released.
+const HOLD_INTERVALS: u32 = 6;
+/// Maximum multiplier of a full backup's timeout, which grows with each consecutive abandoned
+/// attempt. With a fixed timeout, a backup that is slower than expected would never complete.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
-/// Lowest expected backup rate.
+/// Lowest expected backup rate. Used to compute how long to wait for another gateway's backup to
+/// finish.
 const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
 
 /// How long data is held for a manual backup if automatic backups are disabled.
-const MANUAL_BACKUP_RETENTION: Duration = Duration::from_secs(3600);
+const MANUAL_BACKUP_HOLD_DURATION: Duration = Duration::from_secs(3600);
 
 /// Takes periodic backups until dropped.
 pub struct BackupScheduler(JoinHandle<()>);
@@ -48,9 +49,9 @@ impl Drop for BackupScheduler {
 }
 
 impl Gateway {
-    /// Starts a task that keeps the newest metadata backup not much older than `interval`. With a
-    /// zero interval, it only manages the data held for manual backups. Each backup stays
-    /// restorable for at least `retention`, unless that would need too many full backups.
+    /// Starts a task that takes a metadata backup about every `interval`. With a zero interval, the
+    /// task only manages the data held for manual backups. Each backup stays restorable for at
+    /// least `retention`, unless that would require keeping too many full backups.
     pub fn schedule_backups(&self, interval: Duration, retention: Duration) -> BackupScheduler {
         let is_enabled = !interval.is_zero();
         let scheduler = SchedulerTask {
@@ -61,15 +62,15 @@ impl Gateway {
                 if is_enabled {
                     interval
                 } else {
-                    MANUAL_BACKUP_RETENTION / RETENTION_INTERVALS
+                    MANUAL_BACKUP_HOLD_DURATION / HOLD_INTERVALS
                 }
                 .scaled(),
                 Instant::now(),
             ),
             backup_hold: BackupHold::default(),
-            disk_full_rejections: 0,
+            handled_disk_full_rejections: 0,
             full_backup: FullBackupTask::default(),
-            unusable_base: None,
+            unusable_base_number: None,
         };
         BackupScheduler(tokio::spawn(scheduler.run()))
     }
@@ -82,12 +83,12 @@ struct SchedulerTask {
     retention: Duration,
     observed_backups: ObservedBackups,
     backup_hold: BackupHold,
-    /// Value of the gateway's disk-full counter when it was last acted on.
-    disk_full_rejections: u64,
+    /// Value of the gateway's count of disk-full rejections when the scheduler last reacted to it.
+    handled_disk_full_rejections: u64,
     full_backup: FullBackupTask,
-    /// Number of a backup that cannot serve as a base, because no replica still has the changes
-    /// made since it.
-    unusable_base: Option<u64>,
+    /// Number of a backup that cannot serve as the base of an incremental backup, because no
+    /// replica still has the changes made since that backup.
+    unusable_base_number: Option<u64>,
 }
 
 /// The progress of backups as this gateway has observed it, timed by its own clock.
@@ -103,8 +104,8 @@ struct ObservedBackups {
     full_backup_attempts: u32,
     /// Number of this gateway's last failed backup.
     last_failed_number: u64,
-    /// The current backoff after a failure, and when it ends. Each attempt may leave chunks behind,
-    /// which only a complete backup removes.
+    /// The current backoff after a failure, and when it ends. Retries are rate-limited because each
+    /// attempt may leave chunks behind, which are removed only when a backup completes.
     backoff: (Duration, Instant),
 }
 
@@ -120,7 +121,7 @@ impl SchedulerTask {
             let next_poll_at = Instant::now() + poll_interval;
             while Instant::now() < next_poll_at {
                 sleep(space_check_interval.min(next_poll_at - Instant::now())).await;
-                self.release_held_space().await;
+                self.release_hold_if_disk_full().await;
             }
             let series = match Series::read(&self.gateway, self.retention).await {
                 Ok(series) => series,
@@ -147,7 +148,7 @@ impl SchedulerTask {
                     .gateway
                     .back_up_full(&series, None, &AtomicU64::default())
                     .await;
-                self.report_result(series.state.backups.last_started + 1, result.err());
+                self.handle_backup_result(series.state.backups.last_started + 1, result.err());
             }
         }
     }
@@ -155,83 +156,88 @@ impl SchedulerTask {
     /// Takes an incremental backup if one is due, and starts a full backup in the background if one
     /// is needed.
     async fn back_up_in_series(&mut self, series: &Series) {
-        while let Some((number, failure)) = self.full_backup.try_join() {
-            self.report_result(number, failure);
+        while let Some((backup_number, failure)) = self.full_backup.try_join() {
+            self.handle_backup_result(backup_number, failure);
         }
         let backups = &series.state.backups;
-        let (newest_number, can_increment) = (
+        let (newest_number, can_take_incremental) = (
             backups.newest().map(|backup| backup.number),
-            self.can_increment(series),
+            self.can_take_incremental(series),
         );
-        if can_increment && self.observed_backups.is_due(backups, Instant::now()) {
+        if can_take_incremental && self.observed_backups.is_due(backups, Instant::now()) {
             match self.gateway.back_up_incremental(series).await {
                 Ok(Some(_)) => {}
                 // A full backup is needed, unless another gateway has taken a backup in the
                 // meantime.
-                Ok(None) => self.unusable_base = newest_number,
-                Err(error) => self.report_result(backups.last_started + 1, Some(error)),
+                Ok(None) => self.unusable_base_number = newest_number,
+                Err(error) => self.handle_backup_result(backups.last_started + 1, Some(error)),
             }
             return;
         }
-        if let Some(number) = self.full_backup.cancel_if_blocking(can_increment) {
+        if let Some(number) = self.full_backup.cancel_if_blocking(can_take_incremental) {
             tracing::info!(
                 number,
-                "cancelling the full backup in favour of one that incremental backups can build on"
+                "restarting the full metadata backup: incremental backups could not build on the running one"
             );
             self.observed_backups.last_failed_number = number;
         }
         if self.full_backup.is_running()
             || self.observed_backups.is_full_backup_in_progress(
                 series,
-                can_increment,
+                can_take_incremental,
                 Instant::now(),
             )
         {
             return;
         }
-        let needs_full_backup = match lost_disks_of_cluster(&self.gateway).await {
-            Ok(lost_disks) => !can_increment || series.needs_full_backup(&lost_disks),
+        let needs_full_backup = match load_lost_disks(&self.gateway).await {
+            Ok(lost_disks) => !can_take_incremental || series.needs_full_backup(&lost_disks),
             Err(_) => false,
         };
         if needs_full_backup && self.observed_backups.is_backoff_over(Instant::now()) {
             let (gateway, retention) = (self.gateway.clone(), self.retention);
-            self.full_backup = FullBackupTask::start(can_increment, |started_number| async move {
-                let series = Series::read(&gateway, retention).await?;
-                gateway
-                    .back_up_full(
-                        &series,
-                        Some(series.rate_limit(can_increment)),
-                        &started_number,
-                    )
-                    .await
-            });
+            self.full_backup =
+                FullBackupTask::start(can_take_incremental, |started_number| async move {
+                    let series = Series::read(&gateway, retention).await?;
+                    gateway
+                        .back_up_full(
+                            &series,
+                            Some(series.rate_limit(can_take_incremental)),
+                            &started_number,
+                        )
+                        .await
+                });
         }
     }
 
     /// Whether the next backup can be incremental, as far as this gateway knows.
-    fn can_increment(&self, series: &Series) -> bool {
-        let base_number = series.increment_base().map(|(newest, _)| newest.number);
-        base_number.is_some() && self.unusable_base != base_number
+    fn can_take_incremental(&self, series: &Series) -> bool {
+        let base_number = series
+            .increment_base()
+            .map(|(newest_backup, _)| newest_backup.number);
+        base_number.is_some() && self.unusable_base_number != base_number
     }
 
-    fn report_result(&mut self, number: u64, failure: Option<BackupError>) {
+    fn handle_backup_result(&mut self, backup_number: u64, failure: Option<BackupError>) {
         let Some(error) = failure else { return };
         // A rejection means that another gateway won the race, so no backoff is needed.
         if !matches!(error, BackupError::Rejected(_)) {
-            self.observed_backups.record_failure(number, Instant::now());
+            self.observed_backups
+                .record_failure(backup_number, Instant::now());
         }
         tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
-    /// Advances the backup lease, or releases it if the newest backup is too old. Data that is held
-    /// for attempts before the first complete backup expires in the same way.
+    /// Advances the backup lease, or ends it if the newest backup is too old. If no backup has ever
+    /// completed, the data held for the failed attempts is released after the same period
+    /// (`HOLD_INTERVALS`).
     async fn update_backup_hold(&mut self, series: &Series) {
         let (now, backups) = (Instant::now(), &series.state.backups);
-        let is_fresh = self.observed_backups.is_fresh(now);
-        let is_in_progress = self.observed_backups.is_in_progress(backups, now)
+        let is_fresh = self.observed_backups.is_newest_backup_recent(now);
+        let is_in_progress = self.observed_backups.is_backup_in_progress(backups, now)
             || self.observed_backups.is_full_backup_in_progress(
                 series,
-                self.can_increment(series),
+                self.can_take_incremental(series),
                 now,
             );
         let result = match backups.newest() {
@@ -244,33 +250,35 @@ impl SchedulerTask {
         if let Err(error) = result {
             tracing::warn!(
                 %error,
-                "failed to release data replaced before the newest backup; its space is not \
+                "failed to release deleted data that the newest metadata backup no longer needs; its space is not \
                  reclaimed yet"
             );
         }
     }
 
     /// Releases the data retained for the backup if a disk has reported being full.
-    async fn release_held_space(&mut self) {
+    async fn release_hold_if_disk_full(&mut self) {
         let rejection_count = self
             .gateway
             .shared
             .disk_full_rejections
             .load(Ordering::Relaxed);
-        if self.disk_full_rejections == rejection_count {
+        if self.handled_disk_full_rejections == rejection_count {
             return;
         }
         match self.backup_hold.release(&self.gateway).await {
             Ok(was_released) => {
-                self.disk_full_rejections = rejection_count;
+                self.handled_disk_full_rejections = rejection_count;
                 if was_released {
-                    tracing::warn!("a disk is full; releasing data deleted since the last backup");
+                    tracing::warn!(
+                        "a disk is full; reclaiming deleted data that was retained for the last metadata backup"
+                    );
                 }
             }
             Err(error) => {
                 tracing::warn!(
                     %error,
-                    "a disk is full, but releasing deleted data failed; its space is not \
+                    "a disk is full, and the gateway failed to release the deleted data retained for the last metadata backup; its space is not \
                      reclaimed yet"
                 );
             }
@@ -297,8 +305,8 @@ impl ObservedBackups {
     }
 
     /// Records a failure of this gateway's own attempt, and increases the backoff.
-    fn record_failure(&mut self, number: u64, now: Instant) {
-        self.last_failed_number = number;
+    fn record_failure(&mut self, backup_number: u64, now: Instant) {
+        self.last_failed_number = backup_number;
         let backoff = (self.backoff.0 * 2)
             .max(self.poll_interval())
             .min(self.interval);
@@ -309,19 +317,21 @@ impl ObservedBackups {
         if self.last_started.0 != backups.last_started {
             self.last_started = (backups.last_started, now);
         }
-        let newest_number = backups.newest().map_or(0, |newest| newest.number);
+        let newest_number = backups
+            .newest()
+            .map_or(0, |newest_backup| newest_backup.number);
         if self.newest_complete.0 != newest_number {
             self.newest_complete = (newest_number, now);
             self.backoff = (Duration::ZERO, now);
         }
     }
 
-    fn observe_full_backups(&mut self, series: &BackupSeries, now: Instant) {
-        if self.last_full_started.0 != series.full.last_started {
-            self.last_full_started = (series.full.last_started, now);
+    fn observe_full_backups(&mut self, backup_series: &BackupSeries, now: Instant) {
+        if self.last_full_started.0 != backup_series.full.last_started {
+            self.last_full_started = (backup_series.full.last_started, now);
             self.full_backup_attempts += 1;
         }
-        if !series.is_full_in_progress() {
+        if !backup_series.is_full_in_progress() {
             self.full_backup_attempts = 0;
         }
     }
@@ -335,10 +345,10 @@ impl ObservedBackups {
     fn is_full_backup_in_progress(
         &self,
         series: &Series,
-        can_increment: bool,
+        can_take_incremental: bool,
         now: Instant,
     ) -> bool {
-        let timeout = self.interval + series.full_backup_timeout(can_increment).scaled();
+        let timeout = self.interval + series.full_backup_timeout(can_take_incremental).scaled();
         let is_within_timeout = now - self.last_full_started.1
             < timeout * self.full_backup_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
         series.state.is_full_in_progress()
@@ -347,16 +357,16 @@ impl ObservedBackups {
     }
 
     /// Whether the newest complete backup is recent enough for its data to be held.
-    fn is_fresh(&self, now: Instant) -> bool {
-        now - self.newest_complete.1 < self.interval * RETENTION_INTERVALS
+    fn is_newest_backup_recent(&self, now: Instant) -> bool {
+        now - self.newest_complete.1 < self.interval * HOLD_INTERVALS
     }
 
     /// Whether some gateway appears to be taking a backup. The timeout scales with the size of the
     /// last backup.
-    fn is_in_progress(&self, backups: &Backups, now: Instant) -> bool {
+    fn is_backup_in_progress(&self, backups: &Backups, now: Instant) -> bool {
         let bytes = backups.newest().map_or(0, |backup| backup.bytes);
         let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
-        // A full backup is slow, and does not block incremental ones.
+        // Ignore an unfinished full backup: it is slow, and does not block incremental ones.
         let is_unfinished = backups.last_started > backups.highest_number()
             && backups.last_started != self.last_full_started.0;
         is_unfinished
@@ -366,7 +376,7 @@ impl ObservedBackups {
 
     /// Whether the next backup is due.
     fn is_due(&self, backups: &Backups, now: Instant) -> bool {
-        if self.is_in_progress(backups, now) || !self.is_backoff_over(now) {
+        if self.is_backup_in_progress(backups, now) || !self.is_backoff_over(now) {
             return false;
         }
         let age_ms = backups
@@ -397,66 +407,75 @@ mod tests {
     }
 
     #[test]
-    fn timeout_for_other_gateways_scales_with_backup_size() {
-        let started = Instant::now();
+    fn timeout_for_another_gateways_backup_scales_with_its_size() {
+        let start_time = Instant::now();
         for (bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
-            let (backups, mut observed) = (
+            let (backups, mut observed_backups) = (
                 backups_with(5, bytes),
-                ObservedBackups::new(INTERVAL, started),
+                ObservedBackups::new(INTERVAL, start_time),
             );
-            observed.observe(&backups, started);
-            assert!(!observed.is_due(&backups, started));
-            assert!(!observed.is_due(&backups, started + Duration::from_secs(hours * 3600)));
-            assert!(observed.is_due(&backups, started + Duration::from_secs(hours * 7200 + 600)));
+            observed_backups.observe(&backups, start_time);
+            assert!(!observed_backups.is_due(&backups, start_time));
+            assert!(
+                !observed_backups.is_due(&backups, start_time + Duration::from_secs(hours * 3600))
+            );
+            assert!(observed_backups.is_due(
+                &backups,
+                start_time + Duration::from_secs(hours * 7200 + 600)
+            ));
         }
     }
 
     #[test]
-    fn slow_full_backup_eventually_completes() {
-        let started = Instant::now();
-        let mut observed = ObservedBackups::new(INTERVAL, started);
+    fn full_backup_timeout_grows_with_each_attempt() {
+        let start_time = Instant::now();
+        let mut observed_backups = ObservedBackups::new(INTERVAL, start_time);
         let mut backup_series = BackupSeries::default();
         for attempt in 1..=3 {
             (
                 backup_series.backups.last_started,
                 backup_series.full.last_started,
             ) = (attempt, attempt);
-            observed.observe_full_backups(&backup_series, started);
+            observed_backups.observe_full_backups(&backup_series, start_time);
             let series = Series {
                 state: backup_series.clone(),
                 supports_increments: true,
                 retention: Duration::ZERO,
             };
             let timeout = INTERVAL * attempt as u32;
-            assert!(observed.is_full_backup_in_progress(
+            assert!(observed_backups.is_full_backup_in_progress(
                 &series,
                 false,
-                started + timeout - Duration::from_secs(1)
+                start_time + timeout - Duration::from_secs(1)
             ));
-            assert!(!observed.is_full_backup_in_progress(&series, false, started + timeout));
+            assert!(!observed_backups.is_full_backup_in_progress(
+                &series,
+                false,
+                start_time + timeout
+            ));
         }
     }
 
     #[test]
     fn own_failed_attempt_is_retried_with_backoff() {
         let mut now = Instant::now();
-        let mut observed = ObservedBackups::new(INTERVAL, now);
+        let mut observed_backups = ObservedBackups::new(INTERVAL, now);
         for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
             let backups = backups_with(number, 1 << 20);
-            observed.observe(&backups, now);
+            observed_backups.observe(&backups, now);
             assert!(
-                !observed.is_due(&backups, now),
-                "the attempt may be another gateway's"
+                !observed_backups.is_due(&backups, now),
+                "no backup is due while another gateway may be taking one"
             );
-            observed.record_failure(number, now);
+            observed_backups.record_failure(number, now);
             let backoff = Duration::from_secs(minutes * 60);
-            assert!(!observed.is_due(&backups, now + backoff - Duration::from_secs(1)));
+            assert!(!observed_backups.is_due(&backups, now + backoff - Duration::from_secs(1)));
             now += backoff;
-            assert!(observed.is_due(&backups, now));
+            assert!(observed_backups.is_due(&backups, now));
         }
-        observed.observe(&backups_with(11, 1 << 20), now);
+        observed_backups.observe(&backups_with(11, 1 << 20), now);
         assert!(
-            !observed.is_due(&backups_with(11, 1 << 20), now),
+            !observed_backups.is_due(&backups_with(11, 1 << 20), now),
             "another gateway is taking a backup"
         );
     }

@@ -1,7 +1,8 @@
 //! Decides whether the next backup can be incremental, and when another full backup is due.
 //!
-//! Full backups are throttled, so that clients do not notice them. Incremental backups continue
-//! meanwhile, and those with a later snapshot build on the full backup once it completes.
+//! Full backups are throttled, so that clients do not notice them. Incremental backups (increments)
+//! continue meanwhile. Once a full backup completes, it becomes the base of all increments that
+//! have a newer snapshot than it does.
 
 use super::backup_positions;
 use crate::gateway::Gateway;
@@ -11,22 +12,23 @@ use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{LogPositions, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_types::DiskId;
-use tenfour_types::level::INCREMENTAL_BACKUPS;
+use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 
 /// Maximum number of increments after a full backup. A restore reads all of them, and a damaged one
 /// invalidates its successors.
 const INCREMENTS_MAX: usize = 144;
 /// A new full backup is due when the increments' total size exceeds the last full backup's size
-/// divided by this, since a full backup is then cheaper to restore.
+/// divided by this value. A new full backup is then cheaper to restore.
 const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// Minimum total size of the increments before their size triggers a full backup.
 const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
-/// Target duration of a full backup, unless that would be slower than `RATE_MIN`.
+/// Target duration of a full backup, unless the resulting rate would be below
+/// `FULL_BACKUP_RATE_MIN`.
 const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Minimum rate of a full backup, in bytes per second.
-const RATE_MIN: u64 = 8 << 20;
+const FULL_BACKUP_RATE_MIN: u64 = 8 << 20;
 /// Rate, in bytes per second, of a full backup while no increments can be taken.
-const URGENT_RATE: u64 = 64 << 20;
+const URGENT_FULL_BACKUP_RATE: u64 = 64 << 20;
 
 /// The cluster's record of its backups.
 pub(super) struct Series {
@@ -42,7 +44,7 @@ impl Series {
         gateway: &Gateway,
         retention: Duration,
     ) -> Result<Self, MetadataError> {
-        if gateway.metadata().level() < INCREMENTAL_BACKUPS {
+        if gateway.metadata().level() < INCREMENTAL_BACKUPS_LEVEL {
             let backup_series = BackupSeries {
                 backups: gateway.backups().await?,
                 ..BackupSeries::default()
@@ -69,8 +71,8 @@ impl Series {
         }
     }
 
-    /// Returns the newest backup and its log position in each metadata group other than group 0, if
-    /// an increment can build on it.
+    /// If an increment can build on the newest backup, returns that backup and its log position in
+    /// each metadata group other than group 0.
     pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
         let newest_backup = self
             .state
@@ -109,18 +111,18 @@ impl Series {
 
     /// Returns the rate limit of a full backup in bytes per second, which depends on whether
     /// increments continue meanwhile.
-    pub(super) fn rate_limit(&self, can_increment: bool) -> u64 {
+    pub(super) fn rate_limit(&self, can_take_incremental: bool) -> u64 {
         match self.newest_full_backup() {
-            Some(full_backup) if can_increment => {
-                (full_backup.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN)
+            Some(full_backup) if can_take_incremental => {
+                (full_backup.bytes / FULL_TARGET_DURATION.as_secs()).max(FULL_BACKUP_RATE_MIN)
             }
-            _ => URGENT_RATE,
+            _ => URGENT_FULL_BACKUP_RATE,
         }
     }
 
     /// Returns the time allowed for another gateway's full backup. Before the first full backup of
     /// a series, the size is estimated from the largest existing backup.
-    pub(super) fn full_backup_timeout(&self, can_increment: bool) -> Duration {
+    pub(super) fn full_backup_timeout(&self, can_take_incremental: bool) -> Duration {
         let largest_backup_bytes = || {
             self.state
                 .backups
@@ -133,13 +135,13 @@ impl Series {
         let bytes = self
             .newest_full_backup()
             .map_or_else(largest_backup_bytes, |full_backup| full_backup.bytes);
-        Duration::from_secs(2 * bytes / self.rate_limit(can_increment))
+        Duration::from_secs(2 * bytes / self.rate_limit(can_take_incremental))
     }
 }
 
 /// Returns the disks that are permanently out of service, including those removed from the map.
 /// Their backup shards are lost.
-pub(super) async fn lost_disks_of_cluster(gateway: &Gateway) -> Result<Vec<DiskId>, MetadataError> {
+pub(super) async fn load_lost_disks(gateway: &Gateway) -> Result<Vec<DiskId>, MetadataError> {
     let ClusterResponse::RemovedIds {
         disks: mut lost_disks,
         ..
@@ -153,11 +155,11 @@ pub(super) async fn lost_disks_of_cluster(gateway: &Gateway) -> Result<Vec<DiskI
         ));
     };
     let map = gateway.metadata().map();
-    let is_out = |id: &DiskId| {
+    let is_out_of_service = |id: &DiskId| {
         let node = map.node_of(*id).and_then(|node| map.nodes.get(&node));
         map.is_lost(*id) || node.is_none_or(|node| node.state == NodeState::Out)
     };
-    lost_disks.extend(map.disks.keys().copied().filter(is_out));
+    lost_disks.extend(map.disks.keys().copied().filter(is_out_of_service));
     Ok(lost_disks)
 }
 
@@ -238,7 +240,7 @@ mod tests {
                 series.rate_limit(true),
                 series.full_backup_timeout(true).as_secs() / 3600
             ),
-            (RATE_MIN, 4)
+            (FULL_BACKUP_RATE_MIN, 4)
         );
         series.state.full.series = 0;
         assert!(

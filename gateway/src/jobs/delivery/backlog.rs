@@ -1,5 +1,5 @@
-//! Decides which gateway delivers an event backlog, and when: the primary gateway immediately, and
-//! the others only if the backlog stalls.
+//! Decides which gateway delivers an event backlog, and when. The gateways are ranked for each
+//! backlog. The primary (rank 0) delivers immediately, and the others only if the backlog stalls.
 
 use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
@@ -8,13 +8,13 @@ use tenfour_metadata_client::api::index::Backlog;
 use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
-/// If a backlog stalls for this long, the next gateway in rank delivers it too, since the backlog's
-/// event target may not be configured on the primary.
+/// Each time a backlog stalls for this long, one more gateway, in rank order, starts delivering it.
+/// Takeover is needed because the backlog's event target may not be configured on the primary.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds of the backoff after a failure.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// A backlog whose target is no longer configured is kept for this long.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+const ABANDONED_BACKLOG_RETENTION: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum BacklogAction {
@@ -32,10 +32,10 @@ pub(super) struct BacklogState {
     last_progress_at: Instant,
     /// Whether this gateway was the last to advance the backlog.
     is_delivering_gateway: bool,
-    /// Whether a page is being delivered.
+    /// Whether this gateway is currently delivering a page of events.
     pub(super) is_running: bool,
-    /// Events that were delivered although an earlier one failed.
-    pub(super) delivered_ahead: BTreeSet<u64>,
+    /// Numbers of the events that were delivered although an earlier one failed.
+    pub(super) delivered_out_of_order: BTreeSet<u64>,
     pub(super) rejections: RejectedEvents,
     backoff: Duration,
     retry_at: Instant,
@@ -48,7 +48,7 @@ impl BacklogState {
             last_progress_at: now,
             is_delivering_gateway: false,
             is_running: false,
-            delivered_ahead: BTreeSet::new(),
+            delivered_out_of_order: BTreeSet::new(),
             rejections: RejectedEvents::default(),
             backoff: Duration::ZERO,
             retry_at: now,
@@ -63,7 +63,7 @@ impl BacklogState {
                 self.last_progress_at,
                 self.is_delivering_gateway,
             ) = (backlog.delivered_below, now, false);
-            self.delivered_ahead.clear();
+            self.delivered_out_of_order.clear();
             self.rejections.trim_below(backlog.delivered_below);
         }
     }
@@ -93,18 +93,18 @@ impl BacklogState {
         is_target_configured: bool,
         now: Instant,
     ) -> BacklogAction {
-        let stalled_for = now - self.last_progress_at;
+        let stall_duration = now - self.last_progress_at;
         if self.is_running || now < self.retry_at {
             BacklogAction::Wait
         } else if !is_target_configured {
-            if stalled_for > ABANDONED_AFTER.scaled() {
+            if stall_duration > ABANDONED_BACKLOG_RETENTION.scaled() {
                 BacklogAction::Discard
             } else {
                 BacklogAction::Wait
             }
         } else if rank == 0
             || self.is_delivering_gateway
-            || stalled_for > TAKEOVER_TIMEOUT.scaled() * rank
+            || stall_duration > TAKEOVER_TIMEOUT.scaled() * rank
         {
             BacklogAction::Deliver
         } else {
@@ -127,32 +127,29 @@ mod tests {
 
     #[test]
     fn next_gateway_takes_over_only_while_backlog_is_stalled() {
-        let started = Instant::now();
-        let after_seconds = |seconds| started + Duration::from_secs(seconds);
-        let mut state = BacklogState::new(&backlog(5), started);
+        let start_time = Instant::now();
+        let time_at = |seconds| start_time + Duration::from_secs(seconds);
+        let mut state = BacklogState::new(&backlog(5), start_time);
         assert_eq!(
-            [0, 1].map(|rank| state.next_action(rank, true, after_seconds(1))),
+            [0, 1].map(|rank| state.next_action(rank, true, time_at(1))),
             [BacklogAction::Deliver, BacklogAction::Wait]
         );
         assert_eq!(
-            [1, 2].map(|rank| state.next_action(rank, true, after_seconds(61))),
+            [1, 2].map(|rank| state.next_action(rank, true, time_at(61))),
             [BacklogAction::Deliver, BacklogAction::Wait]
         );
         state.is_running = true;
+        assert_eq!(state.next_action(1, true, time_at(61)), BacklogAction::Wait);
+        state.record_attempt(9, false, time_at(62));
+        state.observe(&backlog(9), time_at(62));
         assert_eq!(
-            state.next_action(1, true, after_seconds(61)),
-            BacklogAction::Wait
-        );
-        state.record_attempt(9, false, after_seconds(62));
-        state.observe(&backlog(9), after_seconds(62));
-        assert_eq!(
-            state.next_action(1, true, after_seconds(62)),
+            state.next_action(1, true, time_at(62)),
             BacklogAction::Deliver,
             "the gateway that took over continues"
         );
-        state.observe(&backlog(12), after_seconds(63));
+        state.observe(&backlog(12), time_at(63));
         assert_eq!(
-            state.next_action(1, true, after_seconds(63)),
+            state.next_action(1, true, time_at(63)),
             BacklogAction::Wait,
             "another gateway is delivering"
         );
@@ -180,14 +177,14 @@ mod tests {
 
     #[test]
     fn events_for_unknown_target_are_kept_for_an_hour() {
-        let started = Instant::now();
-        let state = BacklogState::new(&backlog(5), started);
+        let start_time = Instant::now();
+        let state = BacklogState::new(&backlog(5), start_time);
         assert_eq!(
-            state.next_action(0, false, started + Duration::from_secs(3600)),
+            state.next_action(0, false, start_time + Duration::from_secs(3600)),
             BacklogAction::Wait
         );
         assert_eq!(
-            state.next_action(0, false, started + Duration::from_secs(3601)),
+            state.next_action(0, false, start_time + Duration::from_secs(3601)),
             BacklogAction::Discard
         );
     }

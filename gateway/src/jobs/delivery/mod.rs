@@ -1,9 +1,10 @@
-//! Delivers events from the metadata groups' outboxes: each at least once, and in order per key.
+//! Delivers events from the metadata groups' outboxes. Each event is delivered at least once, and
+//! events for the same key are delivered in order.
 //!
-//! An outbox has one *backlog* per event target, so an unavailable target delays only its own
-//! events. Backlogs are distributed among the live gateways. Two gateways may briefly deliver the
-//! same backlog, if a gateway is slow or restarts; events are then duplicated, but each gateway
-//! still sends them in order.
+//! An outbox has one *backlog* (queue) per event target, so an unavailable target delays only its
+//! own events. Backlogs are distributed among the live gateways. Two gateways may briefly deliver
+//! the same backlog if one of them is slow or restarts. Events are then duplicated, but each
+//! gateway still sends them in order.
 //!
 //! While no bucket has a notification configuration, the outboxes are polled only once a minute.
 
@@ -44,8 +45,9 @@ const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Number of events read at once.
 const PAGE_SIZE: u32 = 500;
-/// Maximum number of concurrent messages per backlog. Events for the same key use the same lane.
-const LANES: usize = 16;
+/// Number of lanes per backlog. Lanes send concurrently, but each sends one event at a time. Events
+/// for the same key use the same lane, which keeps them in order.
+const LANE_COUNT: usize = 16;
 
 /// Delivers events until dropped.
 pub struct EventDelivery(JoinHandle<()>);
@@ -59,7 +61,7 @@ impl Drop for EventDelivery {
 impl Gateway {
     /// Starts delivering events, in cooperation with the cluster's other gateways.
     pub fn deliver_events(&self) -> EventDelivery {
-        let delivery = Delivery {
+        let delivery = DeliveryTask {
             gateway: self.clone(),
             backlogs: HashMap::new(),
             jobs: JoinSet::new(),
@@ -69,16 +71,16 @@ impl Gateway {
     }
 }
 
-/// Identifies a backlog by its group and target.
+/// Identifies a backlog by its metadata group and the name of its event target.
 type BacklogId = (MetaGroupId, String);
 
-struct Delivery {
+struct DeliveryTask {
     gateway: Gateway,
     /// State of the non-empty backlogs.
     backlogs: HashMap<BacklogId, BacklogState>,
     /// Page deliveries in progress, at most one per backlog.
     jobs: JoinSet<(BacklogId, PageOutcome)>,
-    /// When the list was fetched, and the leases of the live gateways.
+    /// The time of the last refresh, and the leases of the live gateways at that time.
     live_gateways: (Option<Instant>, Vec<LeaseId>),
 }
 
@@ -86,16 +88,15 @@ struct Delivery {
 struct PageOutcome {
     /// All events below this number are delivered.
     delivered_below: u64,
-    /// Later events that were also delivered.
-    delivered_ahead: BTreeSet<u64>,
+    /// Numbers of the events beyond `delivered_below` that were also delivered.
+    delivered_out_of_order: BTreeSet<u64>,
     rejections: RejectedEvents,
     /// Whether any event remains undelivered because of an error.
     has_failed: bool,
-    /// Whether the page was full.
     is_page_full: bool,
 }
 
-impl Delivery {
+impl DeliveryTask {
     async fn run(mut self) {
         loop {
             let next_poll_at = Instant::now()
@@ -131,16 +132,17 @@ impl Delivery {
 
     /// Records the result of a page. Returns whether the next page can be delivered immediately.
     fn record_outcome(&mut self, job_result: Option<(BacklogId, PageOutcome)>) -> bool {
-        let Some((id, outcome)) = job_result else {
-            // The job panicked, and its backlog is unknown, so reset the state of all backlogs.
+        let Some((backlog_id, outcome)) = job_result else {
+            // A job panicked. Since it is not known which backlog it was delivering, reset the
+            // state of all backlogs.
             self.backlogs.clear();
             return false;
         };
         let has_more = outcome.is_page_full && !outcome.has_failed;
-        if let Some(state) = self.backlogs.get_mut(&id) {
+        if let Some(state) = self.backlogs.get_mut(&backlog_id) {
             state.record_attempt(outcome.delivered_below, outcome.has_failed, Instant::now());
-            (state.delivered_ahead, state.rejections) =
-                (outcome.delivered_ahead, outcome.rejections);
+            (state.delivered_out_of_order, state.rejections) =
+                (outcome.delivered_out_of_order, outcome.rejections);
         }
         has_more
     }
@@ -172,8 +174,8 @@ impl Delivery {
         if !pending_backlogs.is_empty() {
             self.refresh_live_gateways().await?;
         }
-        for (id, backlog) in pending_backlogs {
-            self.start_delivery(id, backlog);
+        for (backlog_id, backlog) in pending_backlogs {
+            self.start_delivery(backlog_id, backlog);
         }
         last_error.map_or(Ok(()), Err)
     }
@@ -194,9 +196,9 @@ impl Delivery {
             .await?
         {
             let is_alive = |lease: &LeaseId| {
-                let since_heartbeat_ms = status.holders_silent_ms.get(lease).copied();
-                since_heartbeat_ms.is_none_or(|since_heartbeat_ms| {
-                    Duration::from_millis(since_heartbeat_ms) < LIVENESS_TIMEOUT.scaled()
+                let heartbeat_age_ms = status.holders_silent_ms.get(lease).copied();
+                heartbeat_age_ms.is_none_or(|heartbeat_age_ms| {
+                    Duration::from_millis(heartbeat_age_ms) < LIVENESS_TIMEOUT.scaled()
                 })
             };
             let live_gateways = status
@@ -210,52 +212,59 @@ impl Delivery {
     }
 
     /// Starts delivering a page of a backlog, if it is this gateway's turn.
-    fn start_delivery(&mut self, id: BacklogId, backlog: Backlog) {
+    fn start_delivery(&mut self, backlog_id: BacklogId, backlog: Backlog) {
         let now = Instant::now();
         let state = self
             .backlogs
-            .entry(id.clone())
+            .entry(backlog_id.clone())
             .or_insert_with(|| BacklogState::new(&backlog, now));
         state.observe(&backlog, now);
-        let rank = rendezvous_rank(&self.live_gateways.1, self.gateway.lease().id(), &id);
-        let is_target_configured = self.gateway.shared.event_targets.contains(&id.1);
+        let rank = rendezvous_rank(
+            &self.live_gateways.1,
+            self.gateway.lease().id(),
+            &backlog_id,
+        );
+        let is_target_configured = self.gateway.shared.event_targets.contains(&backlog_id.1);
         let action = state.next_action(rank, is_target_configured, now);
-        let is_abandoned = action == BacklogAction::Discard && !has_rule_for(&self.gateway, &id.1);
+        let is_abandoned =
+            action == BacklogAction::Discard && !has_rule_for(&self.gateway, &backlog_id.1);
         if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
         state.is_running = true;
-        let (gateway, delivered_ahead) = (
+        let (gateway, delivered_out_of_order) = (
             self.gateway.clone(),
-            std::mem::take(&mut state.delivered_ahead),
+            std::mem::take(&mut state.delivered_out_of_order),
         );
         let rejections = std::mem::take(&mut state.rejections);
         self.jobs.spawn(async move {
-            let worker = Worker {
+            let worker = PageWorker {
                 gateway: &gateway,
-                group: id.0,
-                target: &id.1,
+                group: backlog_id.0,
+                target: &backlog_id.1,
             };
             let outcome = if is_abandoned {
                 worker.discard(&backlog).await
             } else {
-                worker.deliver(&backlog, delivered_ahead, rejections).await
+                worker
+                    .deliver(&backlog, delivered_out_of_order, rejections)
+                    .await
             };
             let outcome = outcome.unwrap_or_else(|error| {
                 tracing::debug!(
                     %error,
-                    target = id.1,
-                    "failed to read events or remove delivered ones"
+                    target = backlog_id.1,
+                    "failed to read events from the outbox, or to remove delivered events from it"
                 );
                 PageOutcome {
                     delivered_below: backlog.delivered_below,
-                    delivered_ahead: BTreeSet::new(),
+                    delivered_out_of_order: BTreeSet::new(),
                     rejections: RejectedEvents::default(),
                     has_failed: true,
                     is_page_full: false,
                 }
             });
-            (id, outcome)
+            (backlog_id, outcome)
         });
     }
 }
@@ -268,20 +277,20 @@ fn rendezvous_rank(
     (group, target): &BacklogId,
 ) -> u32 {
     let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
-    let higher_ranked = live_gateways
+    let higher_ranked_gateways = live_gateways
         .iter()
         .filter(|lease| **lease != own_lease && weight(**lease) < weight(own_lease));
-    u32::try_from(higher_ranked.count()).unwrap_or(u32::MAX)
+    u32::try_from(higher_ranked_gateways.count()).unwrap_or(u32::MAX)
 }
 
-/// Whether any bucket has a rule for a target.
+/// Whether any bucket has a notification rule for this event target.
 fn has_rule_for(gateway: &Gateway, target: &str) -> bool {
     let config = gateway.metadata().config();
     let matches_target = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
     let buckets = config.buckets_with_document(DOCUMENT_NAME);
     let mut bucket_rules = buckets
         .keys()
-        .filter_map(|bucket| NotificationRules::for_bucket(config.settings.get(bucket)?));
+        .filter_map(|bucket_id| NotificationRules::for_bucket(config.settings.get(bucket_id)?));
     bucket_rules.any(|rules| rules.0.iter().any(matches_target))
 }
 
@@ -298,13 +307,14 @@ async fn read_event_page(
     match metadata.query(group, query).await?.response {
         IndexResponse::Events(page) => Ok(page),
         _ => Err(MetadataError::Rejected(
-            "unexpected response type from the metadata service to an event query".to_owned(),
+            "the metadata service returned an unexpected response type for an event query"
+                .to_owned(),
         )),
     }
 }
 
 /// Delivers one page of a backlog.
-struct Worker<'a> {
+struct PageWorker<'a> {
     gateway: &'a Gateway,
     group: MetaGroupId,
     target: &'a str,
@@ -316,25 +326,25 @@ struct LaneOutcome {
     accepted_events: Vec<u64>,
     /// Events that the target rejected.
     rejected_events: Vec<u64>,
-    /// Errors of the rejected events, and of the failure that stopped the lane.
+    /// Errors by event number: those of the rejected events, and the one that stopped the lane.
     errors: Vec<(u64, SendError)>,
 }
 
-impl Worker<'_> {
+impl PageWorker<'_> {
     async fn deliver(
         &self,
         backlog: &Backlog,
-        mut delivered_ahead: BTreeSet<u64>,
+        mut delivered_out_of_order: BTreeSet<u64>,
         mut rejections: RejectedEvents,
     ) -> Result<PageOutcome, MetadataError> {
         let EventPage { events, .. } =
             read_event_page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
-        let mut lanes: Vec<Vec<&Event>> = vec![Vec::new(); LANES];
+        let mut lanes: Vec<Vec<&Event>> = vec![Vec::new(); LANE_COUNT];
         for event in events
             .iter()
-            .filter(|event| !delivered_ahead.contains(&event.number))
+            .filter(|event| !delivered_out_of_order.contains(&event.number))
         {
-            let lane_index = xxh3_64(event.key.as_str().as_bytes()) as usize % LANES;
+            let lane_index = xxh3_64(event.key.as_str().as_bytes()) as usize % LANE_COUNT;
             lanes
                 .get_mut(lane_index)
                 .into_iter()
@@ -350,21 +360,22 @@ impl Worker<'_> {
             .flat_map(|lane| &lane.rejected_events)
             .copied()
             .collect();
-        let newly_dropped = rejections.record(&rejected_events, any_accepted, Instant::now());
+        let newly_dropped_events =
+            rejections.record(&rejected_events, any_accepted, Instant::now());
         let mut errors = BTreeMap::new();
         for lane in lane_outcomes {
-            delivered_ahead.extend(lane.accepted_events);
+            delivered_out_of_order.extend(lane.accepted_events);
             errors.extend(lane.errors);
         }
-        for number in newly_dropped {
-            if let Some(error) = errors.remove(&number) {
+        for event_number in newly_dropped_events {
+            if let Some(error) = errors.remove(&event_number) {
                 tracing::warn!(
                     target = self.target,
                     %error,
-                    "dropping an event that its target keeps rejecting while accepting others"
+                    "dropping an event: the notification target repeatedly rejected it but accepts other events"
                 );
             }
-            delivered_ahead.insert(number);
+            delivered_out_of_order.insert(event_number);
         }
         let first_failure = errors.into_iter().next();
         let page_end = events
@@ -373,32 +384,32 @@ impl Worker<'_> {
         let delivered_below = first_failure
             .as_ref()
             .map_or(page_end, |(number, _)| *number);
-        let reason = first_failure
+        let error_message = first_failure
             .as_ref()
             .map(|(_, error)| error.to_string())
             .unwrap_or_default();
-        if delivered_below > backlog.delivered_below || reason != backlog.error {
+        if delivered_below > backlog.delivered_below || error_message != backlog.error {
             self.trim_backlog(
                 delivered_below,
-                reason,
+                error_message,
                 rejections.dropped_below(delivered_below),
             )
             .await?;
             rejections.trim_below(delivered_below);
         }
-        let is_full = events.len() == PAGE_SIZE as usize;
-        let delivered_ahead = delivered_ahead.split_off(&delivered_below);
+        let is_page_full = events.len() == PAGE_SIZE as usize;
+        let delivered_out_of_order = delivered_out_of_order.split_off(&delivered_below);
         Ok(PageOutcome {
             delivered_below,
-            delivered_ahead,
+            delivered_out_of_order,
             rejections,
             has_failed: first_failure.is_some(),
-            is_page_full: is_full,
+            is_page_full,
         })
     }
 
-    /// Sends events in order until one fails. A rejected event that is overdue (see
-    /// [`RejectedEvents::is_overdue`]) does not stop the lane.
+    /// Sends a lane's events in order, and stops at the first failure. Continues past an event that
+    /// has been rejected for a long time (see [`RejectedEvents::is_overdue`]).
     async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<Counters>) = (
             &self.gateway.shared.event_targets,
@@ -436,7 +447,7 @@ impl Worker<'_> {
         tracing::warn!(
             target = self.target,
             events = events.len(),
-            "dropping events: their target is no longer configured on this gateway or in any bucket"
+            "dropping events: their notification target is no longer configured on this gateway or in any bucket"
         );
         self.trim_backlog(
             delivered_below,
@@ -444,34 +455,35 @@ impl Worker<'_> {
             events.iter().map(|event| event.number).collect(),
         )
         .await?;
-        let (is_full, delivered_ahead) = (events.len() == PAGE_SIZE as usize, BTreeSet::new());
+        let (is_page_full, delivered_out_of_order) =
+            (events.len() == PAGE_SIZE as usize, BTreeSet::new());
         Ok(PageOutcome {
             delivered_below,
-            delivered_ahead,
+            delivered_out_of_order,
             rejections: RejectedEvents::default(),
             has_failed: false,
-            is_page_full: is_full,
+            is_page_full,
         })
     }
 
     async fn trim_backlog(
         &self,
         delivered_below: u64,
-        error: String,
+        error_message: String,
         dropped_events: Vec<u64>,
     ) -> Result<(), MetadataError> {
         let command = IndexCommand::RemoveEvents {
             target: self.target.to_owned(),
             below: delivered_below,
-            error,
+            error: error_message,
             dropped: dropped_events,
         };
-        let id = CommandId {
+        let command_id = CommandId {
             lease: LeaseId(0),
             sequence: 0,
         };
         let envelope = Envelope {
-            id,
+            id: command_id,
             config: ConfigVersion(u64::MAX),
             command,
         };
@@ -491,8 +503,9 @@ mod tests {
         let live_gateways = [3, 9, 12].map(LeaseId);
         let mut primaries = BTreeSet::new();
         for group in 1..30 {
-            let id = (MetaGroupId(group), "audit".to_owned());
-            let ranks = live_gateways.map(|lease| rendezvous_rank(&live_gateways, lease, &id));
+            let backlog_id = (MetaGroupId(group), "audit".to_owned());
+            let ranks =
+                live_gateways.map(|lease| rendezvous_rank(&live_gateways, lease, &backlog_id));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
             primaries.extend(
                 live_gateways

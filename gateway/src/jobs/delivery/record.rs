@@ -7,14 +7,14 @@ use tenfour_metadata_client::api::index::{Event, EventKind};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::notification;
 
-/// Builds the message for one event. Of two events for the same key, the later has the
-/// lexicographically greater `sequencer`.
+/// Builds the message for one event. For events on the same key, `sequencer` increases
+/// lexicographically over time.
 pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     let details = &event.notification;
     let event_name = notification::event_name(details.kind).trim_start_matches("s3:");
     let mut object = Map::new();
     object.insert("key".into(), encode_key(event.key.as_str()).into());
-    if let Some(etag) = event.etag.filter(|_| version_remains(details.kind)) {
+    if let Some(etag) = event.etag.filter(|_| version_exists_after(details.kind)) {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
     }
@@ -23,7 +23,7 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
     }
     object.insert("sequencer".into(), format!("{:016X}", event.number).into());
     // Amazon's parsers require an IP address, or the name that S3 uses for its own actions.
-    let address = match details.kind {
+    let source_address = match details.kind {
         EventKind::Expired | EventKind::ExpiredMarkerCreated => "s3.amazonaws.com",
         _ if details.address.is_empty() => "0.0.0.0",
         _ => details.address.as_str(),
@@ -35,7 +35,7 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
         "eventTime": iso_date(details.timestamp_ms),
         "eventName": event_name,
         "userIdentity": { "principalId": details.user },
-        "requestParameters": { "sourceIPAddress": address },
+        "requestParameters": { "sourceIPAddress": source_address },
         "responseElements": { "x-amz-request-id": details.request_id, "x-amz-id-2": details.request_id },
         "s3": {
             "s3SchemaVersion": "1.0",
@@ -52,7 +52,7 @@ pub(super) fn format_message(event: &Event, region: &str) -> Bytes {
 }
 
 /// Whether the version still exists after the event.
-const fn version_remains(kind: EventKind) -> bool {
+const fn version_exists_after(kind: EventKind) -> bool {
     matches!(
         kind,
         EventKind::Put

@@ -1,10 +1,12 @@
 //! Tracks events that a target rejects while it accepts others. Such events are eventually dropped,
 //! because they would otherwise block later events forever.
 //!
-//! Whether the target accepts other events is observed, not inferred from the status code. A target
-//! with a wrong token or address rejects everything, in which case all events wait until its
-//! configuration is fixed. If all remaining events are queued behind a rejected event, they are
-//! tried out of order, one more on each attempt.
+//! An event is dropped only if the target has actually accepted another event; the status code
+//! alone is not trusted. A target with a wrong token or address rejects everything, in which case
+//! all events wait until its configuration is fixed.
+//!
+//! If all remaining events are queued behind a rejected event, the target gets no chance to accept
+//! one. The queued events are then tried out of order, one more event on each attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,12 +22,12 @@ const REJECTED_DURATION_BEFORE_DROP: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct RejectedEvents {
     /// Keyed by event number.
-    pending_rejections: BTreeMap<u64, Rejection>,
+    pending_rejections: BTreeMap<u64, RejectionHistory>,
     /// Dropped events that have not yet been removed from the backlog.
     dropped_events: BTreeSet<u64>,
 }
 
-struct Rejection {
+struct RejectionHistory {
     attempts: u32,
     first_rejected_at: Instant,
     /// Whether the target has accepted another event since the first rejection.
@@ -35,13 +37,15 @@ struct Rejection {
 impl RejectedEvents {
     /// Whether this event has been rejected for long enough that later events may be tried ahead of
     /// it.
-    pub(super) fn is_overdue(&self, number: u64, now: Instant) -> bool {
-        let is_overdue = |rejection: &Rejection| {
+    pub(super) fn is_overdue(&self, event_number: u64, now: Instant) -> bool {
+        let is_overdue = |rejection: &RejectionHistory| {
             rejection.attempts + 1 >= ATTEMPTS_BEFORE_DROP
                 && now.duration_since(rejection.first_rejected_at)
                     >= REJECTED_DURATION_BEFORE_DROP.scaled()
         };
-        self.pending_rejections.get(&number).is_some_and(is_overdue)
+        self.pending_rejections
+            .get(&event_number)
+            .is_some_and(is_overdue)
     }
 
     /// Records which events were rejected, and whether any others were accepted. Returns the events
@@ -57,13 +61,14 @@ impl RejectedEvents {
             .copied()
             .filter(|number| self.is_overdue(*number, now))
             .collect();
-        // Update only earlier rejections: a first rejection may have come after the last accepted
-        // event.
+        // Update only the events that were rejected in earlier attempts. For an event that is first
+        // rejected in this attempt, the other events may have been accepted before the target
+        // started to reject everything.
         self.pending_rejections
             .values_mut()
             .for_each(|rejection| rejection.target_accepts_others |= any_accepted);
         for number in rejected_events {
-            let first_rejection = Rejection {
+            let first_rejection = RejectionHistory {
                 attempts: 0,
                 first_rejected_at: now,
                 target_accepts_others: false,
@@ -86,15 +91,15 @@ impl RejectedEvents {
         events_to_drop
     }
 
-    /// Returns the dropped events with numbers below `limit`.
-    pub(super) fn dropped_below(&self, limit: u64) -> Vec<u64> {
-        self.dropped_events.range(..limit).copied().collect()
+    /// Returns the dropped events with numbers below `end_number`.
+    pub(super) fn dropped_below(&self, end_number: u64) -> Vec<u64> {
+        self.dropped_events.range(..end_number).copied().collect()
     }
 
-    /// Forgets all events with numbers below `limit`.
-    pub(super) fn trim_below(&mut self, limit: u64) {
-        self.pending_rejections = self.pending_rejections.split_off(&limit);
-        self.dropped_events = self.dropped_events.split_off(&limit);
+    /// Forgets all events with numbers below `end_number`.
+    pub(super) fn trim_below(&mut self, end_number: u64) {
+        self.pending_rejections = self.pending_rejections.split_off(&end_number);
+        self.dropped_events = self.dropped_events.split_off(&end_number);
     }
 }
 
@@ -104,25 +109,15 @@ mod tests {
 
     #[test]
     fn persistently_rejected_event_is_dropped() {
-        let started = Instant::now();
-        let after_seconds = |seconds| started + Duration::from_secs(seconds);
+        let start_time = Instant::now();
+        let time_at = |seconds| start_time + Duration::from_secs(seconds);
         let mut rejections = RejectedEvents::default();
         for seconds in [0, 1, 3, 7, 15, 31, 59] {
-            assert!(
-                !rejections.is_overdue(7, after_seconds(seconds)),
-                "{seconds}"
-            );
-            assert!(
-                rejections
-                    .record(&[7], true, after_seconds(seconds))
-                    .is_empty()
-            );
+            assert!(!rejections.is_overdue(7, time_at(seconds)), "{seconds}");
+            assert!(rejections.record(&[7], true, time_at(seconds)).is_empty());
         }
-        assert!(
-            rejections.is_overdue(7, after_seconds(60))
-                && !rejections.is_overdue(8, after_seconds(60))
-        );
-        assert_eq!(rejections.record(&[7, 8], false, after_seconds(60)), [7]);
+        assert!(rejections.is_overdue(7, time_at(60)) && !rejections.is_overdue(8, time_at(60)));
+        assert_eq!(rejections.record(&[7, 8], false, time_at(60)), [7]);
         assert_eq!(
             (rejections.dropped_below(7), rejections.dropped_below(8)),
             (vec![], vec![7])
@@ -133,17 +128,20 @@ mod tests {
 
     #[test]
     fn nothing_is_dropped_while_target_rejects_everything() {
-        let started = Instant::now();
+        let start_time = Instant::now();
         let mut rejections = RejectedEvents::default();
         for hour in 0..30 {
             assert!(
                 rejections
-                    .record(&[7], false, started + Duration::from_secs(3600 * hour))
+                    .record(&[7], false, start_time + Duration::from_secs(3600 * hour))
                     .is_empty()
             );
         }
-        let now = started + Duration::from_secs(3600 * 30);
-        assert!(rejections.is_overdue(7, now), "later events are tried");
+        let now = start_time + Duration::from_secs(3600 * 30);
+        assert!(
+            rejections.is_overdue(7, now),
+            "later events must be tried ahead of the rejected one"
+        );
         assert_eq!(
             rejections.record(&[7], true, now),
             [7],
@@ -153,13 +151,17 @@ mod tests {
 
     #[test]
     fn acceptance_before_first_rejection_is_ignored() {
-        let started = Instant::now();
+        let start_time = Instant::now();
         let mut rejections = RejectedEvents::default();
-        assert!(rejections.record(&[7], true, started).is_empty());
+        assert!(rejections.record(&[7], true, start_time).is_empty());
         for hour in 1..30 {
             assert!(
                 rejections
-                    .record(&[7, 8], false, started + Duration::from_secs(3600 * hour))
+                    .record(
+                        &[7, 8],
+                        false,
+                        start_time + Duration::from_secs(3600 * hour)
+                    )
                     .is_empty()
             );
         }
@@ -167,14 +169,14 @@ mod tests {
 
     #[test]
     fn few_rejections_never_drop_an_event() {
-        let started = Instant::now();
+        let start_time = Instant::now();
         let mut rejections = RejectedEvents::default();
         for minute in 0..4 {
-            let now = started + Duration::from_secs(60 * minute);
+            let now = start_time + Duration::from_secs(60 * minute);
             assert!(rejections.record(&[7], true, now).is_empty());
         }
         assert_eq!(
-            rejections.record(&[7], true, started + Duration::from_secs(240)),
+            rejections.record(&[7], true, start_time + Duration::from_secs(240)),
             [7]
         );
     }

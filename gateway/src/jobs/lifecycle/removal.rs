@@ -1,6 +1,6 @@
 //! Removes expired versions and uploads, on condition that they have not changed since the scan.
 
-use super::{LifecycleScanner, RoundError};
+use super::{LifecycleScanner, ScanError};
 use crate::commit::CommitError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -15,8 +15,8 @@ use tenfour_ops::transfer::{AccessError, Authorize, AuthorizedBucket};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
-/// A bucket and a snapshot of its rules. Once a change to the rules is acknowledged, removals based
-/// on this snapshot are rejected.
+/// A bucket and a snapshot of its lifecycle rules. Serves as the authorizer of removals, so that a
+/// removal based on the old rules is rejected once a rule change has been acknowledged.
 pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
@@ -105,24 +105,26 @@ impl Removal {
                 },
             ),
         };
-        let is_unconditional = is_current_version && is_planted(Bug::ExpireByName);
+        let is_unconditional = is_current_version && is_planted(Bug::ExpireByKey);
         let precondition = if is_unconditional {
             Precondition::None
         } else {
             Precondition::Version(entry.version)
         };
-        // Make the removal conditional on the tags, since with other tags no rule might apply.
+        // Make the removal conditional on the tags, since the rule may no longer match if the tags
+        // change.
         let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
-        // The metadata group decides whether a delete marker is created, but the event kind must be
-        // predicted here, because notification rules distinguish the two kinds.
-        let leaves_marker = is_current_version && bucket.has_versions();
-        let event_kind = if leaves_marker {
+        // The metadata group decides whether a delete marker is created. The event kind must still
+        // be predicted here, because notification rules distinguish an expiry that creates a marker
+        // from one that does not.
+        let creates_delete_marker = is_current_version && bucket.has_versions();
+        let event_kind = if creates_delete_marker {
             EventKind::ExpiredMarkerCreated
         } else {
             EventKind::Expired
         };
         let notification = bucket.notification(event_kind, &key, now_ms);
-        let marker = NewVersion {
+        let delete_marker = NewVersion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
@@ -141,7 +143,7 @@ impl Removal {
                 tags,
                 ..conditions
             },
-            marker,
+            marker: delete_marker,
             deleted_ms: now_ms,
             bypass_governance: false,
         }
@@ -155,7 +157,7 @@ impl LifecycleScanner {
         bucket_rules: &BucketWithRules,
         removal: Removal,
         now_ms: u64,
-    ) -> Result<bool, RoundError> {
+    ) -> Result<bool, ScanError> {
         let Ok(key) = ObjectKey::new(removal.key()) else {
             return Ok(false);
         };
@@ -173,12 +175,12 @@ impl LifecycleScanner {
                 tracing::debug!(
                     key = key.as_str(),
                     refusal = %rejection,
-                    "removal of an expired entry was rejected"
+                    "the metadata service rejected the removal of an expired version or upload"
                 );
                 Ok(false)
             }
-            Err(CommitError::Access(_)) => Err(RoundError::RulesChanged),
-            Err(error) => Err(RoundError::Commit(error.to_string())),
+            Err(CommitError::Access(_)) => Err(ScanError::RulesChanged),
+            Err(error) => Err(ScanError::Commit(error.to_string())),
         }
     }
 }

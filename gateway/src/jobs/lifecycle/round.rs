@@ -1,16 +1,16 @@
-//! One lifecycle round over a metadata group, bucket by bucket and page by page.
+//! The daily lifecycle scan of one metadata group, bucket by bucket and page by page.
 //!
-//! After each page, the scan pauses for a multiple of the time that the page took, so it puts less
-//! load on a busy group.
+//! After each page, the scan pauses for a multiple of the time that the page took. The scan
+//! therefore slows down when the group is busy.
 
 use super::removal::{BucketWithRules, Removal};
-use super::{LifecycleScanner, RoundError};
+use super::{LifecycleScanner, ScanError};
 use crate::jobs::assignment::unexpected_response;
 use futures::{StreamExt as _, TryStreamExt as _};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{
-    LifecycleRound, VersionListEntry, VersionPage, VersionsRequest,
+    LifecycleScanProgress, VersionListEntry, VersionPage, VersionsRequest,
 };
 use tenfour_metadata_client::api::{Envelope, IndexCommand, IndexQuery, IndexResponse, UploadView};
 use tenfour_ops::lifecycle::{ExpiryScan, Rule};
@@ -30,29 +30,30 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent removals. The metadata service batches commands that arrive
 /// together.
 const CONCURRENT_REMOVALS_MAX: usize = 16;
-/// Interval between progress checkpoints. With a shortened lifecycle day, `CHECKPOINTS_PER_DAY`
-/// applies instead.
+/// Interval between progress checkpoints. If the lifecycle day is shortened for tests, the interval
+/// shrinks so that there are at least `CHECKPOINTS_PER_DAY` a day.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINTS_PER_DAY: u32 = 20;
 
 pub(super) struct Round<'a> {
     scanner: &'a LifecycleScanner,
     group: MetaGroupId,
-    /// Whether the group is assigned to this gateway; false if it took over a stalled round.
+    /// Whether the group is assigned to this gateway. False if this gateway took over a stalled
+    /// scan.
     is_assigned: bool,
     now_ms: u64,
-    progress: LifecycleRound,
-    last_checkpoint: Instant,
+    progress: LifecycleScanProgress,
+    last_checkpoint_at: Instant,
 }
 
 impl<'a> Round<'a> {
-    /// Creates a round that resumes from `progress`.
+    /// Creates a scan that resumes from `progress`.
     pub(super) fn new(
         scanner: &'a LifecycleScanner,
         group: MetaGroupId,
         is_assigned: bool,
         now_ms: u64,
-        progress: LifecycleRound,
+        progress: LifecycleScanProgress,
     ) -> Self {
         Self {
             scanner,
@@ -60,17 +61,17 @@ impl<'a> Round<'a> {
             is_assigned,
             now_ms,
             progress,
-            last_checkpoint: Instant::now(),
+            last_checkpoint_at: Instant::now(),
         }
     }
 
-    /// Runs the round to completion, or until an error occurs.
-    pub(super) async fn run(mut self) -> Result<(), RoundError> {
+    /// Runs the scan to completion, or until an error occurs.
+    pub(super) async fn run(mut self) -> Result<(), ScanError> {
         while let Some(bucket_rules) = self.scanner.next_bucket_with_rules(self.progress.bucket) {
             match self.scan_bucket(&bucket_rules).await {
                 Ok(()) => self.start_bucket(BucketId(bucket_rules.bucket.id.0.saturating_add(1))),
                 // Continue from the current position with the new rules.
-                Err(RoundError::RulesChanged) => {}
+                Err(ScanError::RulesChanged) => {}
                 Err(error) => {
                     self.checkpoint().await?;
                     return Err(error);
@@ -81,11 +82,11 @@ impl<'a> Round<'a> {
         self.checkpoint().await
     }
 
-    fn start_bucket(&mut self, bucket: BucketId) {
-        (self.progress.bucket, self.progress.after) = (bucket, None);
+    fn start_bucket(&mut self, bucket_id: BucketId) {
+        (self.progress.bucket, self.progress.after) = (bucket_id, None);
     }
 
-    async fn scan_bucket(&mut self, bucket_rules: &BucketWithRules) -> Result<(), RoundError> {
+    async fn scan_bucket(&mut self, bucket_rules: &BucketWithRules) -> Result<(), ScanError> {
         if self.progress.bucket != bucket_rules.bucket.id {
             self.start_bucket(bucket_rules.bucket.id);
         }
@@ -113,7 +114,7 @@ impl<'a> Round<'a> {
         bucket_rules: &BucketWithRules,
         prefix: &str,
         mut marker: Option<(String, Option<VersionRef>)>,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ScanError> {
         let mut scan = ExpiryScan::default();
         loop {
             let request = VersionsRequest {
@@ -160,7 +161,8 @@ impl<'a> Round<'a> {
                 .collect();
             self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
                 .await?;
-            // Record only completed keys, since the last key may have more versions.
+            // Record progress only up to the last fully scanned key, since the page's last key may
+            // have more versions.
             if let Some(key) = last_complete_key.and_then(|key| ObjectKey::new(&key).ok()) {
                 self.progress.after = Some(key);
             }
@@ -175,7 +177,7 @@ impl<'a> Round<'a> {
         &mut self,
         bucket_rules: &BucketWithRules,
         prefix: &str,
-    ) -> Result<(), RoundError> {
+    ) -> Result<(), ScanError> {
         let mut marker: Option<(String, Option<UploadId>)> = None;
         loop {
             let limit = LIST_KEYS_MAX as u32;
@@ -195,17 +197,18 @@ impl<'a> Round<'a> {
             marker = uploads
                 .last()
                 .map(|last_upload| (last_upload.key.clone(), Some(last_upload.upload)));
-            let (row_count, day, now_ms) =
+            let (row_count, day_length, now_ms) =
                 (uploads.len() as u64, self.scanner.day_length, self.now_ms);
-            let is_due = |upload: &UploadView| {
-                let expiry = bucket_rules
-                    .rules
-                    .upload_expiry(&upload.key, upload.created_ms, day);
-                expiry.is_some_and(|expiry| expiry.at_ms <= now_ms)
+            let is_expired = |upload: &UploadView| {
+                let expiry =
+                    bucket_rules
+                        .rules
+                        .upload_expiry(&upload.key, upload.created_ms, day_length);
+                expiry.is_some_and(|expiry| expiry.expires_at_ms <= now_ms)
             };
             let removals = uploads
                 .into_iter()
-                .filter(is_due)
+                .filter(is_expired)
                 .map(Removal::Upload)
                 .collect();
             self.remove_and_pause(bucket_rules, removals, row_count, elapsed)
@@ -218,18 +221,15 @@ impl<'a> Round<'a> {
     }
 
     /// Runs a query, and returns the response with its latency.
-    async fn timed_query(
-        &self,
-        query: IndexQuery,
-    ) -> Result<(IndexResponse, Duration), RoundError> {
-        let started = Instant::now();
+    async fn timed_query(&self, query: IndexQuery) -> Result<(IndexResponse, Duration), ScanError> {
+        let started_at = Instant::now();
         let response = self
             .scanner
             .gateway
             .metadata()
             .query(self.group, query)
             .await?;
-        Ok((response.response, started.elapsed()))
+        Ok((response.response, started_at.elapsed()))
     }
 
     /// Commits the removals from a page of `row_count` rows, and then pauses.
@@ -239,16 +239,16 @@ impl<'a> Round<'a> {
         removals: Vec<Removal>,
         row_count: u64,
         query_time: Duration,
-    ) -> Result<(), RoundError> {
-        let (started, scanner, now_ms) = (Instant::now(), self.scanner, self.now_ms);
+    ) -> Result<(), ScanError> {
+        let (started_at, scanner, now_ms) = (Instant::now(), self.scanner, self.now_ms);
         let has_removals = !removals.is_empty();
-        let removed_count = futures::stream::iter(removals)
+        let removals_future = futures::stream::iter(removals)
             .map(|removal| scanner.remove(bucket_rules, removal, now_ms))
             .buffer_unordered(CONCURRENT_REMOVALS_MAX)
             .try_fold(0, async |count, was_removed| {
                 Ok(count + u64::from(was_removed))
             });
-        self.progress.removed += removed_count.await?;
+        self.progress.removed += removals_future.await?;
         self.progress.rows += row_count;
         scanner
             .gateway
@@ -256,7 +256,7 @@ impl<'a> Round<'a> {
             .lifecycle_rows
             .fetch_add(row_count, Ordering::Relaxed);
         let removal_time = if has_removals {
-            started.elapsed()
+            started_at.elapsed()
         } else {
             Duration::ZERO
         };
@@ -269,8 +269,8 @@ impl<'a> Round<'a> {
 
     /// Periodically saves the progress, refreshes cluster time, and checks that the group is still
     /// assigned to this gateway.
-    async fn checkpoint_if_due(&mut self) -> Result<(), RoundError> {
-        if self.last_checkpoint.elapsed()
+    async fn checkpoint_if_due(&mut self) -> Result<(), ScanError> {
+        if self.last_checkpoint_at.elapsed()
             < CHECKPOINT_INTERVAL
                 .scaled()
                 .min(self.scanner.day_length / CHECKPOINTS_PER_DAY)
@@ -280,20 +280,20 @@ impl<'a> Round<'a> {
         self.checkpoint().await?;
         self.now_ms = self.scanner.cluster_time(self.group).await?;
         if self.is_assigned && !self.scanner.gateway.is_assigned(self.group).await? {
-            Err(RoundError::TakenOver)
+            Err(ScanError::TakenOver)
         } else {
             Ok(())
         }
     }
 
-    async fn checkpoint(&mut self) -> Result<(), RoundError> {
-        let id = CommandId {
+    async fn checkpoint(&mut self) -> Result<(), ScanError> {
+        let command_id = CommandId {
             lease: LeaseId(0),
             sequence: 0,
         };
         let command = IndexCommand::RecordLifecycle(self.progress.clone());
         let envelope = Envelope {
-            id,
+            id: command_id,
             config: ConfigVersion(u64::MAX),
             command,
         };
@@ -303,9 +303,9 @@ impl<'a> Round<'a> {
             .metadata()
             .commit(self.group, envelope)
             .await?;
-        self.last_checkpoint = Instant::now();
+        self.last_checkpoint_at = Instant::now();
         reply
             .map(drop)
-            .map_err(|error| RoundError::Commit(error.to_string()))
+            .map_err(|error| ScanError::Commit(error.to_string()))
     }
 }

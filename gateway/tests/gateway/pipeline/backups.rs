@@ -1,4 +1,4 @@
-//! Tests of metadata backups, and of the data that they keep from being collected.
+//! Tests metadata backups, and that garbage collection keeps the data that a backup references.
 
 use crate::support::harness::{Cluster, pattern, put};
 use std::time::{Duration, Instant};
@@ -15,7 +15,8 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
 
     let gateway = cluster.gateway().await;
     put(&gateway, "b", pattern(3, 200_000)).await.unwrap();
-    // The gateway publishes its watermark every second.
+    // Wait for the gateway to publish its stripe watermark (the id below which all its stripes are
+    // committed or abandoned). It does so every second.
     sleep(Duration::from_secs(3)).await;
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
     assert_eq!(
@@ -25,11 +26,11 @@ async fn data_in_newest_backup_is_retained_until_next_backup() {
     );
 
     let scheduler = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
-    let started = Instant::now();
+    let started_at = Instant::now();
     while cluster.stripes().await.len() > 3 {
         assert!(
-            started.elapsed() < Duration::from_secs(30),
-            "the replaced data was not released after the next backup"
+            started_at.elapsed() < Duration::from_secs(30),
+            "the overwritten object's stripe was not freed after the next backup"
         );
         sleep(Duration::from_millis(100)).await;
     }

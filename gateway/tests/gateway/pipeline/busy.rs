@@ -1,5 +1,5 @@
-//! Tests reads from nodes that are connected but busy or silent, using mock nodes that count
-//! fetches.
+//! Tests reads from nodes that are connected but are overloaded or never respond. Mock nodes count
+//! the fetches.
 
 use crate::support::harness::{Cluster, assert_reads_back, cluster_key, pattern, put};
 use bytes::Bytes;
@@ -15,8 +15,8 @@ use tokio::time::sleep;
 
 /// How a mock node handles a fetch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Behaviour {
-    /// Rejects it as overloaded.
+enum FetchBehaviour {
+    /// Rejects the fetch as overloaded.
     Busy,
     /// Never responds, but stays connected.
     Silent,
@@ -30,7 +30,7 @@ struct MockNode {
 }
 
 impl MockNode {
-    async fn start(cluster: &Cluster, id: u32, behaviour: Behaviour) -> Self {
+    async fn start(cluster: &Cluster, node_id: u32, behaviour: FetchBehaviour) -> Self {
         let domain = Domain::open(DomainConfig::new(
             Provider::Shm,
             "stand-in",
@@ -38,7 +38,7 @@ impl MockNode {
             1 << 20,
         ))
         .unwrap();
-        let socket = cluster.socket_path(id);
+        let socket = cluster.socket_path(node_id);
         // The previous listener may not have removed its socket yet.
         let _ = std::fs::remove_file(&socket);
         let mut listener = domain.listen(&Endpoint::Shm(socket.clone())).await.unwrap();
@@ -76,7 +76,7 @@ async fn send_message(connection: &Connection, message: FromNode) {
     let _ = connection.send(Bytes::from(message.to_bytes())).await;
 }
 
-async fn serve(connection: Connection, behaviour: Behaviour, fetch_count: Arc<AtomicUsize>) {
+async fn serve(connection: Connection, behaviour: FetchBehaviour, fetch_count: Arc<AtomicUsize>) {
     let slots = vec![
         Remote {
             address: 0,
@@ -112,7 +112,7 @@ async fn serve(connection: Connection, behaviour: Behaviour, fetch_count: Arc<At
             | ToNode::FetchAtEpoch { request, .. }
             | ToNode::FetchUnverified { request, .. } => {
                 fetch_count.fetch_add(1, Ordering::Relaxed);
-                if behaviour == Behaviour::Busy {
+                if behaviour == FetchBehaviour::Busy {
                     let result = Err(ShardError::Overloaded);
                     send_message(&connection, FromNode::Fetched { request, result }).await;
                 }
@@ -127,44 +127,46 @@ async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let backoff = Duration::from_millis(320).scaled();
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Long enough that the read outlasts the silent nodes on any machine.
+    // Use a long timeout, so that even on a slow machine the read does not time out while it waits
+    // for the silent nodes.
     config.read_timeout = Duration::from_secs(300);
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 10 << 20);
     put(&gateway, "object", body.clone()).await.unwrap();
     let (mut busy_nodes, mut silent_nodes) = (Vec::new(), Vec::new());
-    for id in 0..8 {
-        cluster.stop_node(id).await;
-        let (behaviour, mocks) = if id < 4 {
-            (Behaviour::Busy, &mut busy_nodes)
+    for node_id in 0..8 {
+        cluster.stop_node(node_id).await;
+        let (behaviour, mocks) = if node_id < 4 {
+            (FetchBehaviour::Busy, &mut busy_nodes)
         } else {
-            (Behaviour::Silent, &mut silent_nodes)
+            (FetchBehaviour::Silent, &mut silent_nodes)
         };
-        mocks.push(MockNode::start(&cluster, id, behaviour).await);
+        mocks.push(MockNode::start(&cluster, node_id, behaviour).await);
     }
     while gateway.responsive_node_count() < 14 {
         sleep(Duration::from_millis(20)).await;
     }
-    let started = Instant::now();
+    let started_at = Instant::now();
     let read_task = tokio::spawn(async move { assert_reads_back(&gateway, "object", &body).await });
-    // Only six nodes can supply shards, so the read needs either the busy or the silent ones.
+    // Only six nodes return shards and the read needs ten, so it has to keep retrying the busy
+    // nodes.
     while busy_nodes.iter().any(|node| node.fetch_count() < 6) {
         assert!(
-            !read_task.is_finished() && started.elapsed() < Duration::from_secs(120),
+            !read_task.is_finished() && started_at.elapsed() < Duration::from_secs(120),
             "the busy nodes were not retried"
         );
         sleep(Duration::from_millis(10)).await;
     }
     let max_fetches = busy_nodes.iter().map(MockNode::fetch_count).max().unwrap();
-    let backoff_intervals = started.elapsed().as_millis() / backoff.as_millis();
+    let backoff_intervals = started_at.elapsed().as_millis() / backoff.as_millis();
     assert!(
         max_fetches as u128 <= backoff_intervals + 5,
-        "{max_fetches} fetches in {backoff_intervals} backoff intervals"
+        "a busy node was retried too often: {max_fetches} fetches in {backoff_intervals} backoff intervals"
     );
-    // Replace the busy mocks with the real nodes; the silent ones never respond.
-    for (id, node) in (0..).zip(busy_nodes) {
+    // Replace the busy mocks with the real nodes. The silent mocks stay, and never respond.
+    for (node_id, node) in (0..).zip(busy_nodes) {
         node.stop().await;
-        cluster.start_node(id).await;
+        cluster.start_node(node_id).await;
     }
     read_task.await.unwrap();
 }

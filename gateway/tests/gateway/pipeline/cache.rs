@@ -1,4 +1,5 @@
-//! Tests of the gateway's read cache, which is keyed by version and never by object key.
+//! Tests the gateway's read cache, whose entries are identified by object version, not by object
+//! key.
 
 use crate::support::harness::{
     Cluster, Root, assert_reads_back, object_destination, pattern, put, read,
@@ -11,7 +12,7 @@ use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{AuthorizedBucket, ReadError, ReadRange};
 use tenfour_types::ObjectKey;
 
-async fn caching_gateway(cluster: &Cluster) -> Gateway {
+async fn start_caching_gateway(cluster: &Cluster) -> Gateway {
     cluster
         .gateway_with(GatewayConfig {
             cache_bytes: 16 << 20,
@@ -28,19 +29,19 @@ fn cache_hits(gateway: &Gateway) -> u64 {
 async fn replaced_version_is_never_served_from_cache() {
     let cluster = Cluster::start(14, 1).await;
     let (first_gateway, second_gateway) = (
-        caching_gateway(&cluster).await,
-        caching_gateway(&cluster).await,
+        start_caching_gateway(&cluster).await,
+        start_caching_gateway(&cluster).await,
     );
     let key = ObjectKey::new("hot").unwrap();
     for seed in 0..12 {
         // Keep the length constant, and alternate the gateway through which the object is replaced.
-        let writer = if seed % 2 == 0 {
+        let writing_gateway = if seed % 2 == 0 {
             &first_gateway
         } else {
             &second_gateway
         };
         let body = pattern(seed, 5000);
-        put(writer, "hot", body.clone()).await.unwrap();
+        put(writing_gateway, "hot", body.clone()).await.unwrap();
         let hits_before = (cache_hits(&first_gateway), cache_hits(&second_gateway));
         for _ in 0..4 {
             assert_reads_back(&first_gateway, "hot", &body).await;
@@ -74,12 +75,12 @@ async fn replaced_version_is_never_served_from_cache() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cache_hit_needs_no_node_and_is_reported() {
+async fn cache_hit_needs_no_node_and_reports_cache_as_transport() {
     let mut cluster = Cluster::start(14, 1).await;
-    let gateway = caching_gateway(&cluster).await;
+    let gateway = start_caching_gateway(&cluster).await;
     let sizes = [1, 4096, 100_000, 1 << 20];
-    for bytes in sizes {
-        put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes))
+    for size in sizes {
+        put(&gateway, &size.to_string(), pattern(size as u64, size))
             .await
             .unwrap();
     }
@@ -92,33 +93,35 @@ async fn cache_hit_needs_no_node_and_is_reported() {
         )
         .await
         .unwrap();
-    // A range across the boundary of its two stripes.
-    let boundary = (10 << 20) - 5000..(10 << 20) + 7000;
-    let requested_range = ReadRange::From(boundary.start as u64, Some(boundary.end as u64));
+    // A range that crosses the boundary between the large object's two stripes.
+    let boundary_range = (10 << 20) - 5000..(10 << 20) + 7000;
+    let requested_range =
+        ReadRange::From(boundary_range.start as u64, Some(boundary_range.end as u64));
     for _ in 0..2 {
-        for bytes in sizes {
-            assert_reads_back(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
+        for size in sizes {
+            assert_reads_back(&gateway, &size.to_string(), &pattern(size as u64, size)).await;
         }
         assert!(
-            read(&gateway, "large", requested_range).await.unwrap() == large_body[boundary.clone()]
+            read(&gateway, "large", requested_range).await.unwrap()
+                == large_body[boundary_range.clone()]
         );
     }
     assert_eq!(cache_hits(&gateway), 0);
     for id in 0..14 {
         cluster.stop_node(id).await;
     }
-    for bytes in sizes {
-        let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
+    for size in sizes {
+        let (key, body) = (size.to_string(), pattern(size as u64, size));
         assert_reads_back(&gateway, &key, &body).await;
         let tail = read(&gateway, &key, ReadRange::Suffix(1000)).await.unwrap();
-        assert!(tail == body[bytes.saturating_sub(1000)..]);
+        assert!(tail == body[size.saturating_sub(1000)..]);
         let open_object = gateway
             .get(&Root, &ObjectKey::new(&key).unwrap(), ReadRange::All)
             .await
             .unwrap();
         assert_eq!(open_object.transports.to_string(), "cache");
     }
-    assert!(read(&gateway, "large", requested_range).await.unwrap() == large_body[boundary]);
+    assert!(read(&gateway, "large", requested_range).await.unwrap() == large_body[boundary_range]);
     assert_eq!(cache_hits(&gateway), 4 * 3 + 2);
 }
 
@@ -153,13 +156,13 @@ async fn large_object_is_served_from_cached_pages_and_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_readers_share_work_and_never_see_old_version() {
-    const READERS: usize = 200;
+    const READER_COUNT: usize = 200;
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let initial_free_bytes = gateway.free_bytes();
     put(&gateway, "hot", pattern(0, 40_000)).await.unwrap();
     let acknowledged_version = Arc::new(AtomicU64::new(0));
-    let readers = (0..READERS).map(|_| {
+    let readers = (0..READER_COUNT).map(|_| {
         let (gateway, acknowledged_version) = (gateway.clone(), acknowledged_version.clone());
         tokio::spawn(async move {
             for _ in 0..10 {
@@ -188,15 +191,15 @@ async fn concurrent_readers_share_work_and_never_see_old_version() {
         .map(|count| count.load(Ordering::Relaxed));
     assert!(
         shared_counts.iter().all(|count| *count > 0),
-        "{shared_counts:?} of {} were shared",
-        10 * READERS
+        "expected some shared lookups and shared reads, but counted {shared_counts:?} in {} GETs",
+        10 * READER_COUNT
     );
     // Outstanding fetches hold their memory until the nodes respond.
     let deadline = Instant::now() + Duration::from_secs(20);
     while gateway.free_bytes() < initial_free_bytes {
         assert!(
             Instant::now() < deadline,
-            "only {} of {initial_free_bytes} bytes are free again",
+            "only {} of {initial_free_bytes} bytes of the gateway's pool are free again after the reads",
             gateway.free_bytes()
         );
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,5 +1,5 @@
-//! Tests of encrypted objects in the PUT and GET pipelines: data round-trips, and only the gateway
-//! sees the plaintext.
+//! Tests encrypted objects in the PUT and GET pipelines: data round-trips, and nodes never see the
+//! plaintext.
 
 use crate::support::harness::{Body, Cluster, Root, pattern, put, round_trip};
 use futures::future::join_all;
@@ -22,7 +22,7 @@ use tenfour_types::{
 
 const MIB: usize = 1 << 20;
 /// Plaintext bytes in a full stripe.
-const STRIPE_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKAGE_PLAINTEXT_BYTES;
+const STRIPE_PLAINTEXT_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PACKAGE_PLAINTEXT_BYTES;
 
 /// A body to encrypt, its data key, and the address range of the memory that nodes can access.
 struct EncryptedBody(Body, DataKey, Range<usize>);
@@ -54,7 +54,7 @@ impl Source for EncryptedBody {
     }
 }
 
-/// An upload whose parts are encrypted with one key.
+/// A multipart upload whose parts are all encrypted with the same data key.
 struct Upload {
     gateway: Gateway,
     key: ObjectKey,
@@ -90,11 +90,11 @@ impl Upload {
         }
     }
 
-    async fn upload_part(&self, number: u32, body: Body) -> Result<PutResult, WriteError> {
+    async fn upload_part(&self, part_number: u32, body: Body) -> Result<PutResult, WriteError> {
         let destination = Destination::Part {
             key: self.key.clone(),
             upload: self.id,
-            number,
+            number: part_number,
         };
         let pool_addresses = self.gateway.pool().address_range();
         self.gateway
@@ -118,7 +118,7 @@ impl Upload {
             encryption: Some(Box::new(encryption)),
             ..Attributes::default()
         };
-        let upload = self.id;
+        let upload_id = self.id;
         let make_complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
             let manifest = Manifest {
                 version: id,
@@ -131,7 +131,7 @@ impl Upload {
                 checksums: Vec::new(),
                 headers: Headers::default(),
                 body: tenfour_types::Body::Parts {
-                    upload,
+                    upload: upload_id,
                     parts: parts.clone(),
                 },
             };
@@ -142,7 +142,7 @@ impl Upload {
             IndexCommand::CompleteVersion {
                 bucket,
                 key,
-                upload,
+                upload: upload_id,
                 precondition,
                 manifest,
                 new_version,
@@ -155,7 +155,7 @@ impl Upload {
     }
 }
 
-/// Stores an object with the given parts.
+/// Stores an encrypted multipart object with one part for each of `bodies`.
 async fn store(gateway: &Gateway, key: &str, data_key: &DataKey, bodies: &[Vec<u8>]) {
     let upload = Upload::create(gateway, key, data_key).await;
     let mut parts = Vec::new();
@@ -219,70 +219,72 @@ async fn all_sizes_and_boundary_ranges_read_back() {
         [1, 2, 64 << 10],
         sizes_around(PACKAGE_PLAINTEXT_BYTES),
         sizes_around(2 * PACKAGE_PLAINTEXT_BYTES),
-        sizes_around(STRIPE_BYTES),
+        sizes_around(STRIPE_PLAINTEXT_BYTES),
     ];
     let sizes: Vec<usize> = sizes
         .concat()
         .into_iter()
         .chain([(64 << 10) + 1, 25 * MIB])
         .collect();
-    for bytes in &sizes {
+    for size in &sizes {
         store(
             &gateway,
-            &bytes.to_string(),
+            &size.to_string(),
             &data_key,
-            &[pattern(*bytes as u64, *bytes)],
+            &[pattern(*size as u64, *size)],
         )
         .await;
     }
-    let rows = cluster.stripes().await;
-    let live_bytes: usize = rows.iter().map(|row| row.live_bytes as usize).sum();
+    let stripe_rows = cluster.stripes().await;
+    let live_bytes: usize = stripe_rows.iter().map(|row| row.live_bytes as usize).sum();
     assert_eq!(
         live_bytes,
         sizes.iter().sum::<usize>(),
         "extents should count plaintext bytes"
     );
     assert!(
-        rows.iter()
+        stripe_rows
+            .iter()
             .all(|row| row.data_bytes as usize == stored_bytes(row.live_bytes as usize))
     );
     assert!(
-        rows.iter()
+        stripe_rows
+            .iter()
             .any(|row| row.data_bytes as usize == STRIPE_DATA_BYTES_MAX)
     );
-    // Repeat with four nodes down, so that shards must be reconstructed.
+    // The second pass runs with four nodes down, so that shards must be reconstructed.
     for is_degraded in [false, true] {
-        for bytes in &sizes {
-            let (key, body) = (bytes.to_string(), pattern(*bytes as u64, *bytes));
+        for size in &sizes {
+            let (key, body) = (size.to_string(), pattern(*size as u64, *size));
             assert_reads_back(&gateway, &key, &data_key, &body).await;
             let boundaries = [
                 0,
                 1,
                 PACKAGE_PLAINTEXT_BYTES,
                 2 * PACKAGE_PLAINTEXT_BYTES,
-                STRIPE_BYTES,
-                2 * STRIPE_BYTES,
-                *bytes,
+                STRIPE_PLAINTEXT_BYTES,
+                2 * STRIPE_PLAINTEXT_BYTES,
+                *size,
             ];
-            for boundary in boundaries.into_iter().filter(|boundary| boundary <= bytes) {
+            for boundary in boundaries.into_iter().filter(|boundary| boundary <= size) {
                 for (start, end) in [
                     (boundary.saturating_sub(1), boundary),
                     (boundary, boundary + 1),
                     (boundary / 2, boundary + 9),
                 ] {
                     let (start, end) = (
-                        start.min(bytes - 1),
-                        end.clamp(start.min(bytes - 1) + 1, *bytes),
+                        start.min(size - 1),
+                        end.clamp(start.min(size - 1) + 1, *size),
                     );
                     let range = ReadRange::From(start as u64, Some(end as u64));
                     let actual = read(&gateway, &key, Some(&data_key), range).await.unwrap();
-                    assert!(actual == body[start..end], "{start}..{end} of {bytes}");
+                    assert!(actual == body[start..end], "{start}..{end} of {size}");
                 }
             }
         }
         if !is_degraded {
-            for id in [0, 3, 7, 13] {
-                cluster.stop_node(id).await;
+            for node_id in [0, 3, 7, 13] {
+                cluster.stop_node(node_id).await;
             }
         }
     }
@@ -299,7 +301,7 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
         pattern(3, 70),
     ];
     let upload = Upload::create(&gateway, "object", &data_key).await;
-    // This part is replaced below, by other data in another stripe.
+    // Part 1 is uploaded again below, with different data that goes into another stripe.
     upload
         .upload_part(1, Body::new(pattern(9, 6 * MIB)))
         .await
@@ -335,22 +337,16 @@ async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn read_fails_with_missing_wrong_or_unneeded_key() {
+async fn missing_or_wrong_data_key_fails_and_unneeded_key_is_ignored() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
     let sizes = [100, 12 * MIB];
-    for bytes in sizes {
-        store(
-            &gateway,
-            &bytes.to_string(),
-            &data_key,
-            &[pattern(1, bytes)],
-        )
-        .await;
-        for key in [None, Some(&DataKey::random())] {
+    for size in sizes {
+        store(&gateway, &size.to_string(), &data_key, &[pattern(1, size)]).await;
+        for wrong_data_key in [None, Some(&DataKey::random())] {
             for range in [ReadRange::All, ReadRange::Suffix(1)] {
-                let result = read(&gateway, &bytes.to_string(), key, range).await;
+                let result = read(&gateway, &size.to_string(), wrong_data_key, range).await;
                 assert!(
                     matches!(result, Err(ReadError::Undecryptable(_))),
                     "{result:?}"
@@ -381,7 +377,7 @@ async fn read_fails_with_missing_wrong_or_unneeded_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
+async fn small_encrypted_and_unencrypted_objects_share_stripes() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let sizes = [
@@ -396,10 +392,10 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
         100_000,
         262_144,
     ];
-    let objects = (0..64_u64).map(|number| {
-        let (gateway, bytes) = (gateway.clone(), sizes[number as usize % sizes.len()]);
+    let put_tasks = (0..64_u64).map(|number| {
+        let (gateway, size) = (gateway.clone(), sizes[number as usize % sizes.len()]);
         tokio::spawn(async move {
-            let (key, body) = (format!("object-{number}"), pattern(number, bytes));
+            let (key, body) = (format!("object-{number}"), pattern(number, size));
             if number % 3 == 0 {
                 put(&gateway, &key, body.clone()).await.unwrap();
                 return (key, body, None);
@@ -409,10 +405,10 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
             (key, body, Some(data_key))
         })
     });
-    let objects = join_all(objects.collect::<Vec<_>>()).await;
+    let put_results = join_all(put_tasks.collect::<Vec<_>>()).await;
     assert!(gateway.counters().shared_stripes.load(Ordering::Relaxed) > 0);
-    for object in objects {
-        let (key, body, data_key) = object.unwrap();
+    for put_result in put_results {
+        let (key, body, data_key) = put_result.unwrap();
         assert!(
             read(&gateway, &key, data_key.as_ref(), ReadRange::All)
                 .await
@@ -457,18 +453,18 @@ async fn node_disks_hold_no_plaintext() {
         b"whoever has the disk reads this!",
     );
     let data_key = DataKey::random();
-    for (name, bytes) in [("small", 5000), ("large", 11 * MIB)] {
+    for (name, size) in [("small", 5000), ("large", 11 * MIB)] {
         store(
             &gateway,
             name,
             &data_key,
-            &[secret.iter().copied().cycle().take(bytes).collect()],
+            &[secret.iter().copied().cycle().take(size).collect()],
         )
         .await;
         put(
             &gateway,
             "plain",
-            public_text.iter().copied().cycle().take(bytes).collect(),
+            public_text.iter().copied().cycle().take(size).collect(),
         )
         .await
         .unwrap();
@@ -579,34 +575,34 @@ async fn cache_holds_ciphertext() {
         .await;
     let data_key = DataKey::random();
     let sizes = [1, 4096, 100_000, 900_000, 3_300_000];
-    for bytes in sizes {
+    for size in sizes {
         store(
             &gateway,
-            &bytes.to_string(),
+            &size.to_string(),
             &data_key,
-            &[pattern(bytes as u64, bytes)],
+            &[pattern(size as u64, size)],
         )
         .await;
         for _ in 0..2 {
             assert_reads_back(
                 &gateway,
-                &bytes.to_string(),
+                &size.to_string(),
                 &data_key,
-                &pattern(bytes as u64, bytes),
+                &pattern(size as u64, size),
             )
             .await;
         }
     }
-    for id in 0..14 {
-        cluster.stop_node(id).await;
+    for node_id in 0..14 {
+        cluster.stop_node(node_id).await;
     }
-    for bytes in sizes {
-        let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
+    for size in sizes {
+        let (key, body) = (size.to_string(), pattern(size as u64, size));
         assert_reads_back(&gateway, &key, &data_key, &body).await;
         let tail = read(&gateway, &key, Some(&data_key), ReadRange::Suffix(1000))
             .await
             .unwrap();
-        assert!(tail == body[bytes.saturating_sub(1000)..]);
+        assert!(tail == body[size.saturating_sub(1000)..]);
         let result = read(&gateway, &key, None, ReadRange::All).await;
         assert!(
             matches!(result, Err(ReadError::Undecryptable(_))),

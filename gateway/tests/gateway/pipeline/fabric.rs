@@ -1,5 +1,5 @@
-//! Tests of transport selection: a gateway uses the best available transport to each node, reports
-//! it accurately, and never replaces an explicitly configured one.
+//! Tests transport selection. A gateway uses the best available transport to each node and reports
+//! which one it used. It never falls back from an explicitly configured transport.
 
 use crate::support::harness::{Cluster, Root, assert_reads_back, pattern, put};
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use tenfour_types::ObjectKey;
 
 const BODY_BYTES: usize = 3 << 20;
 
-/// Returns the transports that carried the shards of a PUT and of a GET.
+/// PUTs and GETs an object, and returns the transports that carried its shards in each request.
 async fn put_and_get_transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let put_result = put(gateway, key, body.clone()).await.unwrap();
@@ -33,12 +33,13 @@ async fn start_gateway(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, Sta
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_uses_best_available_transport() {
-    let cluster = Cluster::start_hybrid(14, |id, mut endpoints| {
+    let cluster = Cluster::start_with_shm_and_tcp(14, |node_id, mut endpoints| {
         let path = endpoints[0].split_once(":/").unwrap().1.to_owned();
-        match id {
-            // A socket of another host, whose path happens to exist here, must not be tried.
+        match node_id {
+            // Node 0 advertises a socket on another host. The gateway must not try it, although the
+            // same path exists on this host.
             0 => endpoints[0] = format!("shm@0123456789abcdef:/{path}"),
-            // Another node's socket is tried, but that node turns out to have the wrong id.
+            // Node 1 advertises node 2's socket. The gateway tries it and finds the wrong node id.
             1 => endpoints[0] = endpoints[0].replace("node-1.sock", "node-2.sock"),
             _ => {}
         }
@@ -74,8 +75,8 @@ async fn each_node_uses_best_available_transport() {
         put_and_get_transports(&tcp_gateway, "tcp").await,
         ("tcp".to_owned(), "tcp".to_owned())
     );
-    // Two nodes are unreachable over shared memory. With an explicit transport they count as down,
-    // with no fallback.
+    // Two nodes are unreachable over shared memory. A gateway configured for that transport treats
+    // them as down instead of falling back to TCP.
     let shm_gateway = start_gateway(&cluster, Fabric::Only(Provider::Shm))
         .await
         .unwrap();
@@ -86,8 +87,8 @@ async fn each_node_uses_best_available_transport() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn recovered_better_transport_is_used_again() {
-    let cluster = Cluster::start_hybrid(14, |_, endpoints| endpoints).await;
+async fn gateway_switches_back_to_better_transport_when_it_recovers() {
+    let cluster = Cluster::start_with_shm_and_tcp(14, |_, endpoints| endpoints).await;
     let hidden_socket = cluster.socket_path(5).with_extension("hidden");
     std::fs::rename(cluster.socket_path(5), &hidden_socket).unwrap();
     let gateway = start_gateway(&cluster, Fabric::Auto).await.unwrap();
@@ -131,7 +132,10 @@ async fn unavailable_configured_transport_is_an_error() {
         ),
         "{error}"
     );
-    assert!(error.to_string().contains("registered: shm"), "{error}");
+    assert!(
+        error.to_string().contains("the nodes offer: shm"),
+        "{error}"
+    );
     if Provider::Verbs.check_available().is_err() {
         let error = start_gateway(&cluster, Fabric::Only(Provider::Verbs))
             .await

@@ -1,4 +1,5 @@
-//! Tests of the pipelines while nodes are dead, slow, full or return corrupt data.
+//! Tests the PUT and GET pipelines with nodes that are dead, slow or full, or that return corrupt
+//! data.
 
 use crate::support::harness::{
     Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read, round_trip,
@@ -16,8 +17,8 @@ use tenfour_metadata_client::api::{
 use tenfour_node::disk::Faults;
 use tenfour_ops::transfer::{AuthorizedBucket, BodyStream as _, ReadError, ReadRange, WriteError};
 use tenfour_placement::NodeState;
-use tenfour_types::level::VERIFY_AT_READER;
-use tenfour_types::limits::SLOTS_PER_PEER;
+use tenfour_types::level::VERIFY_AT_READER_LEVEL;
+use tenfour_types::limits::STAGING_SLOTS_PER_PEER;
 use tenfour_types::{
     BucketName, CommandId, DiskId, ETag, Extent, Headers, Manifest, NodeId, ObjectKey, ShardIndex,
     StripeId, StripeRow,
@@ -28,13 +29,13 @@ const MIB: usize = 1 << 20;
 const FULL_WIDTH_BYTES: usize = 300_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_and_full_width_writes_survive_four_dead_nodes() {
+async fn with_four_dead_nodes_reads_succeed_and_writes_store_all_shards() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let bodies: Vec<(String, Vec<u8>)> = [1, 4096, 100_000, MIB, 21 * MIB]
         .into_iter()
         .enumerate()
-        .map(|(seed, bytes)| (format!("object-{bytes}"), pattern(seed as u64, bytes)))
+        .map(|(seed, size)| (format!("object-{size}"), pattern(seed as u64, size)))
         .collect();
     for (key, body) in &bodies {
         put(&gateway, key, body.clone()).await.unwrap();
@@ -43,7 +44,7 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
-    let started = Instant::now();
+    let started_at = Instant::now();
     for (key, body) in &bodies {
         assert_reads_back(&gateway, key, body).await;
         let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
@@ -59,13 +60,13 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
             "{key}"
         );
     }
-    for (seed, bytes) in [0, 1, 4096, 12 * MIB].into_iter().enumerate() {
-        round_trip(&gateway, &format!("new-{bytes}"), 100 + seed as u64, bytes).await;
+    for (seed, size) in [0, 1, 4096, 12 * MIB].into_iter().enumerate() {
+        round_trip(&gateway, &format!("new-{size}"), 100 + seed as u64, size).await;
     }
     assert!(
-        started.elapsed() < Duration::from_secs(8),
+        started_at.elapsed() < Duration::from_secs(8),
         "{:?}",
-        started.elapsed()
+        started_at.elapsed()
     );
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
@@ -89,33 +90,33 @@ async fn reads_and_full_width_writes_survive_four_dead_nodes() {
         result.map(|bytes| bytes.len())
     );
     // Restart the nodes.
-    for id in [0, 3, 5, 7, 13] {
-        cluster.start_node(id).await;
+    for node_id in [0, 3, 5, 7, 13] {
+        cluster.start_node(node_id).await;
     }
-    let wait_for_reconnect = async {
+    let reconnect_future = async {
         while gateway.responsive_node_count() < 14 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(3), wait_for_reconnect)
+    tokio::time::timeout(Duration::from_secs(3), reconnect_future)
         .await
-        .expect("failed to reconnect");
+        .expect("the gateway did not reconnect to the restarted nodes");
     assert_eq!(
         gateway.count_intact_shards(&rows).await,
         rows.iter()
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
+    let reconstructions_before = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_reads_back(&gateway, &bodies[3].0, &bodies[3].1).await;
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
-        reconstructions
+        reconstructions_before
     );
 }
 
-/// After a transient fault, the poisoned disks still hold their shards, and there are no other
-/// copies.
+/// A disk that was marked as poisoned (unreliable) after a transient fault still holds its shards.
+/// If more than four disks are poisoned, a read has to use them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
@@ -157,28 +158,28 @@ async fn unmoved_shard_is_read_from_old_location_without_delay() {
             }
         }
     }
-    let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
+    let (map, stripe_rows) = (gateway.metadata().map(), cluster.stripes().await);
     let has_shard_to_move = |row: &StripeRow| {
         let mut data_shards = ShardIndex::all().take(10);
         data_shards.any(|index| map.home(row, index) == Some(DiskId(14)))
     };
     assert!(
-        rows.iter().any(has_shard_to_move),
-        "no data shard needs to move"
+        stripe_rows.iter().any(has_shard_to_move),
+        "the test needs a data shard that has yet to move to node 14"
     );
-    let started = Instant::now();
+    let started_at = Instant::now();
     for seed in 0..12 {
         assert_reads_back(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
     }
     assert!(
-        started.elapsed() < Duration::from_secs(10),
+        started_at.elapsed() < Duration::from_secs(10),
         "{:?}",
-        started.elapsed()
+        started_at.elapsed()
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_dying_during_write_gets_a_substitute() {
+async fn shard_goes_to_substitute_disk_when_node_dies_during_write() {
     let mut cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
     cluster.set_flush_delay(4, Duration::from_secs(30));
@@ -199,19 +200,19 @@ async fn node_dying_during_write_gets_a_substitute() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_node_costs_one_hedge_delay() {
+async fn write_is_hedged_instead_of_waiting_for_slow_node() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    config.hedge_min = Duration::from_millis(75);
+    config.min_hedge_delay = Duration::from_millis(75);
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Much longer than a 25 MiB PUT takes on a busy machine, so that waiting for the disk even once
-    // fails the test.
+    // The delay is much longer than a 25 MiB PUT takes on a busy machine. The test therefore fails
+    // if the PUT waits for this disk even once.
     cluster.set_flush_delay(6, Duration::from_secs(6));
-    let started = Instant::now();
+    let started_at = Instant::now();
     put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
-    let elapsed = started.elapsed();
+    let elapsed = started_at.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
     assert_reads_back(&gateway, "object", &pattern(2, 25 * MIB)).await;
@@ -224,17 +225,17 @@ async fn slow_node_costs_one_hedge_delay() {
             .map(|row| row.shards().count())
             .collect::<Vec<_>>()
     );
-    // Once the node responds again, its staging slots are returned and it receives shards as
-    // before.
+    // Once the node responds again, the gateway gets the node's staging slots back and sends it
+    // shards as before.
     cluster.set_flush_delay(6, Duration::ZERO);
-    let wait_for_slots = async {
-        while gateway.free_credits() < 14 * 16 {
+    let slots_regained_future = async {
+        while gateway.free_staging_slot_count() < 14 * 16 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), wait_for_slots)
+    tokio::time::timeout(Duration::from_secs(30), slots_regained_future)
         .await
-        .expect("the staging slots were not returned");
+        .expect("the gateway did not regain the slow node's staging slots");
     put(&gateway, "later", pattern(3, FULL_WIDTH_BYTES))
         .await
         .unwrap();
@@ -248,12 +249,14 @@ async fn slow_node_costs_one_hedge_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn single_slot_gateway_uses_both_disks_of_a_node() {
+async fn gateway_with_one_staging_slot_per_node_uses_both_disks_of_a_node() {
     let cluster = Cluster::start_with_two_disks_each(7).await;
     let mut config = cluster.gateway_config();
     // Prevent hedging, however slow the machine is.
-    (config.hedge_min, config.hedge_max) = (Duration::from_secs(20), Duration::from_secs(20));
-    // The first two gateways take all slots except the one that each gateway is guaranteed.
+    (config.min_hedge_delay, config.max_hedge_delay) =
+        (Duration::from_secs(20), Duration::from_secs(20));
+    // The first two gateways take all of a node's staging slots, except the one slot that every
+    // gateway is guaranteed.
     let _other_gateways = [cluster.gateway().await, cluster.gateway().await];
     let gateway = cluster.gateway_with(config).await;
     for seed in 0..4 {
@@ -265,10 +268,10 @@ async fn single_slot_gateway_uses_both_disks_of_a_node() {
         .await
         .unwrap();
     }
-    let rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripes().await;
     assert!(
-        !rows.is_empty() && rows.iter().all(|row| row.overrides.is_empty()),
-        "{rows:?}"
+        !stripe_rows.is_empty() && stripe_rows.iter().all(|row| row.overrides.is_empty()),
+        "{stripe_rows:?}"
     );
 }
 
@@ -279,35 +282,36 @@ async fn gateway_gets_more_slots_after_others_leave() {
     let mut config = cluster.gateway_config();
     config.fabric_upgrade_interval = Duration::from_millis(200);
     let gateway = cluster.gateway_with(config).await;
-    assert_eq!(gateway.free_credits(), 14);
-    for other in other_gateways {
-        other.shutdown().await;
+    assert_eq!(gateway.free_staging_slot_count(), 14);
+    for other_gateway in other_gateways {
+        other_gateway.shutdown().await;
     }
-    // The gateway switches connections only if the new one has more slots.
-    let wait_for_slots = async {
-        while gateway.free_credits() < 14 * usize::from(SLOTS_PER_PEER) / 2 {
+    // The gateway replaces its connection to a node only if the new connection has more staging
+    // slots.
+    let slots_gained_future = async {
+        while gateway.free_staging_slot_count() < 14 * usize::from(STAGING_SLOTS_PER_PEER) / 2 {
             // No request fails while connections are replaced.
             round_trip(&gateway, "object", 1, 100_000).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), wait_for_slots)
+    tokio::time::timeout(Duration::from_secs(60), slots_gained_future)
         .await
-        .expect("the gateway did not get more slots");
+        .expect("the gateway did not get more staging slots after the other gateways left");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_disk_does_not_affect_sibling_disks() {
     let cluster = Cluster::start_with_two_disks_each(14).await;
     let mut config = cluster.gateway_config();
-    config.hedge_min = Duration::from_millis(75);
+    config.min_hedge_delay = Duration::from_millis(75);
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.set_flush_delay(4, Duration::from_secs(12));
     let map = gateway.metadata().map();
-    // Whether the shard assigned to `disk` is stored there; `None` if the stripe has no shard on
-    // that disk.
-    let is_at_home = |row: &StripeRow, disk| {
+    // Whether the shard assigned to `disk` is actually stored there. `None` if the placement group
+    // assigns none of the stripe's shards to that disk.
+    let is_on_assigned_disk = |row: &StripeRow, disk| {
         let index = row
             .shards()
             .find(|index| map.home(row, *index) == Some(DiskId(disk)))?;
@@ -318,7 +322,7 @@ async fn hung_disk_does_not_affect_sibling_disks() {
         .stripes()
         .await
         .iter()
-        .any(|row| is_at_home(row, 4) == Some(false))
+        .any(|row| is_on_assigned_disk(row, 4) == Some(false))
     {
         put(&gateway, "object", pattern(seed, 100_000))
             .await
@@ -332,11 +336,11 @@ async fn hung_disk_does_not_affect_sibling_disks() {
             .await
             .unwrap();
     }
-    let rows = cluster.stripes().await;
-    let mut later_rows = rows.iter().filter(|row| row.data_bytes == 100_001);
+    let stripe_rows = cluster.stripes().await;
+    let mut later_rows = stripe_rows.iter().filter(|row| row.data_bytes == 100_001);
     assert!(
-        later_rows.any(|row| is_at_home(row, 104) == Some(true)),
-        "the node's other disk was avoided too"
+        later_rows.any(|row| is_on_assigned_disk(row, 104) == Some(true)),
+        "the gateway also avoided the healthy disk on the hung disk's node"
     );
 }
 
@@ -344,25 +348,25 @@ async fn hung_disk_does_not_affect_sibling_disks() {
 async fn four_hung_nodes_do_not_block_requests() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    config.hedge_min = Duration::from_millis(75);
+    config.min_hedge_delay = Duration::from_millis(75);
     config.pool_bytes = 96 * MIB;
     let gateway = cluster.gateway_with(config).await;
     round_trip(&gateway, "warm", 1, 10 * MIB).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Much longer than all requests take on a busy machine, so that waiting for a hung node even
-    // once fails the test.
+    // The hang is much longer than all the requests take on a busy machine. The test therefore
+    // fails if a request waits for a hung node even once.
     let hang_duration = Duration::from_secs(12);
     let hung_disks = [1, 4, 6, 12];
     for id in hung_disks {
         cluster.set_flush_delay(id, hang_duration);
     }
-    let started = Instant::now();
+    let started_at = Instant::now();
     let put_tasks: Vec<_> = (0..32_u64)
         .map(|number| {
             let gateway = gateway.clone();
-            let bytes = if number % 8 == 0 { 12 * MIB } else { 5000 };
+            let size = if number % 8 == 0 { 12 * MIB } else { 5000 };
             tokio::spawn(async move {
-                round_trip(&gateway, &format!("object-{number}"), number, bytes).await;
+                round_trip(&gateway, &format!("object-{number}"), number, size).await;
             })
         })
         .collect();
@@ -370,9 +374,9 @@ async fn four_hung_nodes_do_not_block_requests() {
         put_task.await.unwrap();
     }
     assert!(
-        started.elapsed() < hang_duration,
+        started_at.elapsed() < hang_duration,
         "{:?}, {:?}",
-        started.elapsed(),
+        started_at.elapsed(),
         gateway.counters()
     );
     let (map, rows) = (gateway.metadata().map(), cluster.stripes().await);
@@ -388,7 +392,7 @@ async fn four_hung_nodes_do_not_block_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_disk_is_skipped_and_all_full_is_an_error() {
+async fn full_disk_is_skipped_and_put_fails_once_all_disks_are_full() {
     let cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
@@ -399,7 +403,7 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     };
     cluster.disks[&2].set_faults(full_faults);
     let mut seed = 10;
-    // Preallocated space must be used up first.
+    // The disk rejects writes only once its preallocated space is used up.
     while cluster
         .stripes()
         .await
@@ -420,14 +424,14 @@ async fn full_disk_is_skipped_and_all_full_is_an_error() {
     for disk in cluster.disks.values() {
         disk.set_faults(full_faults);
     }
-    let rejected = loop {
+    let put_error = loop {
         match put(&gateway, "too much", pattern(seed, 10 * MIB)).await {
             Ok(_) => seed += 1,
             Err(error) => break error,
         }
         assert!(seed < 120, "the cluster never filled up");
     };
-    assert!(matches!(rejected, WriteError::Full(_)), "{rejected}");
+    assert!(matches!(put_error, WriteError::Full(_)), "{put_error}");
     // Existing objects are still readable.
     assert_reads_back(&gateway, "first", &pattern(1, 100_000)).await;
 }
@@ -439,7 +443,7 @@ async fn failed_flush_does_not_count_as_durable() {
     round_trip(&gateway, "first", 1, 100_000).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
     cluster.disks[&9].set_faults(Faults {
-        fail_flush_after: Some(0),
+        flushes_before_failure: Some(0),
         ..Faults::default()
     });
     for seed in 0..4 {
@@ -452,7 +456,7 @@ async fn failed_flush_does_not_count_as_durable() {
         .collect();
     assert!(
         !substituted_rows.is_empty(),
-        "no shard was written to a substitute"
+        "no shard was written to a substitute disk after the flush failure"
     );
     let intact_shards = gateway.count_intact_shards(&rows).await;
     assert!(
@@ -464,8 +468,8 @@ async fn failed_flush_does_not_count_as_durable() {
 }
 
 fn damage_four_disks(cluster: &Cluster) {
-    for id in [1, 5, 8, 11] {
-        let disk = &cluster.disks[&id];
+    for disk_id in [1, 5, 8, 11] {
+        let disk = &cluster.disks[&disk_id];
         for name in disk
             .file_names()
             .into_iter()
@@ -484,7 +488,7 @@ fn damage_four_disks(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_shards_are_read_around_and_counted() {
+async fn read_reconstructs_and_counts_damaged_shards() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = pattern(1, 21 * MIB);
@@ -492,23 +496,23 @@ async fn damaged_shards_are_read_around_and_counted() {
     damage_four_disks(&cluster);
     assert_reads_back(&gateway, "object", &body).await;
     assert!(gateway.counters().bad_shards.load(Ordering::Relaxed) > 0);
-    let rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripes().await;
     assert!(
         gateway
-            .count_intact_shards(&rows)
+            .count_intact_shards(&stripe_rows)
             .await
             .iter()
             .all(|intact| *intact == 10)
     );
 }
 
-/// Nodes do not verify the data that a gateway fetches, but they repair damage that the gateway
-/// reports.
+/// Nodes do not verify the shards that a gateway fetches. The gateway verifies them and reports any
+/// damage, which the nodes then repair.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_found_by_reads_is_reported_and_repaired() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    assert!(gateway.metadata().level() >= VERIFY_AT_READER);
+    assert!(gateway.metadata().level() >= VERIFY_AT_READER_LEVEL);
     let body = pattern(1, 21 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
@@ -520,11 +524,11 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
         disks.map(|disk| disk.damaged_keys().len()).sum()
     };
     let eventually = async |description: &str, condition: &dyn Fn() -> bool| {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !condition() {
             assert!(
-                started.elapsed() < Duration::from_secs(30),
-                "{description}: {} shards known to be damaged",
+                started_at.elapsed() < Duration::from_secs(30),
+                "timed out waiting until {description}; {} shards are known to be damaged",
                 damaged_count()
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -532,10 +536,10 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
     };
     assert_eq!(damaged_count(), 0);
     assert_reads_back(&gateway, "object", &body).await;
-    let bad_shards = gateway.counters().bad_shards.load(Ordering::Relaxed);
-    assert!(bad_shards > 0);
+    let bad_shard_count = gateway.counters().bad_shards.load(Ordering::Relaxed);
+    assert!(bad_shard_count > 0);
     eventually("all damaged shards are reported", &|| {
-        damaged_count() as u64 == bad_shards
+        damaged_count() as u64 == bad_shard_count
     })
     .await;
     cluster.sync_nodes_to_map().await;
@@ -553,19 +557,19 @@ async fn damage_found_by_reads_is_reported_and_repaired() {
             .sum()
     };
     eventually("all rebuilt shards are counted", &|| {
-        rebuilt_count() >= bad_shards
+        rebuilt_count() >= bad_shard_count
     })
     .await;
-    let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
+    let reconstructions_before = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_reads_back(&gateway, "object", &body).await;
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
-        reconstructions
+        reconstructions_before
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_shards_are_read_around_for_slow_client() {
+async fn slow_client_does_not_time_out_reconstruction_of_damaged_shards() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_timeout = Duration::from_secs(4);
@@ -578,7 +582,8 @@ async fn damaged_shards_are_read_around_for_slow_client() {
         .await
         .unwrap();
     let mut actual = object.body.next().await.unwrap().unwrap().to_vec();
-    // That read started the prefetch of the second stripe.
+    // Reading the first chunk started the prefetch of the second stripe. Pause for the whole read
+    // timeout.
     tokio::time::sleep(Duration::from_secs(4)).await;
     while let Some(bytes) = object.body.next().await {
         actual.extend_from_slice(&bytes.unwrap());
@@ -587,7 +592,7 @@ async fn damaged_shards_are_read_around_for_slow_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cancelled_reader_does_not_consume_shared_read_timeout() {
+async fn shared_read_does_not_time_out_because_of_a_cancelled_reader() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_timeout = Duration::from_secs(4);
@@ -595,7 +600,8 @@ async fn cancelled_reader_does_not_consume_shared_read_timeout() {
     let (key, body) = (ObjectKey::new("object").unwrap(), pattern(1, 20 * MIB));
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    // Delay the fetches of the second stripe, and of the shards that replace its damaged ones.
+    // Slow down all disk reads, including those of the second stripe and of the parity shards
+    // needed to reconstruct it.
     let slow_faults = Faults {
         read_delay: Duration::from_millis(300),
         ..Faults::default()
@@ -629,16 +635,17 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    // One more extent than a single lookup returns.
+    // Rewrite the manifest with one more extent than a lookup returns, so that the GET needs a
+    // second lookup.
     let row = cluster.stripes().await.remove(0);
-    let extent = |number| Extent {
+    let make_extent = |number| Extent {
         stripe: row.id,
         offset: (number * BYTES) as u32,
         bytes: BYTES as u32,
     };
-    let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(extent).collect();
+    let extents: Vec<Extent> = (0..=SEGMENTS_MAX).map(make_extent).collect();
     let key = ObjectKey::new("object").unwrap();
-    let replace_command = |bucket: &AuthorizedBucket, id: CommandId| {
+    let make_replace_command = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: (extents.len() * BYTES) as u64,
@@ -660,32 +667,35 @@ async fn fetched_data_is_delivered_while_metadata_is_down() {
             stripes: vec![row.clone()],
         }
     };
-    gateway.commit(&Root, &key, replace_command).await.unwrap();
+    gateway
+        .commit(&Root, &key, make_replace_command)
+        .await
+        .unwrap();
     let mut object = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     cluster.stop_metadata().await;
     let mut actual = Vec::new();
-    let broken = loop {
+    let read_error = loop {
         match object.body.next().await.unwrap() {
             Ok(bytes) => actual.extend_from_slice(&bytes),
             Err(error) => break error,
         }
     };
-    assert!(matches!(broken, ReadError::Metadata(_)), "{broken}");
+    assert!(matches!(read_error, ReadError::Metadata(_)), "{read_error}");
     assert_eq!(actual.len(), SEGMENTS_MAX * BYTES);
     assert!(body.starts_with(&actual));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_shard_range_is_reconstructed_when_second_is_late() {
+async fn range_over_two_shards_is_reconstructed_when_second_shard_is_slow() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = pattern(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let group = cluster.stripes().await[0].group;
+    let placement_group_id = cluster.stripes().await[0].group;
     let second_disk = gateway
         .metadata()
         .map()
-        .placement_group(group)
+        .placement_group(placement_group_id)
         .unwrap()
         .slot(ShardIndex::new(1).unwrap())
         .disk;
@@ -699,12 +709,12 @@ async fn two_shard_range_is_reconstructed_when_second_is_late() {
     assert_eq!(
         gateway.counters().reconstructions.load(Ordering::Relaxed),
         1,
-        "the read waited for the slow shard"
+        "the read should reconstruct the slow shard instead of waiting for it"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_shards_are_awaited_when_required() {
+async fn read_waits_for_slow_shards_if_too_few_others_exist() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = pattern(1, 3 * MIB);
@@ -722,17 +732,17 @@ async fn late_shards_are_awaited_when_required() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disconnect_before_rejection_leaves_only_garbage() {
+async fn stripe_becomes_garbage_if_put_is_cancelled_before_its_commit_is_rejected() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "object", pattern(1, 100_000)).await.unwrap();
-    let first_stripe = cluster.stripes().await[0].id;
-    let commits = || gateway.counters().commit.count.load(Ordering::Relaxed);
-    let commits_before = commits();
+    let first_stripe_id = cluster.stripes().await[0].id;
+    let commit_count = || gateway.counters().commit.count.load(Ordering::Relaxed);
+    let commits_before = commit_count();
     let mut body = Body::new(pattern(2, 100_000));
     body.delay_per_read = Some(Duration::from_millis(1));
-    let mut put_task = Box::pin(gateway.put(&Root, object_destination("object"), &mut body));
-    assert!((&mut put_task).now_or_never().is_none());
+    let mut put_future = Box::pin(gateway.put(&Root, object_destination("object"), &mut body));
+    assert!((&mut put_future).now_or_never().is_none());
     // The PUT was authorized before this configuration change, so its commit is rejected.
     let name = BucketName::new("another").unwrap();
     cluster
@@ -742,43 +752,43 @@ async fn disconnect_before_rejection_leaves_only_garbage() {
             created_ms: 1,
         })
         .await;
-    while commits() == commits_before {
-        assert!((&mut put_task).now_or_never().is_none());
+    while commit_count() == commits_before {
+        assert!((&mut put_future).now_or_never().is_none());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    drop(put_task);
-    let stripe = StripeId {
-        counter: first_stripe.counter + 1,
-        ..first_stripe
+    drop(put_future);
+    let stripe_id = StripeId {
+        counter: first_stripe_id.counter + 1,
+        ..first_stripe_id
     };
     let is_garbage = async || {
         let query = IndexQuery::StripeStates {
-            stripes: vec![stripe],
+            stripes: vec![stripe_id],
         };
         let response = gateway
             .metadata()
-            .query(stripe.meta_group, query)
+            .query(stripe_id.meta_group, query)
             .await
             .unwrap()
             .response;
         response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
-    let wait_for_garbage = async {
+    let garbage_future = async {
         while !is_garbage().await {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(120), wait_for_garbage)
+    tokio::time::timeout(Duration::from_secs(120), garbage_future)
         .await
-        .expect("the stripe was not marked as garbage");
+        .expect("the cancelled PUT's stripe was not marked as garbage");
 }
 
-/// A codec that flips a bit in one parity shard before it is checksummed, and optionally in
-/// reconstructed data.
+/// A codec that flips a bit in one parity shard before computing the shard's checksums. If
+/// `corrupts_reconstruction` is set, it also flips a bit in reconstructed data.
 #[derive(Default, Debug)]
 struct FaultyCodec {
     bad_parity_index: usize,
-    corrupt_reconstruction: AtomicBool,
+    corrupts_reconstruction: AtomicBool,
 }
 
 impl Codec for FaultyCodec {
@@ -811,7 +821,7 @@ impl Codec for FaultyCodec {
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
         best().reconstruct(present, rebuild)?;
-        rebuild[0].1[7] ^= u8::from(self.corrupt_reconstruction.load(Ordering::Relaxed));
+        rebuild[0].1[7] ^= u8::from(self.corrupts_reconstruction.load(Ordering::Relaxed));
         Ok(())
     }
 
@@ -826,11 +836,11 @@ impl Codec for FaultyCodec {
     }
 }
 
-/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first `lost_shards`
-/// data shards.
+/// Stores a one-stripe object with a faulty codec, and stops the nodes of its first
+/// `lost_shard_count` data shards.
 async fn store_with_faulty_codec(
     bad_parity_index: usize,
-    lost_shards: usize,
+    lost_shard_count: usize,
 ) -> (Cluster, Gateway, Arc<FaultyCodec>, Vec<u8>) {
     let mut cluster = Cluster::start(14, 1).await;
     let codec = Arc::new(FaultyCodec {
@@ -842,11 +852,17 @@ async fn store_with_faulty_codec(
     let gateway = cluster.gateway_with(config).await;
     let body = pattern(1, 10 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
-    let group = cluster.stripes().await[0].group;
+    let placement_group_id = cluster.stripes().await[0].group;
     let map = gateway.metadata().map();
-    for index in ShardIndex::all().take(lost_shards) {
+    for index in ShardIndex::all().take(lost_shard_count) {
         cluster
-            .stop_node(map.placement_group(group).unwrap().slot(index).disk.0)
+            .stop_node(
+                map.placement_group(placement_group_id)
+                    .unwrap()
+                    .slot(index)
+                    .disk
+                    .0,
+            )
             .await;
     }
     (cluster, gateway, codec, body)
@@ -857,7 +873,7 @@ async fn wrong_reconstruction_is_never_sent() {
     let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
     // The read succeeds by using another parity shard.
     assert_reads_back(&gateway, "object", &body).await;
-    codec.corrupt_reconstruction.store(true, Ordering::Relaxed);
+    codec.corrupts_reconstruction.store(true, Ordering::Relaxed);
     let result = read(&gateway, "object", ReadRange::All).await;
     assert!(
         matches!(result, Err(ReadError::Unavailable(_))),

@@ -1,5 +1,6 @@
-//! Tests that full disks may reduce the number of nodes that a stripe spans, but never so far that
-//! losing one or two nodes loses the object.
+//! Tests writes to a cluster with full disks. A stripe may then span fewer nodes. A PUT is rejected
+//! if full disks would leave its stripes unable to survive the loss of two nodes (or of one node,
+//! if many nodes are down).
 
 use crate::support::harness::{Cluster, assert_reads_back, pattern, put};
 use tenfour_gateway::Gateway;
@@ -17,13 +18,13 @@ fn fill_disks(cluster: &Cluster, disks: std::ops::RangeInclusive<u32>) {
     disks.for_each(|id| cluster.disks[&id].set_faults(full_faults));
 }
 
-/// Stores objects until some stripe has `displaced_shards` shards on substitutes, or a PUT is
-/// rejected. Returns the rejection, if any.
+/// Stores objects until some stripe has `displaced_shard_count` shards on substitute disks, or a
+/// PUT is rejected. Returns the rejected PUT's error, if any.
 async fn store_until_displaced(
     cluster: &Cluster,
     gateway: &Gateway,
     stored_keys: &mut Vec<String>,
-    displaced_shards: usize,
+    displaced_shard_count: usize,
 ) -> Option<WriteError> {
     for _ in 0..80 {
         let key = format!("object-{}", stored_keys.len());
@@ -35,7 +36,7 @@ async fn store_until_displaced(
             .stripes()
             .await
             .iter()
-            .any(|row| row.overrides.len() >= displaced_shards)
+            .any(|row| row.overrides.len() >= displaced_shard_count)
         {
             return None;
         }
@@ -56,7 +57,7 @@ async fn min_node_loss_tolerance(cluster: &Cluster) -> Option<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
+async fn acknowledged_objects_survive_two_node_losses_despite_full_disks() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored_keys = Vec::new();
@@ -72,14 +73,15 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     fill_disks(&cluster, 7..=7);
     let error = store_until_displaced(&cluster, &gateway, &mut stored_keys, 15)
         .await
-        .expect("a PUT should be rejected with only six nodes free");
-    let text = error.to_string();
-    assert!(matches!(error, WriteError::Full(_)), "{text}");
+        .expect("a PUT should be rejected when only six nodes have free space");
+    let error_message = error.to_string();
+    assert!(matches!(error, WriteError::Full(_)), "{error_message}");
     assert!(
-        text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"),
-        "{text}"
+        error_message.contains("would not survive the loss of 2 nodes")
+            && error_message.contains("t7 of n7"),
+        "{error_message}"
     );
-    assert!(!text.contains("t9 of n9"), "{text}");
+    assert!(!error_message.contains("t9 of n9"), "{error_message}");
     // Small objects and multi-stripe objects are rejected too.
     for bytes in [200_000, 25 * MIB] {
         let result = put(&gateway, "another", pattern(1, bytes)).await;
@@ -92,11 +94,11 @@ async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn down_nodes_do_not_cause_rejection() {
+async fn put_is_rejected_for_full_disks_but_not_for_down_nodes() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
-    for id in 5..14 {
-        cluster.stop_node(id).await;
+    for node_id in 5..14 {
+        cluster.stop_node(node_id).await;
     }
     put(&gateway, "on five nodes", pattern(1, MIB))
         .await
@@ -114,6 +116,6 @@ async fn down_nodes_do_not_cause_rejection() {
     fill_disks(&cluster, 1..=1);
     let error = store_until_displaced(&cluster, &gateway, &mut stored_keys, 15)
         .await
-        .expect("a PUT should be rejected with only three nodes free");
+        .expect("a PUT should be rejected when only three nodes have free space");
     assert!(error.to_string().contains("the loss of a node"), "{error}");
 }

@@ -9,7 +9,9 @@ use tenfour_placement::Tolerance;
 
 const OBJECT_BYTES: usize = 10 << 20;
 
-/// Fills a disk, and then stores objects until one is rejected or two have shards on substitutes.
+/// Makes a disk full, then stores objects until a PUT is rejected, and returns that PUT's error. If
+/// no stripe has shards on substitute disks yet (the first call), instead returns `None` once two
+/// stripes do.
 async fn fill_and_store(
     cluster: &Cluster,
     gateway: &Gateway,
@@ -44,11 +46,11 @@ async fn fill_and_store(
             return None;
         }
     }
-    panic!("no PUT was rejected");
+    panic!("40 PUTs succeeded without the full disk having the expected effect");
 }
 
-/// With the first disk full, stripes must keep the `expected` tolerance. With the second disk also
-/// full, that is impossible, so PUTs must be rejected.
+/// Asserts that stripes keep the `expected` fault tolerance while one of `full_disks` is full. Once
+/// both disks are full, that tolerance cannot be met, so PUTs must be rejected.
 async fn assert_tolerance_kept_or_rejected(
     cluster: Cluster,
     full_disks: [u32; 2],
@@ -82,13 +84,13 @@ async fn assert_tolerance_kept_or_rejected(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn single_host_keeps_surviving_one_disk() {
+async fn stripes_on_one_host_survive_one_disk_loss_despite_full_disks() {
     let cluster = Cluster::start_with_disks_each(1, 5).await;
     assert_tolerance_kept_or_rejected(cluster, [0, 100], Tolerance { nodes: 0, disks: 1 }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn four_hosts_keep_surviving_two_disks() {
+async fn stripes_on_four_hosts_survive_two_disk_losses_despite_full_disks() {
     let cluster = Cluster::start_with_disks_each(4, 2).await;
     assert_tolerance_kept_or_rejected(cluster, [0, 1], Tolerance { nodes: 1, disks: 2 }).await;
 }

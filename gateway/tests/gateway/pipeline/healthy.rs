@@ -1,5 +1,5 @@
-//! Tests of the pipelines on a healthy cluster: sizes, ranges, memory, counters and rejected
-//! requests.
+//! Tests the PUT and GET pipelines on a healthy cluster: sizes, ranges, memory, counters and
+//! rejected requests.
 
 use crate::support::harness::{
     Body, Cluster, Root, assert_reads_back, object_destination, pattern, put, read, round_trip,
@@ -35,8 +35,8 @@ async fn objects_of_every_size_read_back_and_have_all_their_shards() {
         10 * MIB + 1,
         25 * MIB,
     ];
-    for (seed, bytes) in sizes.into_iter().enumerate() {
-        round_trip(&gateway, &format!("object-{bytes}"), seed as u64, bytes).await;
+    for (seed, size) in sizes.into_iter().enumerate() {
+        round_trip(&gateway, &format!("object-{size}"), seed as u64, size).await;
     }
     let rows = cluster.stripes().await;
     assert_eq!(rows.len(), 12);
@@ -70,7 +70,7 @@ async fn etag_is_md5_under_concurrency() {
         10 * MIB + 1,
         33 * MIB + 333,
     ];
-    let puts = sizes.iter().chain(&sizes).enumerate().map(|(seed, bytes)| {
+    let put_tasks = sizes.iter().chain(&sizes).enumerate().map(|(seed, bytes)| {
         let (gateway, body) = (gateway.clone(), pattern(seed as u64, *bytes));
         tokio::spawn(async move {
             let expected = ETag {
@@ -83,8 +83,8 @@ async fn etag_is_md5_under_concurrency() {
             assert_eq!(put_output.summary.etag, expected);
         })
     });
-    for put in puts.collect::<Vec<_>>() {
-        put.await.unwrap();
+    for put_task in put_tasks.collect::<Vec<_>>() {
+        put_task.await.unwrap();
     }
     let hashed_bytes = gateway.counters().hash_bytes.load(Ordering::Relaxed);
     let batched_bytes = sizes
@@ -105,8 +105,8 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
         })
         .await;
     let mut seen_etags = std::collections::BTreeSet::new();
-    for bytes in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
-        let body = pattern(3, bytes);
+    for size in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
+        let body = pattern(3, size);
         let first_etag = put(&gateway, "object", body.clone())
             .await
             .unwrap()
@@ -125,8 +125,8 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
             first_etag.to_string().ends_with("-1") && first_etag.md5 != md5(&body),
             "{first_etag}"
         );
-        assert!(seen_etags.insert(first_etag.to_string()), "{bytes} bytes");
-        if let Some(last_index) = bytes.checked_sub(1) {
+        assert!(seen_etags.insert(first_etag.to_string()), "{size} bytes");
+        if let Some(last_index) = size.checked_sub(1) {
             let mut changed_body = body.clone();
             changed_body[last_index] ^= 1;
             let changed_etag = put(&gateway, "object", changed_body)
@@ -136,7 +136,7 @@ async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
                 .etag;
             assert!(
                 seen_etags.insert(changed_etag.to_string()),
-                "changing the last of {bytes} bytes should change the ETag"
+                "changing the last of {size} bytes should change the ETag"
             );
         }
         let body_with_md5 = |md5| {
@@ -184,8 +184,8 @@ async fn ranges_return_the_right_bytes() {
         size - 1,
         size,
     ];
-    for (number, start) in offsets.iter().enumerate() {
-        for end in offsets.iter().skip(number + 1) {
+    for (start_index, start) in offsets.iter().enumerate() {
+        for end in offsets.iter().skip(start_index + 1) {
             let actual = read(&gateway, "object", ReadRange::From(*start, Some(*end)))
                 .await
                 .unwrap();
@@ -229,19 +229,19 @@ async fn writes_are_immediately_visible_through_other_gateway() {
     let cluster = Cluster::start(14, 3).await;
     let (first_gateway, second_gateway) = (cluster.gateway().await, cluster.gateway().await);
     for seed in 0..20 {
-        let (writer, reader) = if seed % 2 == 0 {
+        let (writing_gateway, reading_gateway) = if seed % 2 == 0 {
             (&first_gateway, &second_gateway)
         } else {
             (&second_gateway, &first_gateway)
         };
         let body = pattern(seed, 5000 + seed as usize);
-        put(writer, "shared", body.clone()).await.unwrap();
-        assert_reads_back(reader, "shared", &body).await;
+        put(writing_gateway, "shared", body.clone()).await.unwrap();
+        assert_reads_back(reading_gateway, "shared", &body).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reader_finishes_the_version_it_opened() {
+async fn reader_keeps_reading_old_version_after_overwrite() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let old_body = pattern(1, 25 * MIB);
@@ -271,8 +271,8 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let key = ObjectKey::new("read").unwrap();
     let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     let mut actual = object_reader.body.next().await.unwrap().unwrap().to_vec();
-    let wait_for_rows = async |max_rows: usize| {
-        while cluster.stripes().await.len() > max_rows {
+    let wait_for_stripe_count_at_most = async |max_stripes: usize| {
+        while cluster.stripes().await.len() > max_stripes {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
@@ -289,9 +289,11 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
         delete(&gateway, &format!("other-{seed}")).await;
     }
     delete(&gateway, "other").await;
-    timeout(max_wait, wait_for_rows(3))
+    timeout(max_wait, wait_for_stripe_count_at_most(3))
         .await
-        .expect("deleted data should be released while another object is being read");
+        .expect(
+            "the stripes of deleted objects should be freed while another object is being read",
+        );
     while let Some(bytes) = object_reader.body.next().await {
         actual.extend_from_slice(&bytes.unwrap());
     }
@@ -300,19 +302,22 @@ async fn slow_reader_pins_only_its_object_for_a_limited_time() {
     let mut object_reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     object_reader.body.next().await.unwrap().unwrap();
     delete(&gateway, "read").await;
-    timeout(max_wait, wait_for_rows(0))
+    timeout(max_wait, wait_for_stripe_count_at_most(0))
         .await
-        .expect("a deleted object should be released once its read exceeds the time limit");
+        .expect("a deleted object's stripes should be freed once its reader exceeds `replaced_read_timeout`");
 }
 
 async fn delete(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
-    let delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    gateway.commit(&Root, &key, delete_command).await.unwrap();
+    gateway
+        .commit(&Root, &key, make_delete_command)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -356,23 +361,27 @@ async fn failed_uploads_are_not_visible() {
         matches!(oversized_result, Err(WriteError::TooLarge)),
         "{oversized_result:?}"
     );
-    let if_absent = Destination::Object {
+    let if_absent_destination = Destination::Object {
         key: ObjectKey::new("once").unwrap(),
         headers: Headers::default(),
         precondition: Precondition::Absent,
     };
     assert!(
         gateway
-            .put(&Root, if_absent.clone(), &mut Body::new(pattern(3, 10)))
+            .put(
+                &Root,
+                if_absent_destination.clone(),
+                &mut Body::new(pattern(3, 10))
+            )
             .await
             .is_ok()
     );
-    let conflict = gateway
-        .put(&Root, if_absent, &mut Body::new(pattern(4, 10)))
+    let conflict_result = gateway
+        .put(&Root, if_absent_destination, &mut Body::new(pattern(4, 10)))
         .await;
     assert!(
-        matches!(conflict, Err(WriteError::PreconditionFailed)),
-        "{conflict:?}"
+        matches!(conflict_result, Err(WriteError::PreconditionFailed)),
+        "{conflict_result:?}"
     );
     assert_reads_back(&gateway, "once", &pattern(3, 10)).await;
     for key in ["cut", "wrong", "large"] {
@@ -397,7 +406,7 @@ async fn parts_become_one_object_and_can_be_read_alone() {
     let gateway = cluster.gateway().await;
     let key = ObjectKey::new("object").unwrap();
     let upload_id = std::sync::Mutex::new(None);
-    let create_command = |bucket: &AuthorizedBucket, id: CommandId| {
+    let make_create_command = |bucket: &AuthorizedBucket, id: CommandId| {
         *upload_id.lock().unwrap() = Some(UploadId(id));
         let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
         IndexCommand::CreateUpload {
@@ -408,7 +417,10 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             created_ms: 1,
         }
     };
-    gateway.commit(&Root, &key, create_command).await.unwrap();
+    gateway
+        .commit(&Root, &key, make_create_command)
+        .await
+        .unwrap();
     let upload = upload_id.lock().unwrap().take().unwrap();
     let bodies = [
         pattern(1, 6 * MIB),
@@ -432,20 +444,24 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             bytes: body.len() as u64,
         });
     }
-    let unknown_upload = Destination::Part {
+    let unknown_upload_destination = Destination::Part {
         key: key.clone(),
         upload: UploadId(parts[0].version),
         number: 1,
     };
     let result = gateway
-        .put(&Root, unknown_upload, &mut Body::new(pattern(1, 10)))
+        .put(
+            &Root,
+            unknown_upload_destination,
+            &mut Body::new(pattern(1, 10)),
+        )
         .await;
     assert!(
         matches!(result, Err(WriteError::NoSuchUpload)),
         "{result:?}"
     );
     let whole_body = bodies.concat();
-    let complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
+    let make_complete_command = |bucket: &AuthorizedBucket, id: CommandId| {
         let manifest = Manifest {
             version: id,
             size: whole_body.len() as u64,
@@ -470,7 +486,10 @@ async fn parts_become_one_object_and_can_be_read_alone() {
             manifest,
         }
     };
-    gateway.commit(&Root, &key, complete_command).await.unwrap();
+    gateway
+        .commit(&Root, &key, make_complete_command)
+        .await
+        .unwrap();
     assert_reads_back(&gateway, "object", &whole_body).await;
     for (number, body) in (1..).zip(&bodies) {
         assert!(
@@ -493,10 +512,10 @@ async fn parts_become_one_object_and_can_be_read_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_exceeding_memory_all_finish() {
+async fn requests_that_together_exceed_the_pool_all_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes plus the spare buffers.
+    // The pool holds only two full stripes plus the spare buffers.
     config.pool_bytes = 36 * MIB;
     let gateway = cluster.gateway_with(config).await;
     let requests = (0..8).map(|number| {
@@ -514,7 +533,8 @@ async fn requests_exceeding_memory_all_finish() {
 async fn slow_uploads_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes plus the spare buffers. A slow upload takes 10 s per stripe.
+    // The pool holds only two full stripes plus the spare buffers. A slow upload takes 10 s per
+    // stripe.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
@@ -556,7 +576,7 @@ async fn slow_uploads_leave_memory_for_others_and_finish() {
 async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
-    // Enough for two full stripes plus the spare buffers.
+    // The pool holds only two full stripes plus the spare buffers.
     config.pool_bytes = 36 * MIB;
     config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
@@ -579,22 +599,22 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
             .fetched_bytes
             .load(Ordering::Relaxed)
     };
-    let fetched_before = fetched_bytes();
+    let fetched_bytes_before = fetched_bytes();
     let (reader, first_chunk) = &mut paused_readers[0];
     *first_chunk = [&first_chunk[..], &reader.next().await.unwrap().unwrap()]
         .concat()
         .into();
-    let refetched_bytes = fetched_bytes() - fetched_before;
+    let refetched_bytes = fetched_bytes() - fetched_bytes_before;
     assert!(
         refetched_bytes > 0 && refetched_bytes < MIB as u64,
         "refetched {refetched_bytes} bytes for a client that may pause again at once"
     );
     for (mut reader, first_chunk) in paused_readers {
-        let mut received = vec![first_chunk];
+        let mut chunks = vec![first_chunk];
         while let Some(bytes) = reader.next().await {
-            received.push(bytes.unwrap());
+            chunks.push(bytes.unwrap());
         }
-        assert!(received.concat() == body);
+        assert!(chunks.concat() == body);
     }
 }
 
@@ -609,7 +629,8 @@ async fn slow_steady_readers_leave_memory_for_others() {
     let body = pattern(1, 25 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     let key = ObjectKey::new("object").unwrap();
-    // Reach the limit on pool memory held by client connections, so that further data is copied.
+    // Hold chunks until client connections pin as much pool memory as they are allowed to. The
+    // gateway then copies further data out of the pool.
     let mut object_reader = gateway
         .get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64)))
         .await
@@ -629,17 +650,17 @@ async fn slow_steady_readers_leave_memory_for_others() {
         async move { round_trip(&gateway, "other", 2, 12 * MIB).await }
     });
     while !other_task.is_finished() {
-        for (reader, received) in &mut slow_readers {
-            received.push(reader.next().await.unwrap().unwrap());
+        for (reader, chunks) in &mut slow_readers {
+            chunks.push(reader.next().await.unwrap().unwrap());
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     other_task.await.unwrap();
-    for (mut reader, mut received) in slow_readers {
+    for (mut reader, mut chunks) in slow_readers {
         while let Some(bytes) = reader.next().await {
-            received.push(bytes.unwrap());
+            chunks.push(bytes.unwrap());
         }
-        assert!(received.concat() == body);
+        assert!(chunks.concat() == body);
     }
 }
 
@@ -648,9 +669,9 @@ async fn nothing_leaks_over_many_operations() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     round_trip(&gateway, "first", 0, 20_000).await;
-    let free_bytes = gateway.free_bytes();
-    let credits = gateway.free_credits();
-    assert_eq!(credits, 14 * 16);
+    let initial_free_bytes = gateway.free_bytes();
+    let initial_free_slots = gateway.free_staging_slot_count();
+    assert_eq!(initial_free_slots, 14 * 16);
     for seed in 0..200_u64 {
         round_trip(
             &gateway,
@@ -660,17 +681,19 @@ async fn nothing_leaks_over_many_operations() {
         )
         .await;
     }
-    let wait_for_resources = async {
-        while gateway.free_bytes() != free_bytes || gateway.free_credits() != credits {
+    let release_future = async {
+        while gateway.free_bytes() != initial_free_bytes
+            || gateway.free_staging_slot_count() != initial_free_slots
+        {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let wait_result = tokio::time::timeout(Duration::from_secs(3), wait_for_resources).await;
+    let wait_result = tokio::time::timeout(Duration::from_secs(3), release_future).await;
     assert!(
         wait_result.is_ok(),
-        "{} of {free_bytes} bytes, {} of {credits} credits",
+        "the gateway leaked resources: {} of {initial_free_bytes} pool bytes and {} of {initial_free_slots} staging slots are free",
         gateway.free_bytes(),
-        gateway.free_credits()
+        gateway.free_staging_slot_count()
     );
     assert_eq!(gateway.counters().write_hedges.load(Ordering::Relaxed), 0);
 }
@@ -682,17 +705,17 @@ async fn fourteen_slow_nodes_are_awaited_in_parallel() {
     round_trip(&gateway, "warm", 1, 100_000).await;
     // Wait until the nodes have preallocated their segments.
     tokio::time::sleep(Duration::from_millis(300)).await;
-    for id in 0..14 {
-        cluster.set_flush_delay(id, Duration::from_millis(50));
+    for node_id in 0..14 {
+        cluster.set_flush_delay(node_id, Duration::from_millis(50));
     }
     let mut min_fanout_time = Duration::MAX;
-    // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so one fast PUT is
-    // enough.
-    let started = Instant::now();
+    // Sequential flushes would take 700 ms. Other tests may be using the CPUs, so retry until one
+    // PUT is fast enough.
+    let started_at = Instant::now();
     while min_fanout_time >= Duration::from_millis(350) {
         assert!(
-            started.elapsed() < Duration::from_secs(60),
-            "{min_fanout_time:?}"
+            started_at.elapsed() < Duration::from_secs(60),
+            "the flushes did not run in parallel: the fastest fan-out took {min_fanout_time:?}"
         );
         let nanos_before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
         // Too large for a small object, so its stripe has all 14 shards.

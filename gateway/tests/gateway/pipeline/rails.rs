@@ -1,5 +1,5 @@
-//! Tests of nodes that are reachable over two links: both are used, and either takes over when the
-//! other fails.
+//! Tests nodes that are reachable over two network links (rails). The gateway uses both links, and
+//! either one takes over when the other fails.
 
 use crate::support::harness::{Cluster, round_trip};
 use std::net::SocketAddr;
@@ -25,11 +25,11 @@ enum LinkState {
     Silent,
 }
 
-/// A link to all nodes, simulated by one proxy per node.
+/// A network link from the gateway to all nodes, simulated by one proxy per node.
 struct Rail {
     address: &'static str,
     state: watch::Sender<LinkState>,
-    connections: Arc<AtomicUsize>,
+    connection_count: Arc<AtomicUsize>,
 }
 
 impl Rail {
@@ -37,42 +37,47 @@ impl Rail {
         Self {
             address,
             state: watch::Sender::new(LinkState::Up),
-            connections: Arc::default(),
+            connection_count: Arc::default(),
         }
     }
 
-    /// Starts a proxy to `node` on this link, and returns its endpoint.
-    fn proxy_to(&self, node: SocketAddr) -> String {
+    /// Starts a proxy to `node_address` on this link, and returns the proxy's endpoint.
+    fn proxy_to(&self, node_address: SocketAddr) -> String {
         let listener = std::net::TcpListener::bind((self.address, 0)).unwrap();
         listener.set_nonblocking(true).unwrap();
         let endpoint = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
-        let (state, connections) = (self.state.subscribe(), self.connections.clone());
+        let (state, connection_count) = (self.state.subscribe(), self.connection_count.clone());
         tokio::spawn(async move {
             while let Ok((downstream, _)) = listener.accept().await {
                 if *state.borrow() != LinkState::Cut {
-                    tokio::spawn(relay(downstream, node, state.clone(), connections.clone()));
+                    tokio::spawn(relay(
+                        downstream,
+                        node_address,
+                        state.clone(),
+                        connection_count.clone(),
+                    ));
                 }
             }
         });
         endpoint
     }
 
-    fn connections(&self) -> usize {
-        self.connections.load(Ordering::Relaxed)
+    fn connection_count(&self) -> usize {
+        self.connection_count.load(Ordering::Relaxed)
     }
 }
 
 async fn relay(
     mut downstream: TcpStream,
-    node: SocketAddr,
+    node_address: SocketAddr,
     mut state: watch::Receiver<LinkState>,
-    connections: Arc<AtomicUsize>,
+    connection_count: Arc<AtomicUsize>,
 ) {
-    let Ok(mut upstream) = TcpStream::connect(node).await else {
+    let Ok(mut upstream) = TcpStream::connect(node_address).await else {
         return;
     };
-    connections.fetch_add(1, Ordering::Relaxed);
+    connection_count.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
         _ = state.wait_for(|state| *state != LinkState::Up) => {}
@@ -80,7 +85,7 @@ async fn relay(
     }
     // Keep both ends open for as long as the link is silent.
     let _ = state.wait_for(|state| *state != LinkState::Silent).await;
-    connections.fetch_sub(1, Ordering::Relaxed);
+    connection_count.fetch_sub(1, Ordering::Relaxed);
 }
 
 async fn eventually(description: &str, condition: impl Fn() -> bool) {
@@ -95,12 +100,12 @@ async fn eventually(description: &str, condition: impl Fn() -> bool) {
 }
 
 /// Stores and reads back objects in a loop. Panics if any request fails.
-async fn run_requests(gateway: &Gateway, client: u64, served_count: &AtomicUsize) {
-    for round in 0_u64.. {
+async fn run_requests(gateway: &Gateway, client_id: u64, served_count: &AtomicUsize) {
+    for iteration in 0_u64.. {
         round_trip(
             gateway,
-            &format!("object-{client}-{}", round % 4),
-            client << 32 | round,
+            &format!("object-{client_id}-{}", iteration % 4),
+            client_id << 32 | iteration,
             BODY_BYTES,
         )
         .await;
@@ -108,24 +113,28 @@ async fn run_requests(gateway: &Gateway, client: u64, served_count: &AtomicUsize
     }
 }
 
-async fn assert_failover(failure: LinkState) {
+async fn assert_failover(failure_state: LinkState) {
     let rails = [Rail::new("127.0.0.2"), Rail::new("127.0.0.3")];
-    let cluster = Cluster::start_hybrid(NODES, |_, endpoints| {
-        let Ok(Endpoint::Tcp(node)) = endpoints[1].parse() else {
+    let cluster = Cluster::start_with_shm_and_tcp(NODES, |_, endpoints| {
+        let Ok(Endpoint::Tcp(node_address)) = endpoints[1].parse() else {
             panic!("{endpoints:?}")
         };
-        rails.iter().map(|rail| rail.proxy_to(node)).collect()
+        rails
+            .iter()
+            .map(|rail| rail.proxy_to(node_address))
+            .collect()
     })
     .await;
     let mut config = cluster.gateway_config();
     config.fabric = Fabric::Only(Provider::Tcp);
     config.fabric_upgrade_interval = Duration::from_millis(300);
-    config.node_down_after = Duration::from_secs(2);
-    // Make the fabric's timeout long, so that the gateway itself must detect the silence.
+    config.node_down_timeout = Duration::from_secs(2);
+    // Set a long transport timeout, so that the gateway's own failure detection has to notice the
+    // silent link.
     config.tunables.operation_timeout = Duration::from_secs(600);
     let gateway = cluster.gateway_with(config).await;
-    let connections = || rails.each_ref().map(Rail::connections);
-    assert_eq!(connections(), [7, 7]);
+    let connection_counts = || rails.each_ref().map(Rail::connection_count);
+    assert_eq!(connection_counts(), [7, 7]);
 
     let served_count = AtomicUsize::new(0);
     let scenario = async {
@@ -137,14 +146,17 @@ async fn assert_failover(failure: LinkState) {
             .await;
         };
         wait_for_requests(2).await;
-        rails[0].state.send_replace(failure);
+        rails[0].state.send_replace(failure_state);
         eventually("the other link carries all connections", || {
-            connections()[1] >= 14
+            connection_counts()[1] >= 14
         })
         .await;
         wait_for_requests(4).await;
         rails[0].state.send_replace(LinkState::Up);
-        eventually("both links are used again", || connections() == [7, 7]).await;
+        eventually("both links are used again", || {
+            connection_counts() == [7, 7]
+        })
+        .await;
         wait_for_requests(2).await;
     };
     tokio::select! {

@@ -1,4 +1,5 @@
-//! Tests repacking of small objects that are alone in a stripe, or whose neighbours were deleted.
+//! Tests repacking of small objects that are alone in their stripe, or whose stripe is mostly
+//! deleted data.
 
 use crate::support::harness::{Body, Cluster, Root, assert_reads_back, pattern, put};
 use futures::future::join_all;
@@ -18,7 +19,7 @@ use tokio::time::timeout;
 
 const IMAGE_BYTES: usize = 100 << 10;
 
-/// Runs one repack round over all metadata groups, and returns the number of objects moved.
+/// Runs one repack pass over all metadata groups, and returns the number of objects moved.
 async fn repack(gateway: &Gateway) -> usize {
     let mut moved_count = 0;
     for group in gateway.metadata().index_groups() {
@@ -27,15 +28,15 @@ async fn repack(gateway: &Gateway) -> usize {
     moved_count
 }
 
-async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
+async fn wait_for_stripe_count(cluster: &Cluster, expected_count: usize) {
     let poll_loop = async {
-        while cluster.stripes().await.len() != stripes {
+        while cluster.stripes().await.len() != expected_count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     timeout(Duration::from_secs(60), poll_loop)
         .await
-        .expect("the old stripes were not released");
+        .expect("the old stripes were not freed after repacking");
 }
 
 /// Reads all `images`, and returns the number of shards fetched.
@@ -48,11 +49,11 @@ async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 
             .fetched_shards
             .load(Ordering::Relaxed)
     };
-    let fetched_before = fetched_shards();
+    let fetched_shards_before = fetched_shards();
     for (key, image) in images {
         assert_reads_back(gateway, key, image).await;
     }
-    fetched_shards() - fetched_before
+    fetched_shards() - fetched_shards_before
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,7 +77,7 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     let moved_count = repack(&gateway).await;
     assert!(
         moved_count >= 20 && moved_count.is_multiple_of(10),
-        "moved {moved_count} of 36; expected ten per stripe, per metadata group"
+        "repacking moved {moved_count} of 36 objects; expected at least 20, in stripes of ten"
     );
     wait_for_stripe_count(&cluster, 36 - moved_count + moved_count / 10).await;
     assert_eq!(
@@ -95,19 +96,19 @@ async fn repacked_lone_objects_are_read_from_one_node() {
     assert_eq!(
         repack(&gateway).await,
         0,
-        "a second round should move nothing"
+        "a second repack pass should move nothing"
     );
 }
 
 /// Returns an `AccessRequest` for the root user.
-fn root_access() -> AccessRequest {
+fn root_access_request() -> AccessRequest {
     Requester::new("root", "secret").access_request(BucketName::new("bucket").unwrap(), None)
 }
 
 /// Stores an object, optionally encrypted with SSE-S3.
 async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: bool) {
     let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
-    let encryption = WriteEncryption::new(gateway, &root_access(), encryption_request)
+    let encryption = WriteEncryption::new(gateway, &root_access_request(), encryption_request)
         .await
         .unwrap();
     let mut headers = Headers::default();
@@ -124,16 +125,19 @@ async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: b
 }
 
 async fn delete(gateway: &Gateway, key: &ObjectKey) {
-    let delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    gateway.commit(&Root, key, delete_command).await.unwrap();
+    gateway
+        .commit(&Root, key, make_delete_command)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repacking_frees_sparse_stripes_including_encrypted() {
+async fn repacking_frees_sparse_stripes_even_with_encrypted_objects() {
     let cluster = Cluster::start(14, 1).await;
     let master_keys = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
@@ -146,11 +150,11 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
     let gateway = cluster.gateway_with(config).await;
     // Store 100 objects in one metadata group, ten at a time, and keep two of every ten.
     let metadata = gateway.metadata();
-    let bucket = metadata.config().buckets.values().next().unwrap().id;
+    let bucket_id = metadata.config().buckets.values().next().unwrap().id;
     let group = metadata.index_groups()[0];
     let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number}")).unwrap());
     let keys: Vec<_> = keys
-        .filter(|key| metadata.group_of(bucket, key) == group)
+        .filter(|key| metadata.group_of(bucket_id, key) == group)
         .take(100)
         .collect();
     let images: Vec<_> = (0..100).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
@@ -163,7 +167,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
         )
         .await;
     }
-    let (survivors, deleted_objects): (Vec<_>, Vec<_>) =
+    let (kept_objects, deleted_objects): (Vec<_>, Vec<_>) =
         objects.into_iter().partition(|(number, _)| number % 10 < 2);
     for (_, (key, _)) in deleted_objects {
         delete(&gateway, key).await;
@@ -176,18 +180,18 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
             .map(|row| row.live_bytes as usize)
             .sum()
     };
-    let wait_for_release = async {
-        while live_bytes().await != survivors.len() * IMAGE_BYTES {
+    let release_future = async {
+        while live_bytes().await != kept_objects.len() * IMAGE_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), wait_for_release)
+    timeout(Duration::from_secs(60), release_future)
         .await
-        .expect("the deleted objects were not released");
+        .expect("the stripes still count the deleted objects as live bytes");
 
     assert_eq!(repack(&gateway).await, 20);
     wait_for_stripe_count(&cluster, 2).await;
-    for (_, (key, image)) in survivors {
+    for (_, (key, image)) in kept_objects {
         let mut object = gateway
             .get(&Root, key, ReadRange::All)
             .await
@@ -195,7 +199,7 @@ async fn repacking_frees_sparse_stripes_including_encrypted() {
             .boxed();
         unlock(
             &gateway,
-            &root_access(),
+            &root_access_request(),
             &mut object,
             None,
             ReadScope::Bytes,
@@ -223,18 +227,18 @@ async fn unreadable_object_does_not_block_repacking() {
     };
     let gateway = cluster.gateway_with(config).await;
     let metadata = gateway.metadata();
-    let bucket = metadata.config().buckets.values().next().unwrap().id;
+    let bucket_id = metadata.config().buckets.values().next().unwrap().id;
     let group = metadata.index_groups()[0];
     let keys = (0..).map(|number| ObjectKey::new(&format!("image-{number:03}")).unwrap());
     let keys: Vec<_> = keys
-        .filter(|key| metadata.group_of(bucket, key) == group)
+        .filter(|key| metadata.group_of(bucket_id, key) == group)
         .take(11)
         .collect();
     let images: Vec<_> = (0..11).map(|seed| pattern(seed, IMAGE_BYTES)).collect();
     for (number, (key, image)) in keys.iter().zip(&images).enumerate() {
         store(&gateway, key, image, number == 3).await;
     }
-    // This gateway has no master key.
+    // This gateway has no master key, so it cannot read the one encrypted object.
     let keyless_gateway = cluster.gateway_with(cluster.gateway_config()).await;
     assert_eq!(repack(&keyless_gateway).await, 10);
     for (key, image) in keys.iter().zip(&images) {
@@ -245,7 +249,7 @@ async fn unreadable_object_does_not_block_repacking() {
             .boxed();
         unlock(
             &gateway,
-            &root_access(),
+            &root_access_request(),
             &mut object,
             None,
             ReadScope::Bytes,

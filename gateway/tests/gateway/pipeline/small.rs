@@ -32,8 +32,8 @@ async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
                 .unwrap()
         })
     });
-    for put in join_all(put_tasks).await {
-        put.unwrap();
+    for put_result in join_all(put_tasks).await {
+        put_result.unwrap();
     }
 }
 
@@ -67,12 +67,15 @@ fn fetch_totals(gateway: &Gateway) -> (u64, u64) {
 
 async fn delete(gateway: &Gateway, key: &str) {
     let key = ObjectKey::new(key).unwrap();
-    let delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
+    let make_delete_command = |bucket: &AuthorizedBucket, _| IndexCommand::DeleteObject {
         bucket: bucket.id,
         key: key.clone(),
         precondition: Precondition::None,
     };
-    gateway.commit(&Root, &key, delete_command).await.unwrap();
+    gateway
+        .commit(&Root, &key, make_delete_command)
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,18 +91,18 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         })
         .collect();
     put_all(&gateway, &objects).await;
-    let (stripes, shared_stripes) = (
+    let (stripe_counter, shared_stripe_counter) = (
         &gateway.counters().stripes,
         &gateway.counters().shared_stripes,
     );
-    assert!(shared_stripes.load(Ordering::Relaxed) > 0);
+    assert!(shared_stripe_counter.load(Ordering::Relaxed) > 0);
     assert!(
-        stripes.load(Ordering::Relaxed) < 48,
-        "{stripes:?} stripes for 96 objects"
+        stripe_counter.load(Ordering::Relaxed) < 48,
+        "96 small objects should share stripes, but they use {stripe_counter:?}"
     );
     assert_eq!(
         cluster.stripes().await.len() as u64,
-        stripes.load(Ordering::Relaxed)
+        stripe_counter.load(Ordering::Relaxed)
     );
     assert_eq!(
         live_bytes(&cluster).await,
@@ -115,8 +118,8 @@ async fn concurrent_objects_share_stripes_and_stay_independent() {
         );
     }
     // With four nodes down, objects are reconstructed from the stripe's other shards.
-    for id in [0, 3, 7, 13] {
-        cluster.stop_node(id).await;
+    for node_id in [0, 3, 7, 13] {
+        cluster.stop_node(node_id).await;
     }
     for (key, body) in objects.iter().take(32) {
         assert_reads_back(&other_gateway, key, body).await;
@@ -137,11 +140,11 @@ async fn failing_or_slow_clients_do_not_block_others() {
                 .await
         }
     });
-    let started = Instant::now();
+    let started_at = Instant::now();
     let objects: Vec<(String, Vec<u8>)> = (0..40)
         .map(|number| (format!("object-{number}"), pattern(number, 4096)))
         .collect();
-    let if_exists = Destination::Object {
+    let if_exists_destination = Destination::Object {
         key: ObjectKey::new("refused").unwrap(),
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
@@ -155,7 +158,7 @@ async fn failing_or_slow_clients_do_not_block_others() {
     let mut cancelled_body = Body::new(pattern(5, 4096));
     let ((), rejected_result, truncated_result, bad_md5_result, _) = tokio::join!(
         put_all(&gateway, &objects),
-        gateway.put(&Root, if_exists, &mut rejected_body),
+        gateway.put(&Root, if_exists_destination, &mut rejected_body),
         gateway.put(&Root, object_destination("cut"), &mut truncated_body),
         gateway.put(&Root, object_destination("wrong"), &mut bad_md5_body),
         timeout(
@@ -182,9 +185,9 @@ async fn failing_or_slow_clients_do_not_block_others() {
         "{bad_md5_result:?}"
     );
     assert!(
-        started.elapsed() < Duration::from_secs(15),
+        started_at.elapsed() < Duration::from_secs(15),
         "{:?}",
-        started.elapsed()
+        started_at.elapsed()
     );
     assert!(!slow_put.is_finished());
     slow_put.abort();
@@ -226,10 +229,10 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     for (key, image) in &images {
         assert_reads_back(&gateway, key, image).await;
     }
-    let fetches = fetch_totals(&gateway).0 - totals_before.0;
+    let fetch_count = fetch_totals(&gateway).0 - totals_before.0;
     assert!(
-        fetches < 4 * images.len() as u64,
-        "{fetches} shards for {} images",
+        fetch_count < 4 * images.len() as u64,
+        "too many shards were fetched: {fetch_count} for {} images",
         images.len()
     );
 
@@ -239,7 +242,7 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     let totals_after = fetch_totals(&gateway);
     assert!(
         totals_after.0 - totals_before.0 == 1 && totals_after.1 - totals_before.1 <= 16 << 10,
-        "expected one block to be fetched: {totals_before:?} {totals_after:?}"
+        "a one-byte read should fetch one block; (shards, bytes) went from {totals_before:?} to {totals_after:?}"
     );
 
     // A stripe's space is freed when its last object is deleted.
@@ -247,45 +250,45 @@ async fn packed_objects_use_little_disk_and_few_nodes() {
     for (key, _) in other_images {
         delete(&gateway, key).await;
     }
-    let wait_for_rows = async |count: usize| {
+    let wait_for_stripe_count = async |count: usize| {
         while cluster.stripes().await.len() != count {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     let max_wait = Duration::from_secs(60);
-    timeout(max_wait, wait_for_rows(1))
+    timeout(max_wait, wait_for_stripe_count(1))
         .await
-        .expect("one stripe should remain");
+        .expect("only the last image's stripe should remain after the other images are deleted");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
     assert_reads_back(&gateway, &last_image.0, &last_image.1).await;
     delete(&gateway, &last_image.0).await;
-    timeout(max_wait, wait_for_rows(0))
+    timeout(max_wait, wait_for_stripe_count(0))
         .await
-        .expect("no stripe should remain");
+        .expect("no stripe should remain after all images are deleted");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lone_object_takes_less_than_twice_its_size() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
-    for bytes in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
-        let used_before = used_bytes(&cluster);
-        put(&gateway, &bytes.to_string(), pattern(bytes as u64, bytes))
+    for size in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
+        let used_bytes_before = used_bytes(&cluster);
+        put(&gateway, &size.to_string(), pattern(size as u64, size))
             .await
             .unwrap();
-        let disk_bytes = used_bytes(&cluster) - used_before;
+        let disk_bytes = used_bytes(&cluster) - used_bytes_before;
         assert!(
-            disk_bytes < 2 * bytes,
-            "an object of {bytes} bytes uses {disk_bytes} on disk"
+            disk_bytes < 2 * size,
+            "an object of {size} bytes uses {disk_bytes} on disk"
         );
         assert!(
             cluster
                 .stripes()
                 .await
                 .iter()
-                .any(|row| row.data_bytes as usize == bytes)
+                .any(|row| row.data_bytes as usize == size)
         );
-        assert_reads_back(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
+        assert_reads_back(&gateway, &size.to_string(), &pattern(size as u64, size)).await;
     }
     assert_eq!(gateway.counters().shared_stripes.load(Ordering::Relaxed), 0);
 }
@@ -295,7 +298,7 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = Bytes::from(pattern(1, 262_144));
-    // Together these exceed the memory budget for small objects.
+    // Together, these uploads exceed the memory budget for small objects.
     let slow_puts: Vec<_> = (0..300)
         .map(|number| {
             let (gateway, mut body) = (gateway.clone(), Body::new(body.clone()));
@@ -312,13 +315,13 @@ async fn slow_large_uploads_leave_memory_for_small_ones() {
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
-    // Shorter than the memory timeout.
+    // Wait less than the gateway's memory timeout.
     let max_wait = Duration::from_secs(10);
-    for bytes in [4096, 65_536, 262_144] {
-        let small_put = put(&gateway, "quick", pattern(2, bytes));
+    for size in [4096, 65_536, 262_144] {
+        let small_put = put(&gateway, "quick", pattern(2, size));
         timeout(max_wait, small_put)
             .await
-            .unwrap_or_else(|_| panic!("a PUT of {bytes} bytes was blocked"))
+            .unwrap_or_else(|_| panic!("a PUT of {size} bytes was blocked"))
             .unwrap();
     }
     assert!(slow_puts.iter().all(|slow| !slow.is_finished()));

@@ -8,8 +8,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_placement::NodeState;
 use tenfour_types::{Epoch, NodeId};
 
-/// Takes a node out and brings it back, which moves slots, until `gateway` has missed the latest
-/// map.
+/// Marks a node out and then up again, which reassigns placement group slots. Repeats until
+/// `gateway` has missed the latest map.
 async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
     let mut latest_epoch = Epoch(0);
     for _ in 0..20 {
@@ -20,8 +20,8 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
                     state,
                 })
                 .await;
-            // Sync after each step; otherwise a slot that left and came back would appear not to
-            // have moved.
+            // Give the nodes each new map. Otherwise they would not notice that a placement group
+            // slot was reassigned and then assigned back.
             latest_epoch = cluster.sync_nodes_to_map().await.epoch;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -35,8 +35,8 @@ async fn make_map_stale(cluster: &Cluster, gateway: &Gateway) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stale_map_is_refreshed_transparently() {
     let cluster = Cluster::start(15, 1).await;
-    // Add a replica that never responds. While the gateway waits for map updates from that replica,
-    // its map goes stale.
+    // Add a metadata replica that never responds. While the gateway waits for map updates from that
+    // replica, the gateway's map goes stale.
     let silent_replica = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = cluster.gateway_config();
     config
@@ -52,13 +52,13 @@ async fn stale_map_is_refreshed_transparently() {
     };
 
     let mut latencies = Vec::new();
-    for round in 0..20 {
+    for attempt in 0..20 {
         make_map_stale(&cluster, &stale_gateway).await;
         let rejections_before = stale_rejections();
-        let started = std::time::Instant::now();
-        round_trip(&stale_gateway, &format!("put-{round}"), round, 3 << 20).await;
+        let started_at = std::time::Instant::now();
+        round_trip(&stale_gateway, &format!("put-{attempt}"), attempt, 3 << 20).await;
         if stale_rejections() > rejections_before {
-            latencies.push(started.elapsed());
+            latencies.push(started_at.elapsed());
         }
         if latencies.len() == 3 {
             break;
@@ -70,9 +70,9 @@ async fn stale_map_is_refreshed_transparently() {
         "no write was rejected for a stale map"
     );
     fresh_gateway.metadata().refresh_map().await.unwrap();
-    let rows = cluster.stripes().await;
+    let stripe_rows = cluster.stripes().await;
     assert_eq!(
-        fresh_gateway.count_intact_shards(&rows).await,
-        vec![14; rows.len()]
+        fresh_gateway.count_intact_shards(&stripe_rows).await,
+        vec![14; stripe_rows.len()]
     );
 }

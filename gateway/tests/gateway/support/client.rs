@@ -14,7 +14,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::net::TcpStream;
 
-/// An unsigned request.
+/// A request that is signed only when it is built or sent.
 #[derive(Clone)]
 pub struct TestRequest {
     pub method: &'static str,
@@ -85,8 +85,8 @@ impl TestRequest {
         self
     }
 
-    pub fn payload_hash(mut self, payload: &str) -> Self {
-        self.payload_hash = payload.to_owned();
+    pub fn payload_hash(mut self, hash: &str) -> Self {
+        self.payload_hash = hash.to_owned();
         self
     }
 
@@ -96,13 +96,14 @@ impl TestRequest {
         self
     }
 
-    /// Signs for a service other than S3, which also requires signing the body.
+    /// Signs for a service other than S3. Those services require a signed payload, so set the body
+    /// first.
     pub fn service(mut self, service: &'static str) -> Self {
         self.payload_hash = hex::encode(digest(&SHA256, &self.body));
         Self { service, ..self }
     }
 
-    /// Sends the date in this header.
+    /// Sends the request date in the header `name`, instead of in `x-amz-date`.
     pub fn date_header(mut self, name: &'static str) -> Self {
         self.date_header = name;
         self
@@ -165,7 +166,7 @@ impl TestRequest {
     }
 
     /// Returns the request line and headers as text.
-    pub fn head_text(&self, address: SocketAddr) -> String {
+    pub fn request_head_text(&self, address: SocketAddr) -> String {
         let request = self.build(address);
         let mut text = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri());
         for (name, value) in request.headers() {

@@ -7,13 +7,13 @@ use tenfour_gateway::Gateway;
 use tenfour_s3::{HttpConfig, ServeError, Server};
 use tokio::task::JoinHandle;
 
-/// Binds an HTTP server that serves S3 and the admin routes for a gateway.
+/// Binds an HTTP server for a gateway's S3 API and admin routes.
 pub async fn bind_http(gateway: Gateway, config: HttpConfig) -> Result<Server, ServeError> {
     let config = config.with_counters(gateway.counters());
     Server::bind(Arc::new(gateway), config, &AdminConfig::default()).await
 }
 
-/// Serves on an ephemeral port until the task is aborted.
+/// Serves the gateway on an ephemeral port until the returned task is aborted.
 pub async fn serve(gateway: &Gateway) -> (SocketAddr, JoinHandle<()>) {
     let config = HttpConfig {
         listen: "127.0.0.1:0".parse().unwrap(),

@@ -25,16 +25,15 @@ use tenfour_rdma::{AdvertisedEndpoint, ClusterKey, Endpoint, Fabric, Provider};
 use tenfour_types::{BucketName, ClusterId, DiskId, Headers, NodeId, ObjectKey, StripeRow};
 
 const CLUSTER: ClusterId = ClusterId(*b"pipeline cluster");
-/// Longer than any test. Nodes send no heartbeats here, so the metadata service must not mark them
-/// down; the tests cover the gateway's own failure detection.
+/// Longer than any test. Nodes send no heartbeats by default, and the metadata service must not
+/// mark them down, because the tests exercise the gateway's own failure detection.
 const NODE_DOWN_AFTER: Duration = Duration::from_secs(3600);
 
-/// Returns the cluster key.
 pub fn cluster_key() -> ClusterKey {
     ClusterKey::from_bytes([5; 32])
 }
 
-fn free_address() -> SocketAddr {
+fn unused_local_address() -> SocketAddr {
     std::net::TcpListener::bind("127.0.0.1:0")
         .unwrap()
         .local_addr()
@@ -45,7 +44,7 @@ pub struct Cluster {
     dir: tempfile::TempDir,
     peers: Vec<SocketAddr>,
     metadata: Metadata,
-    servers: Vec<MetadataServer>,
+    metadata_servers: Vec<MetadataServer>,
     listens_on_tcp: bool,
     pub nodes: BTreeMap<u32, Node>,
     pub disks: BTreeMap<u32, FaultyDisk>,
@@ -73,14 +72,15 @@ impl Cluster {
         .await
     }
 
-    /// Sends each node's heartbeat until the task is aborted or the runtime ends.
+    /// Sends a heartbeat for each node every 200 ms, until the returned task is aborted or the
+    /// runtime ends.
     pub fn send_heartbeats(&self) -> tokio::task::JoinHandle<()> {
-        let heartbeat_of = |(id, node): (&u32, &Node)| Heartbeat {
+        let make_heartbeat = |(id, node): (&u32, &Node)| Heartbeat {
             node: NodeId(*id),
             disks: node.disk_statuses(),
             ..Heartbeat::default()
         };
-        let heartbeats: Vec<Heartbeat> = self.nodes.iter().map(heartbeat_of).collect();
+        let heartbeats: Vec<Heartbeat> = self.nodes.iter().map(make_heartbeat).collect();
         let metadata = self.metadata.clone();
         tokio::spawn(async move {
             loop {
@@ -93,8 +93,8 @@ impl Cluster {
     }
 
     /// Starts nodes that listen on shared memory and TCP. `alter_endpoints` can change the
-    /// endpoints that a node registers in the map.
-    pub async fn start_hybrid(
+    /// endpoints that a node registers in the cluster map.
+    pub async fn start_with_shm_and_tcp(
         node_count: u32,
         alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
@@ -109,8 +109,9 @@ impl Cluster {
         alter_endpoints: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let peers: BTreeMap<u64, SocketAddr> =
-            (1..=replica_count).map(|id| (id, free_address())).collect();
+        let peers: BTreeMap<u64, SocketAddr> = (1..=replica_count)
+            .map(|id| (id, unused_local_address()))
+            .collect();
         let servers = futures::future::join_all((1..=replica_count).map(|id| {
             let replica_dir = dir.path().join(format!("meta-{id}"));
             let mut config = MetadataServerConfig::new(
@@ -146,7 +147,7 @@ impl Cluster {
             dir,
             peers,
             metadata,
-            servers,
+            metadata_servers: servers,
             listens_on_tcp,
             nodes: BTreeMap::new(),
             disks: BTreeMap::new(),
@@ -187,7 +188,7 @@ impl Cluster {
     }
 
     pub async fn stop_metadata(&mut self) {
-        for server in self.servers.drain(..) {
+        for server in self.metadata_servers.drain(..) {
             server.shutdown().await;
         }
     }
@@ -200,7 +201,7 @@ impl Cluster {
             .unwrap();
     }
 
-    /// Gives every node the latest map, and returns it.
+    /// Gives every node the latest cluster map, and returns that map.
     pub async fn sync_nodes_to_map(&self) -> Arc<ClusterMap> {
         let map = self.metadata.refresh_map().await.unwrap();
         self.nodes.values().for_each(|node| node.set_map(&map));
@@ -208,21 +209,21 @@ impl Cluster {
     }
 
     /// Returns the path of a node's shm socket.
-    pub fn socket_path(&self, id: u32) -> PathBuf {
-        self.dir.path().join(format!("node-{id}.sock"))
+    pub fn socket_path(&self, node_id: u32) -> PathBuf {
+        self.dir.path().join(format!("node-{node_id}.sock"))
     }
 
-    fn disk_ids_of(&self, node: u32) -> impl Iterator<Item = DiskId> {
+    fn disk_ids_of(&self, node_id: u32) -> impl Iterator<Item = DiskId> {
         self.disks
             .keys()
-            .filter(move |disk_id| *disk_id % 100 == node)
+            .filter(move |disk_id| *disk_id % 100 == node_id)
             .copied()
             .map(DiskId)
     }
 
-    pub async fn start_node(&mut self, id: u32) {
-        let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(id));
-        config.fabric = vec![Endpoint::Shm(self.socket_path(id)).into()];
+    pub async fn start_node(&mut self, node_id: u32) {
+        let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_id));
+        config.fabric = vec![Endpoint::Shm(self.socket_path(node_id)).into()];
         if self.listens_on_tcp {
             config
                 .fabric
@@ -234,22 +235,22 @@ impl Cluster {
             capacity_bytes: 256 << 20,
             may_create: true,
         };
-        config.disks = self.disk_ids_of(id).map(disk_config).collect();
+        config.disks = self.disk_ids_of(node_id).map(disk_config).collect();
         config.staging_bytes = 48 << 20;
         config.segment_bytes = 8 << 20;
         let disks = self.disks.clone();
         let node = Node::start_with_disks(config, move |disk| Ok(disks[&disk.id.0].clone()))
             .await
             .unwrap();
-        self.nodes.insert(id, node);
+        self.nodes.insert(node_id, node);
     }
 
-    pub async fn stop_node(&mut self, id: u32) {
-        self.nodes.remove(&id).unwrap().shutdown().await;
+    pub async fn stop_node(&mut self, node_id: u32) {
+        self.nodes.remove(&node_id).unwrap().shutdown().await;
     }
 
-    pub fn set_flush_delay(&self, id: u32, flush_delay: Duration) {
-        self.disks[&id].set_faults(Faults {
+    pub fn set_flush_delay(&self, disk_id: u32, flush_delay: Duration) {
+        self.disks[&disk_id].set_faults(Faults {
             flush_delay,
             ..Faults::default()
         });
@@ -258,8 +259,9 @@ impl Cluster {
     pub fn gateway_config(&self) -> GatewayConfig {
         let mut config = GatewayConfig::new(CLUSTER, cluster_key(), self.peers.clone());
         config.fabric = Fabric::Only(Provider::Shm);
-        // Test machines are sometimes slow. Tests of hedging set their own delay.
-        config.hedge_min = Duration::from_secs(1);
+        // Use a long hedge delay, because test machines can be slow. Tests of hedging set their
+        // own.
+        config.min_hedge_delay = Duration::from_secs(1);
         // Disable the cache, so that reads reach the nodes. Cache tests enable it.
         config.cache_bytes = 0;
         config
@@ -269,10 +271,11 @@ impl Cluster {
         self.gateway_with(self.gateway_config()).await
     }
 
-    /// Starts a gateway that writes each shard only once, however slow the machine is.
+    /// Starts a gateway that does not hedge slow reads or writes, however slow the machine is.
     pub async fn gateway_that_never_hedges(&self) -> Gateway {
         let mut config = self.gateway_config();
-        (config.hedge_min, config.hedge_max) = (Duration::from_secs(20), Duration::from_secs(20));
+        (config.min_hedge_delay, config.max_hedge_delay) =
+            (Duration::from_secs(20), Duration::from_secs(20));
         self.gateway_with(config).await
     }
 
@@ -281,14 +284,15 @@ impl Cluster {
         assert_eq!(
             gateway.responsive_node_count(),
             self.nodes.len(),
-            "not all nodes are connected"
+            "the new gateway is not connected to all nodes"
         );
         gateway
     }
 
-    /// Deletes the change logs of all replicas.
+    /// Deletes each metadata replica's logs of changed rows, from which incremental backups are
+    /// built.
     pub fn delete_change_logs(&self) {
-        for replica in 1..=self.servers.len() {
+        for replica in 1..=self.metadata_servers.len() {
             let dir = self.dir.path().join(format!("meta-{replica}"));
             for group in self.metadata.index_groups() {
                 std::fs::remove_dir_all(dir.join(format!("group-{}/changed", group.0))).unwrap();
@@ -333,17 +337,17 @@ impl Authorize for Root {
 }
 
 /// Returns pseudo-random bytes determined by `seed`.
-pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
+pub fn pattern(seed: u64, len: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut out = Vec::with_capacity(bytes + 8);
-    while out.len() < bytes {
+    let mut bytes = Vec::with_capacity(len + 8);
+    while bytes.len() < len {
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
-        out.extend_from_slice(&state.to_le_bytes());
+        bytes.extend_from_slice(&state.to_le_bytes());
     }
-    out.truncate(bytes);
-    out
+    bytes.truncate(len);
+    bytes
 }
 
 /// A request body that arrives in chunks.
@@ -383,8 +387,8 @@ impl Source for Body {
     }
 
     async fn read(&mut self, buffer: &mut [u8]) -> Result<usize, SourceError> {
-        if let Some(pause) = self.delay_per_read {
-            tokio::time::sleep(pause).await;
+        if let Some(delay) = self.delay_per_read {
+            tokio::time::sleep(delay).await;
         }
         let chunk = self
             .remaining
@@ -439,8 +443,8 @@ pub async fn read(gateway: &Gateway, key: &str, range: ReadRange) -> Result<Vec<
 }
 
 /// Stores an object, and reads it back through the same gateway.
-pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, bytes: usize) {
-    let body = pattern(seed, bytes);
+pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, size: usize) {
+    let body = pattern(seed, size);
     put(gateway, key, body.clone())
         .await
         .unwrap_or_else(|error| panic!("{key}: {error}"));

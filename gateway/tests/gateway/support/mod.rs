@@ -17,11 +17,12 @@ use tenfour_s3::{HttpConfig, Server};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// Users of the reference model. Alice owns the test buckets, and Bob owns none.
+/// Users of the in-memory reference backend (`Model`). Alice owns the test buckets, and Bob owns
+/// none.
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 pub const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 
-/// An HTTP server over the reference model, on an ephemeral port.
+/// An HTTP server on an ephemeral port, backed by the in-memory reference model.
 pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,
@@ -40,18 +41,22 @@ impl ModelServer {
     }
 
     pub async fn with_model(model: Model, config: HttpConfig) -> Self {
-        Self::with_admin(model, config, &AdminConfig::default()).await
+        Self::with_admin_config(model, config, &AdminConfig::default()).await
     }
 
-    pub async fn with_admin(model: Model, config: HttpConfig, admin: &AdminConfig) -> Self {
+    pub async fn with_admin_config(
+        model: Model,
+        config: HttpConfig,
+        admin_config: &AdminConfig,
+    ) -> Self {
         let config = HttpConfig {
             listen: "127.0.0.1:0".parse().unwrap(),
             ..config
         };
-        let server = Server::bind(Arc::new(model.clone()), config, admin)
+        let server = Server::bind(Arc::new(model.clone()), config, admin_config)
             .await
             .unwrap();
-        let (address, tokens, shortage) = (
+        let (address, token_service, shortage) = (
             server.local_addr(),
             server.token_service(),
             server.shortage(),
@@ -63,7 +68,7 @@ impl ModelServer {
         Self {
             model,
             address,
-            tokens,
+            tokens: token_service,
             shortage,
             stop_tx,
             server_task,

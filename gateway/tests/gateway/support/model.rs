@@ -25,7 +25,7 @@ use tenfour_ops::transfer::{
     ReadError, ReadRange, Source, SourceError, WriteError,
 };
 use tenfour_ops::transport::Transports;
-use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
+use tenfour_ops::{Backend, GroupSelector, MakeCommand, MakeQuery, OpError};
 use tenfour_types::{
     Attributes, Body, BucketId, CommandId, ConfigVersion, ETag, Headers, LeaseId, Manifest,
     MetaGroupId, ObjectKey, UploadId, VersionId, VersionRef,
@@ -33,11 +33,12 @@ use tenfour_types::{
 
 /// Reads of keys with this suffix fail midway.
 pub const READ_FAILS_SUFFIX: &str = ".breaks";
-/// Writes to keys with this suffix fail unless their data arrives promptly. Simulates a pipeline
-/// that fails to store an earlier stripe.
+/// Writes to keys with this suffix fail unless their data arrives within `SHORT_TIMEOUT`. This
+/// simulates a PUT that fails to store one stripe while it is still receiving the next.
 pub const WRITE_TIMES_OUT_SUFFIX: &str = ".hasty";
-/// Uploads to keys with this suffix complete just before they would be aborted.
-pub const COMPLETES_SUFFIX: &str = ".completes";
+/// Aborting an upload to a key with this suffix completes the upload instead. This simulates a race
+/// in which the completion wins.
+pub const COMPLETES_BEFORE_ABORT_SUFFIX: &str = ".completes";
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Default)]
@@ -53,7 +54,7 @@ pub struct Model {
     pub refresh_count: Arc<AtomicUsize>,
     /// Number of successful PUTs.
     pub put_count: Arc<AtomicUsize>,
-    /// Wraps object keys. The object data itself is stored unencrypted.
+    /// Wraps the objects' data keys. The object data itself is stored unencrypted.
     keys: Arc<KeyManager>,
     encryption: EncryptionSettings,
 }
@@ -98,15 +99,15 @@ impl State {
 
     fn check_precondition(
         &self,
-        bucket: BucketId,
+        bucket_id: BucketId,
         key: &str,
         precondition: &Precondition,
     ) -> Result<(), OpError> {
-        let existing = self
+        let existing_manifest = self
             .objects
-            .get(&(bucket, key.to_owned()))
+            .get(&(bucket_id, key.to_owned()))
             .map(|object| &object.manifest);
-        let is_satisfied = match (precondition, existing) {
+        let is_satisfied = match (precondition, existing_manifest) {
             (Precondition::None, _)
             | (Precondition::Absent, None)
             | (Precondition::Present, Some(_)) => true,
@@ -140,9 +141,11 @@ impl State {
             return Err(OpError::NoSuchUpload);
         };
         let Body::Parts { parts, .. } = &manifest.body else {
-            return Err(OpError::Invalid("no parts".into()));
+            return Err(OpError::Invalid(
+                "the manifest of a completed upload must list parts".into(),
+            ));
         };
-        let (mut bytes, mut sizes) = (Vec::new(), Vec::new());
+        let (mut bytes, mut part_sizes) = (Vec::new(), Vec::new());
         for part in parts {
             let stored_part = upload
                 .parts
@@ -150,7 +153,7 @@ impl State {
                 .filter(|(stored_part, _)| stored_part.version == part.version);
             let (_, data) = stored_part.ok_or(OpError::InvalidPart(part.number))?;
             bytes.extend_from_slice(data);
-            sizes.push(data.len() as u64);
+            part_sizes.push(data.len() as u64);
         }
         self.uploads.remove(&upload_key);
         self.completed_uploads.insert(upload_key.2, manifest.etag);
@@ -163,7 +166,7 @@ impl State {
             manifest,
             attributes,
             bytes: bytes.into(),
-            part_sizes: Some(sizes),
+            part_sizes: Some(part_sizes),
         };
         self.objects.insert((upload_key.0, upload_key.1), object);
         Ok(result)
@@ -172,7 +175,7 @@ impl State {
 
 impl Model {
     /// Creates a model with a master key.
-    pub fn with_keys(encryption: EncryptionSettings) -> Self {
+    pub fn with_master_key(encryption: EncryptionSettings) -> Self {
         Self {
             keys: Arc::new(KeyManager::new(&DataKey::random())),
             encryption,
@@ -180,13 +183,13 @@ impl Model {
         }
     }
 
-    pub fn add_user(&self, access_key: &str, secret_key: &str, root: bool) {
+    pub fn add_user(&self, access_key: &str, secret_key: &str, is_root: bool) {
         let user = User {
             access_key: access_key.into(),
             secret_key: secret_key.into(),
             display_name: access_key.into(),
             enabled: true,
-            root,
+            root: is_root,
         };
         self.state.lock().update_config(|config| {
             config.users.insert(access_key.into(), user);
@@ -282,11 +285,11 @@ impl Model {
     fn apply(
         &self,
         bucket: &AuthorizedBucket,
-        command: &MakeCommand<'_>,
+        make_command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
         let mut state = self.state.lock();
-        let id = state.next_command_id();
-        match command(bucket, id) {
+        let command_id = state.next_command_id();
+        match make_command(bucket, command_id) {
             IndexCommand::DeleteObject {
                 bucket,
                 key,
@@ -296,8 +299,8 @@ impl Model {
                 let existed = state.objects.remove(&(bucket, key.to_string())).is_some();
                 Ok(IndexDone::Deleted { existed })
             }
-            // The null version is the only version. Unlike a precondition, `conditions` also covers
-            // size and modification time.
+            // The model keeps only the null version of each key. Besides the usual precondition,
+            // `conditions` can test the object's size and modification time.
             IndexCommand::DeleteVersion {
                 bucket,
                 key,
@@ -307,10 +310,10 @@ impl Model {
             } => {
                 state.check_precondition(bucket, key.as_str(), &conditions.object)?;
                 let map_key = (bucket, key.to_string());
-                let existing = state.objects.get(&map_key).map(|object| &object.manifest);
-                let field_matches = |requested: Option<u64>, field_of: fn(&Manifest) -> u64| {
+                let existing_manifest = state.objects.get(&map_key).map(|object| &object.manifest);
+                let field_matches = |requested: Option<u64>, read_field: fn(&Manifest) -> u64| {
                     requested.is_none_or(|requested| {
-                        existing.is_none_or(|existing| field_of(existing) == requested)
+                        existing_manifest.is_none_or(|existing| read_field(existing) == requested)
                     })
                 };
                 if !field_matches(conditions.size, |existing| existing.size)
@@ -335,7 +338,7 @@ impl Model {
                 checksum,
                 created_ms,
             } => {
-                let upload = UploadId(id);
+                let upload = UploadId(command_id);
                 let view = UploadView {
                     key: key.to_string(),
                     upload,
@@ -377,7 +380,7 @@ impl Model {
                 upload,
                 precondition,
                 manifest,
-                new_version: new,
+                new_version,
             } => {
                 if state
                     .uploads
@@ -385,7 +388,11 @@ impl Model {
                 {
                     state.check_precondition(bucket, key.as_str(), &precondition)?;
                 }
-                state.complete_upload((bucket, key.to_string(), upload), manifest, new.attributes)
+                state.complete_upload(
+                    (bucket, key.to_string(), upload),
+                    manifest,
+                    new_version.attributes,
+                )
             }
             IndexCommand::AbortUpload {
                 bucket,
@@ -393,7 +400,7 @@ impl Model {
                 upload,
             } => {
                 let map_key = (bucket, key.to_string(), upload);
-                if key.as_str().ends_with(COMPLETES_SUFFIX) {
+                if key.as_str().ends_with(COMPLETES_BEFORE_ABORT_SUFFIX) {
                     let etag = ETag {
                         md5: [0; 16],
                         parts: Some(0),
@@ -403,7 +410,7 @@ impl Model {
                         parts: Vec::new(),
                     };
                     let manifest = Manifest {
-                        version: id,
+                        version: command_id,
                         size: 0,
                         etag,
                         modified_ms: 0,
@@ -598,10 +605,10 @@ impl Backend for Model {
         &self,
         authorizer: &dyn Authorize,
         _: &ObjectKey,
-        command: &MakeCommand<'_>,
+        make_command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
         let bucket = self.authorize(authorizer)?;
-        let result = self.apply(&self.authorized_bucket(bucket), command)?;
+        let result = self.apply(&self.authorized_bucket(bucket), make_command)?;
         if matches!(result, IndexDone::Deleted { .. }) {
             self.hang_if_requested().await;
         }
@@ -611,19 +618,19 @@ impl Backend for Model {
     async fn query(
         &self,
         authorizer: &dyn Authorize,
-        _: IndexGroup<'_>,
-        query: &MakeQuery<'_>,
+        _: GroupSelector<'_>,
+        make_query: &MakeQuery<'_>,
     ) -> Result<IndexResponse, OpError> {
         let bucket = self.authorize(authorizer)?;
         let state = self.state.lock();
-        match query(&self.authorized_bucket(bucket)) {
+        match make_query(&self.authorized_bucket(bucket)) {
             IndexQuery::Uploads {
                 bucket,
                 prefix,
                 after,
                 limit,
             } => {
-                let is_after = |upload: &&UploadView| match &after {
+                let is_after_marker = |upload: &&UploadView| match &after {
                     None => true,
                     Some((key, None)) => upload.key > *key,
                     Some((key, Some(id))) => (&upload.key, upload.upload) > (key, *id),
@@ -635,7 +642,7 @@ impl Backend for Model {
                     .map(|(_, upload)| &upload.view);
                 let matching_uploads = bucket_uploads
                     .filter(|upload| upload.key.starts_with(&prefix))
-                    .filter(is_after);
+                    .filter(is_after_marker);
                 Ok(IndexResponse::Uploads(
                     matching_uploads.take(limit as usize).cloned().collect(),
                 ))
@@ -647,7 +654,7 @@ impl Backend for Model {
                 after,
                 limit,
             } => {
-                let part_view =
+                let parts_page =
                     state
                         .uploads
                         .get(&(bucket, key.to_string(), upload))
@@ -664,7 +671,7 @@ impl Backend for Model {
                                 has_more,
                             }
                         });
-                Ok(IndexResponse::Parts(part_view))
+                Ok(IndexResponse::Parts(parts_page))
             }
             IndexQuery::IsEmpty { bucket } => {
                 let has_objects = state
@@ -715,11 +722,11 @@ impl Backend for Model {
                         .collect(),
                 },
             };
-            let is_after = request
+            let is_after_marker = request
                 .after
                 .as_deref()
                 .is_none_or(|after| entry.sort_key() > after);
-            if !is_after || !seen_keys.insert(entry.sort_key().to_owned()) {
+            if !is_after_marker || !seen_keys.insert(entry.sort_key().to_owned()) {
                 continue;
             }
             if page.entries.len() == request.limit as usize {
@@ -735,7 +742,7 @@ impl Backend for Model {
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), OpError> {
-        // Each object is its key's only version.
+        // The model has no versioning, so list each object as the only version of its key.
         let VersionsRequest {
             bucket,
             prefix,
@@ -745,7 +752,7 @@ impl Backend for Model {
             ..
         } = request;
         let after = after.map(|(key, _)| key);
-        let (version, page) = self
+        let (config_version, page) = self
             .list(ListRequest {
                 bucket,
                 prefix,
@@ -786,7 +793,7 @@ impl Backend for Model {
         };
         let entries = page.entries.into_iter().map(to_version_entry).collect();
         Ok((
-            version,
+            config_version,
             VersionPage {
                 entries,
                 is_truncated: page.has_more,
@@ -855,11 +862,9 @@ impl Backend for Model {
             }
             ClusterCommand::CloseBucket { .. } => Ok(ClusterSuccess::Closing { round: 1 }),
             ClusterCommand::FinishCloseBucket {
-                bucket,
-                is_empty: empty,
-                ..
+                bucket, is_empty, ..
             } => {
-                if empty {
+                if is_empty {
                     state.update_config(|config| {
                         config
                             .buckets

@@ -1,5 +1,5 @@
-//! Test support for S3 over RDMA: a server over any backend, SDK clients, and raw clients that can
-//! violate the protocol.
+//! Test support for S3 over RDMA: a server that runs on any backend, SDK clients, and raw clients
+//! that can violate the protocol.
 
 use bytes::Bytes;
 use std::sync::Arc;
@@ -22,17 +22,18 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 pub struct RdmaTestServer {
-    pub shm: Endpoint,
+    pub shm_endpoint: Endpoint,
     pub tcp: Endpoint,
     /// Set only when running in the test VM, which has an RDMA device.
-    pub verbs: Option<Endpoint>,
+    pub verbs_endpoint: Option<Endpoint>,
     pub status: RdmaServerStatus,
     _dir: tempfile::TempDir,
     stop_tx: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
 }
 
-/// Returns a configuration that listens on shm and TCP, and on the RDMA device if there is one.
+/// Returns a temporary directory and a server configuration. The server listens on a shm socket in
+/// that directory, on TCP, and on the RDMA device if there is one.
 fn temp_config() -> (tempfile::TempDir, RdmaConfig) {
     scale_timeouts();
     let dir = tempfile::tempdir().unwrap();
@@ -59,9 +60,9 @@ impl RdmaTestServer {
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let server_task = tokio::spawn(server.run(async move { drop(stop_rx.await) }));
         Self {
-            shm,
+            shm_endpoint: shm,
             tcp,
-            verbs,
+            verbs_endpoint: verbs,
             status,
             _dir: dir,
             stop_tx,
@@ -76,10 +77,10 @@ impl RdmaTestServer {
 
     pub fn endpoint(&self, provider: Provider) -> Endpoint {
         match provider {
-            Provider::Shm => self.shm.clone(),
+            Provider::Shm => self.shm_endpoint.clone(),
             Provider::Tcp => self.tcp.clone(),
             Provider::Verbs => self
-                .verbs
+                .verbs_endpoint
                 .clone()
                 .expect("no RDMA device: run this test in tools/with-rxe"),
         }
@@ -109,7 +110,8 @@ impl RdmaTestServer {
     }
 }
 
-/// Scales timeouts up when running in the emulated test VM (`tools/with-rxe`).
+/// Multiplies this process's timeouts by 10 when running in the slow, emulated test VM
+/// (`tools/with-rxe`).
 pub fn scale_timeouts() {
     if std::env::var_os("RXE_GUEST").is_some() {
         TimeScale::try_from(10.0).unwrap().set_for_process();
@@ -127,7 +129,7 @@ fn rdma_device_endpoint() -> Option<Endpoint> {
     )
 }
 
-/// Scales a test's own timeout up in the virtual machine.
+/// Returns `duration`, multiplied by 10 when running in the test VM.
 pub fn scaled(duration: Duration) -> Duration {
     if std::env::var_os("RXE_GUEST").is_some() {
         duration * 10
@@ -137,10 +139,10 @@ pub fn scaled(duration: Duration) -> Duration {
 }
 
 pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
+    let start_time = Instant::now();
     while !condition() {
         assert!(
-            started.elapsed() < scaled(Duration::from_secs(20)),
+            start_time.elapsed() < scaled(Duration::from_secs(20)),
             "{description}: not within 20 s"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -161,20 +163,21 @@ pub fn open_domain(provider: Provider) -> Domain {
     Domain::open(DomainConfig::new(provider, "raw", key, 4 << 20)).unwrap()
 }
 
-pub fn today() -> String {
+pub fn current_utc_date() -> String {
     let since_epoch = std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap();
     format_date((since_epoch.as_secs() / 86_400) as i64)
 }
 
-/// Connects without logging in, and returns the connection and both greetings. Retries at the
-/// connection limit, since closed connections may not have been released yet.
+/// Connects without logging in, and returns the connection and the client's and server's greetings.
+/// Retries while the gateway is at its connection limit, because the gateway may still count
+/// connections that were just closed.
 pub async fn connect_unauthenticated(
     domain: &Domain,
     endpoint: &Endpoint,
 ) -> (Connection, Greeting, Greeting) {
-    let started = Instant::now();
+    let start_time = Instant::now();
     loop {
         let client_greeting = Greeting::new(rand::random());
         let options = ConnectOptions {
@@ -187,7 +190,7 @@ pub async fn connect_unauthenticated(
                 return (connection, client_greeting, server_greeting);
             }
             Err(ConnectError::Rejected | ConnectError::TooMany)
-                if started.elapsed() < scaled(Duration::from_secs(20)) =>
+                if start_time.elapsed() < scaled(Duration::from_secs(20)) =>
             {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -213,9 +216,9 @@ pub fn derive_secrets(
     )
 }
 
-pub fn login_request(secrets: &Secrets, user: &str, date: &str) -> Login {
+pub fn login_request(secrets: &Secrets, access_key: &str, date: &str) -> Login {
     Login {
-        access_key: user.to_owned(),
+        access_key: access_key.to_owned(),
         date: date.to_owned(),
         region: "us-east-1".to_owned(),
         proof: secrets.client_proof(),
@@ -243,7 +246,7 @@ impl RawClient {
     ) -> Result<Self, Refusal> {
         let (connection, client_greeting, server_greeting) =
             connect_unauthenticated(&domain, endpoint).await;
-        let date = today();
+        let date = current_utc_date();
         let secrets = derive_secrets(
             &connection,
             (&client_greeting, &server_greeting),
@@ -307,9 +310,9 @@ impl RawClient {
         }
     }
 
-    /// Sends a frame, and asserts that the gateway disconnects. The send itself may fail because of
-    /// that.
-    pub async fn assert_disconnected_by(&mut self, frame: impl Into<Bytes>) {
+    /// Sends a frame, and asserts that the gateway disconnects. Send errors are ignored, because
+    /// the disconnect can cause them.
+    pub async fn assert_frame_causes_disconnect(&mut self, frame: impl Into<Bytes>) {
         let _ = self.connection.send(frame.into()).await;
         self.assert_disconnected().await;
     }
@@ -318,7 +321,10 @@ impl RawClient {
     pub async fn assert_disconnected(&mut self) {
         let wait_result =
             tokio::time::timeout(scaled(Duration::from_secs(5)), self.connection.closed()).await;
-        assert!(wait_result.is_ok(), "the connection is still open");
+        assert!(
+            wait_result.is_ok(),
+            "the gateway did not close the connection"
+        );
     }
 
     pub async fn frozen_buffer(&self, bytes: &[u8]) -> Frozen {

@@ -4,7 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Whether Python can import these modules. If not, the test is skipped, or fails if `CI` is set.
+/// Returns whether Python can import `modules`. If it cannot, the caller should skip its test; with
+/// `CI` set, this function panics instead.
 pub fn python_has_modules(modules: &str) -> bool {
     let import_result = Command::new("python3")
         .args(["-c", &format!("import {modules}")])
@@ -20,7 +21,8 @@ pub fn python_has_modules(modules: &str) -> bool {
     has_modules
 }
 
-/// Runs a script in `gateway/tests`. The variable `ONLY` selects a subset of its checks.
+/// Runs a Python script from `gateway/tests`. The environment variable `ONLY` selects a subset of
+/// the script's checks.
 pub async fn run(script: &str, arguments: &[&str]) {
     let mut command = tokio::process::Command::new("python3");
     command

@@ -1,6 +1,8 @@
-//! Tests S3 over RDMA requested through HTTP headers. The rejection tests run everywhere. Tests
-//! that move data need an RDMA device, such as the one in the VM of `tools/with-rxe`:
-//! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`.
+//! Tests of S3 over RDMA, where an HTTP request carries an RDMA descriptor (a token) in
+//! `x-amz-rdma-token`. The tests in `rejected` run everywhere. The tests in `verbs` need an RDMA
+//! device, such as the one in the VM of `tools/with-rxe`:
+//!
+//! `tools/with-rxe -- target/release/deps/gateway-… --ignored tokens::verbs::`
 
 #[cfg(feature = "verbs")]
 mod dynamic;
@@ -13,11 +15,11 @@ use hyper::StatusCode;
 
 const TOKEN_HEADER: &str = "x-amz-rdma-token";
 const REPLY_HEADER: &str = "x-amz-rdma-reply";
-/// A DC descriptor as cuObject sends it, 81 characters long.
+/// An 81-character descriptor of a dynamically connected (DC) target, in cuObject's format.
 const DC_TOKEN: &str =
     "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:00000000000000000000ffff0a4d0001";
 
-/// Returns a queue pair descriptor as hipObject sends it.
+/// Returns a queue pair descriptor in hipObject's format.
 fn queue_pair_token() -> String {
     let mut gid = [0; 16];
     gid[10..].copy_from_slice(&[0xff, 0xff, 10, 77, 0, 1]);
@@ -35,7 +37,7 @@ async fn send_ok(request: TestRequest, server: &ModelServer) -> TestResponse {
     response
 }
 
-async fn with_bucket(server: ModelServer) -> ModelServer {
+async fn with_photos_bucket(server: ModelServer) -> ModelServer {
     send_ok(TestRequest::new("PUT", "/photos", ALICE), &server).await;
     server
 }
@@ -75,8 +77,8 @@ async fn create_upload(server: &ModelServer, path: &str) -> String {
     )
     .await
     .text();
-    let id = text
+    let id_and_rest = text
         .split_once("<UploadId>")
         .and_then(|(_, rest)| rest.split_once("</UploadId>"));
-    id.unwrap().0.to_owned()
+    id_and_rest.unwrap().0.to_owned()
 }

@@ -1,9 +1,9 @@
-//! Tests RDMA requests that are rejected, declined or ignored, using the reference model. Existing
-//! objects and uploads must be unchanged, and nothing may be stored.
+//! Tests RDMA requests that are rejected, declined or ignored, using the reference model. A
+//! rejected request must store nothing and leave existing objects and uploads unchanged.
 
 use super::{
     DC_TOKEN, REPLY_HEADER, TOKEN_HEADER, create_upload, outcome, put_request, queue_pair_token,
-    read_over_http, send_ok, with_bucket,
+    read_over_http, send_ok, with_photos_bucket,
 };
 use crate::support::client::TestRequest;
 use crate::support::model::Model;
@@ -22,7 +22,7 @@ const CONTROL_PATHS: [&str; 5] = [
     "/.hipobj-rc/cancel",
 ];
 
-/// Well-formed descriptors that cannot be served.
+/// Returns well-formed descriptors that a gateway without RDMA cannot serve.
 fn unservable_tokens() -> Vec<String> {
     let rc_token = format!("rc:{}:00007f12a4000000:00100000:0001a2b3", "5a".repeat(16));
     let subrange_token = format!("{DC_TOKEN}:00007f12a4000000:0000000000100000");
@@ -40,7 +40,7 @@ fn unservable_tokens() -> Vec<String> {
 }
 
 async fn start() -> ModelServer {
-    with_bucket(ModelServer::start().await).await
+    with_photos_bucket(ModelServer::start().await).await
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
         &server,
     )
     .await;
-    let id = create_upload(&server, "/photos/parts").await;
+    let upload_id = create_upload(&server, "/photos/parts").await;
     let counts_before = (
         server.model.counts(),
         server.model.put_count.load(Ordering::SeqCst),
@@ -60,7 +60,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
         for path in [
             "/photos/new",
             "/photos/old",
-            &format!("/photos/parts?partNumber=1&uploadId={id}"),
+            &format!("/photos/parts?partNumber=1&uploadId={upload_id}"),
         ] {
             let response = put_request(path, &token).send(server.address).await;
             assert_eq!(
@@ -70,7 +70,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
             );
             assert!(
                 response.text().contains("over HTTP"),
-                "the error suggests HTTP: {}",
+                "the error should suggest HTTP: {}",
                 response.text()
             );
         }
@@ -88,7 +88,7 @@ async fn unservable_put_is_501_and_stores_nothing() {
         b"old"
     );
     let parts_xml = send_ok(
-        TestRequest::new("GET", &format!("/photos/parts?uploadId={id}"), ALICE),
+        TestRequest::new("GET", &format!("/photos/parts?uploadId={upload_id}"), ALICE),
         &server,
     )
     .await
@@ -105,7 +105,7 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
         &server,
     )
     .await;
-    let id = create_upload(&server, "/photos/parts").await;
+    let upload_id = create_upload(&server, "/photos/parts").await;
     let counts_before = (
         server.model.counts(),
         server.model.put_count.load(Ordering::SeqCst),
@@ -120,7 +120,7 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
         &"0".repeat(87),
         "MDAwMA==",
     ] {
-        let part_path = format!("/photos/parts?partNumber=1&uploadId={id}");
+        let part_path = format!("/photos/parts?partNumber=1&uploadId={upload_id}");
         for path in ["/photos/new", "/photos/old", &part_path] {
             let response = put_request(path, token).send(server.address).await;
             assert_eq!(
@@ -164,7 +164,7 @@ async fn malformed_descriptor_is_400_on_all_data_paths() {
 }
 
 #[tokio::test]
-async fn descriptor_must_be_signed_and_unique() {
+async fn descriptor_header_must_be_signed_and_sent_once() {
     let server = start().await;
     for token in unservable_tokens() {
         let unsigned_request = TestRequest::new("PUT", "/photos/k", ALICE)
@@ -285,7 +285,7 @@ async fn unservable_get_falls_back_to_http_with_reason() {
 }
 
 #[tokio::test]
-async fn operations_without_a_data_path_ignore_the_descriptor() {
+async fn operations_that_transfer_no_object_data_ignore_the_descriptor() {
     let server = start().await;
     send_ok(
         TestRequest::new("PUT", "/photos/k", ALICE).body("hello"),
@@ -330,7 +330,8 @@ async fn operations_without_a_data_path_ignore_the_descriptor() {
     server.stop().await;
 }
 
-/// A request body is stored, and never replaced by an RDMA transfer.
+/// If a request has both a body and a descriptor, the gateway stores the body or rejects the
+/// request. It never stores the RDMA buffer instead.
 #[tokio::test]
 async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
     let server = start().await;
@@ -379,13 +380,13 @@ async fn body_with_descriptor_is_stored_or_rejected_never_replaced() {
         .await;
     assert_eq!(outcome(&hashed_payload_response).1, "InvalidRequest");
     // A trailing checksum, which cannot arrive without a body.
-    for kind in ["crc32", "sha512"] {
+    for algorithm in ["crc32", "sha512"] {
         let trailer_request = put_request("/photos/k", &rc_token)
-            .header("x-amz-trailer", &format!("x-amz-checksum-{kind}"));
+            .header("x-amz-trailer", &format!("x-amz-checksum-{algorithm}"));
         assert_eq!(
             outcome(&trailer_request.send(server.address).await).1,
             "InvalidRequest",
-            "{kind}"
+            "{algorithm}"
         );
     }
     assert_eq!(server.model.counts(), (0, 0));
@@ -421,7 +422,7 @@ fn session_request(path: &str) -> TestRequest {
 }
 
 #[tokio::test]
-async fn control_requests_are_signed_like_any_other() {
+async fn control_requests_are_authenticated_and_validated() {
     let server = start().await;
     for path in CONTROL_PATHS {
         for method in ["POST", "GET", "PUT"] {
@@ -508,13 +509,13 @@ async fn gateway_without_rdma_declines_in_each_protocols_format() {
             "unsupported"
         );
     }
-    let v3_request =
+    let unsupported_version_request =
         control_request("/.hipobj-rc/prepare").header("x-amz-rdma-protocol", "hipobj-rc-v3");
-    let v3_response = v3_request.send(server.address).await;
+    let unsupported_version_response = unsupported_version_request.send(server.address).await;
     assert_eq!(
         (
-            v3_response.status.as_u16(),
-            &v3_response.headers["x-amz-rdma-protocol-status"]
+            unsupported_version_response.status.as_u16(),
+            &unsupported_version_response.headers["x-amz-rdma-protocol-status"]
         ),
         (501, &"unsupported".parse().unwrap())
     );
@@ -550,7 +551,7 @@ async fn invalid_control_requests_get_specific_errors() {
         &server,
     )
     .await;
-    let with_header = |request: TestRequest, name: &str, value: &str| {
+    let replace_header = |request: TestRequest, name: &str, value: &str| {
         let mut request = request;
         request
             .headers
@@ -563,15 +564,15 @@ async fn invalid_control_requests_get_specific_errors() {
             (400, "InvalidArgument"),
         ),
         (
-            with_header(connect_request(), TOKEN_HEADER, "nonsense"),
+            replace_header(connect_request(), TOKEN_HEADER, "nonsense"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            with_header(connect_request(), "x-amz-rdma-psn", "0"),
+            replace_header(connect_request(), "x-amz-rdma-psn", "0"),
             (400, "InvalidRDMAToken"),
         ),
         (
-            with_header(connect_request(), TOKEN_HEADER, DC_TOKEN),
+            replace_header(connect_request(), TOKEN_HEADER, DC_TOKEN),
             (501, "RDMANotSupported"),
         ),
         (
@@ -606,11 +607,11 @@ async fn invalid_control_requests_get_specific_errors() {
             (400, "InvalidArgument"),
         ),
         (
-            with_header(prepare_request("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
+            replace_header(prepare_request("/photos/k", "PUT"), "x-amz-rdma-size", "0"),
             (400, "InvalidArgument"),
         ),
         (
-            with_header(
+            replace_header(
                 prepare_request("/photos/k", "PUT"),
                 "x-amz-rdma-cookie",
                 "1",
@@ -644,7 +645,7 @@ async fn invalid_control_requests_get_specific_errors() {
     server.stop().await;
 }
 
-/// In virtual-hosted requests, the control paths are ordinary keys.
+/// With virtual-hosted addressing, the RDMA control paths are ordinary object keys.
 #[tokio::test]
 async fn virtual_hosted_key_may_match_a_control_path() {
     let model = Model::default();
@@ -653,7 +654,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
         domain: Some("s3.test".to_owned()),
         ..HttpConfig::default()
     };
-    let server = with_bucket(ModelServer::with_model(model, config).await).await;
+    let server = with_photos_bucket(ModelServer::with_model(model, config).await).await;
     let address = server.address;
     let mut request = TestRequest::new("PUT", "/.s3rdma-rc/connect", ALICE).body("a key");
     request
@@ -674,7 +675,7 @@ async fn virtual_hosted_key_may_match_a_control_path() {
 #[tokio::test]
 async fn missing_device_is_reported_with_reason() {
     let Err(reason) = Provider::Verbs.check_available() else {
-        println!("this machine has a device: nothing to see here");
+        println!("skipped: this test needs a machine without an RDMA device");
         return;
     };
     let token_config = TokenConfig {
@@ -684,7 +685,7 @@ async fn missing_device_is_reported_with_reason() {
     let counters = token_config.counters.clone();
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let server = with_bucket(
+    let server = with_photos_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
@@ -726,7 +727,7 @@ async fn missing_device_is_reported_with_reason() {
         ),
         ("hello", &"501".parse().unwrap())
     );
-    assert_eq!(counters.declined.load(Ordering::SeqCst), 4);
+    assert_eq!(counters.declined_requests.load(Ordering::SeqCst), 4);
     assert_eq!(server.model.counts(), (1, 0));
     server.stop().await;
 }

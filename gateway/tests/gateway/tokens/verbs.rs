@@ -1,10 +1,11 @@
-//! Transfers data over a real RDMA device with our client, using both public protocols, and
-//! verifies the data over plain HTTP.
+//! Transfers data over a real RDMA device with our client, and verifies the data over plain HTTP.
+//! Covers both public protocols: `s3rdma-rc`, with a long-lived connection, and hipObject's, which
+//! negotiates each transfer.
 // Without the `verbs` feature, the values that these tests drop have no destructor.
 #![allow(clippy::drop_non_drop)]
 
 use super::{
-    TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok, with_bucket,
+    TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok, with_photos_bucket,
 };
 use crate::support::client::{TestRequest, TestResponse};
 use crate::support::front::bind_http;
@@ -33,7 +34,8 @@ use tokio::time::timeout;
 const NEEDS_DEVICE: &str = "needs an RDMA device: tools/with-rxe";
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the factor by which timeouts are scaled on this machine.
+/// Returns the factor by which timeouts are scaled on this machine. The first call also applies the
+/// factor to the whole process.
 fn time_scale() -> u32 {
     static TIME_SCALE: OnceLock<u32> = OnceLock::new();
     *TIME_SCALE.get_or_init(|| {
@@ -77,7 +79,7 @@ async fn start(token_config: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    with_bucket(
+    with_photos_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
@@ -96,7 +98,7 @@ fn open_client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> To
     TokenClient::open(config).unwrap()
 }
 
-async fn registered_copy(client: &TokenClient, bytes: &[u8]) -> Frozen {
+async fn copy_to_registered_buffer(client: &TokenClient, bytes: &[u8]) -> Frozen {
     let mut buffer = client.buffer(bytes.len()).await.unwrap();
     buffer.copy_from_slice(bytes);
     buffer.freeze()
@@ -116,10 +118,10 @@ async fn put_with_descriptor(
     server: &ModelServer,
     connection: &TokenConnection<'_>,
     remote_address: RemoteAddress,
-    bytes: u64,
+    size: u64,
     path: &str,
 ) -> TestResponse {
-    put_request(path, &connection.token(remote_address, bytes).to_string())
+    put_request(path, &connection.token(remote_address, size).to_string())
         .send(server.address)
         .await
 }
@@ -141,7 +143,7 @@ async fn round_trip_objects(
             assert_eq!(response.status, StatusCode::OK, "{key}");
             response.body.unwrap().to_vec()
         };
-        let body = registered_copy(&client, &bytes).await;
+        let body = copy_to_registered_buffer(&client, &bytes).await;
         let connected_key = format!("connected-{size}");
         let put_result = connection
             .put_object(bucket, &connected_key, &body, &[("x-amz-meta-of", "me")])
@@ -254,7 +256,7 @@ async fn real_cluster_stores_rdma_uploads() {
         let server_task = tokio::spawn(server.run(async move {
             let _ = stop_rx.await;
         }));
-        let free_before = gateway.free_bytes();
+        let free_bytes_before = gateway.free_bytes();
         round_trip_objects(
             address,
             ("root", "secret"),
@@ -262,7 +264,7 @@ async fn real_cluster_stores_rdma_uploads() {
             &[1, 4 << 10, 1 << 20, 32 << 20],
         )
         .await;
-        let counter = |name: &str| {
+        let counter_value = |name: &str| {
             gateway
                 .counters()
                 .snapshot()
@@ -272,16 +274,22 @@ async fn real_cluster_stores_rdma_uploads() {
                 .1
         };
         assert_eq!(
-            (counter("rdma_token_puts"), counter("rdma_token_gets")),
+            (
+                counter_value("rdma_token_puts"),
+                counter_value("rdma_token_gets")
+            ),
             (8, 12)
         );
         assert_eq!(
-            (counter("rdma_token_declined"), counter("rdma_token_failed")),
+            (
+                counter_value("rdma_token_declined"),
+                counter_value("rdma_token_failed")
+            ),
             (0, 0)
         );
         assert!(
-            gateway.free_bytes() >= free_before,
-            "the pipelines' memory is released"
+            gateway.free_bytes() >= free_bytes_before,
+            "the gateway did not release its pool memory after the transfers"
         );
         let _ = stop_tx.send(());
         server_task.await.unwrap();
@@ -298,7 +306,7 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
         let client = open_client(server.address, ALICE, 32 << 20);
         let connection = client.connect().await.unwrap();
         let bytes = pattern(9, 3_000_000);
-        let body = registered_copy(&client, &bytes).await;
+        let body = copy_to_registered_buffer(&client, &bytes).await;
         let encode_crc = |value: u32| {
             use base64::Engine as _;
             base64::engine::general_purpose::STANDARD.encode(value.to_be_bytes())
@@ -327,16 +335,18 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
             .await
             .unwrap();
         assert_eq!(put_result.headers["x-amz-checksum-crc32c"], checksum);
-        let conflict = connection
+        let precondition_error = connection
             .put_object("photos", "k", &body, &headers)
             .await
             .unwrap_err();
         assert!(
-            conflict.to_string().contains("PreconditionFailed"),
-            "{conflict}"
+            precondition_error
+                .to_string()
+                .contains("PreconditionFailed"),
+            "{precondition_error}"
         );
-        // A range is written to the start of the buffer, whether it spans chunks or lies in the
-        // last chunk.
+        // The gateway writes a range to the start of the client's buffer, even if the range spans
+        // several chunks or lies in the last one.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
             let buffer = client.buffer(end - start).await.unwrap();
@@ -363,50 +373,50 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 "{range:?}, with a negotiated transfer"
             );
         }
-        let message_of = |error: TokenCallError| error.to_string();
+        let error_message = |error: TokenCallError| error.to_string();
         let buffer = client.buffer(100).await.unwrap();
         let (buffer, error) = connection
             .get_object("photos", "k", buffer, None)
             .await
             .unwrap_err();
         assert!(
-            message_of(error).contains("InvalidRDMAToken"),
-            "an object that does not fit"
+            error_message(error).contains("InvalidRDMAToken"),
+            "a GET into a buffer that is too small should fail with InvalidRDMAToken"
         );
         let (buffer, error) = connection
             .get_object("photos", "none", buffer.unwrap(), None)
             .await
             .unwrap_err();
-        assert!(message_of(error).contains("NoSuchKey"));
+        assert!(error_message(error).contains("NoSuchKey"));
         let (_, error) = client
             .get_agreed(("photos", "k"), buffer.unwrap(), 2_999_999)
             .await
             .unwrap_err();
-        assert!(message_of(error).contains("InvalidRange"));
+        assert!(error_message(error).contains("InvalidRange"));
         let buffer = client.buffer(5).await.unwrap();
         let (_, error) = client
             .get_agreed(("photos", "none"), buffer, 0)
             .await
             .unwrap_err();
-        assert!(message_of(error).contains("NoSuchKey"));
-        // Upload one part with each protocol.
-        let id = create_upload(&server, "/photos/parts").await;
+        assert!(error_message(error).contains("NoSuchKey"));
+        // Upload one part with each RDMA protocol, and a third over plain HTTP.
+        let upload_id = create_upload(&server, "/photos/parts").await;
         let parts = [pattern(1, 5 << 20), pattern(2, 5 << 20), pattern(3, 1000)];
         let bodies = [
-            registered_copy(&client, &parts[0]).await,
-            registered_copy(&client, &parts[1]).await,
+            copy_to_registered_buffer(&client, &parts[0]).await,
+            copy_to_registered_buffer(&client, &parts[1]).await,
         ];
         let first_part = connection
-            .upload_part(("photos", "parts"), (&id, 1), &bodies[0])
+            .upload_part(("photos", "parts"), (&upload_id, 1), &bodies[0])
             .await
             .unwrap();
         let second_part = client
-            .put_agreed(("photos", "parts"), Some((&id, 2)), &bodies[1])
+            .put_agreed(("photos", "parts"), Some((&upload_id, 2)), &bodies[1])
             .await
             .unwrap();
         let third_request = TestRequest::new(
             "PUT",
-            &format!("/photos/parts?partNumber=3&uploadId={id}"),
+            &format!("/photos/parts?partNumber=3&uploadId={upload_id}"),
             ALICE,
         );
         let third_part = send_ok(third_request.body(parts[2].clone()), &server).await;
@@ -429,8 +439,11 @@ async fn ranges_checksums_conditions_and_parts_match_s3() {
                 )
             })
             .collect();
-        let complete_request =
-            TestRequest::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
+        let complete_request = TestRequest::new(
+            "POST",
+            &format!("/photos/parts?uploadId={upload_id}"),
+            ALICE,
+        );
         send_ok(
             complete_request.body(format!(
                 "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
@@ -461,15 +474,16 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
         .await;
         let client = open_client(server.address, ALICE, 16 << 20);
         let bytes = pattern(4, 2 << 20);
-        let body = registered_copy(&client, &bytes).await;
-        let mut failures = 0;
-        // A wrong key, a region that is too short, and a region with the wrong access rights.
+        let body = copy_to_registered_buffer(&client, &bytes).await;
+        let mut expected_failures = 0;
+        // The three faults: the descriptor has a wrong remote key ("key"), is longer than the
+        // granted memory ("range"), or names memory that the gateway may not read ("right").
         for fault in ["key", "range", "right"] {
             let connection = client.connect().await.unwrap();
-            let pair = connection.pair();
+            let queue_pair = connection.pair();
             let (alter_address, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match fault {
                 "right" => {
-                    let grant = pair
+                    let grant = queue_pair
                         .expose_for_write(client.buffer(bytes.len()).await.unwrap())
                         .unwrap();
                     let response = put_with_descriptor(
@@ -485,7 +499,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                         (500, "RDMATransferFailed".into(), None),
                         "{fault}"
                     );
-                    failures += 1;
+                    expected_failures += 1;
                     continue;
                 }
                 "key" => (
@@ -497,7 +511,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 ),
                 _ => (|remote| remote, bytes.len() as u64 + 1),
             };
-            let grant = pair.expose_for_read(body.clone()).unwrap();
+            let grant = queue_pair.expose_for_read(body.clone()).unwrap();
             let response = put_with_descriptor(
                 &server,
                 &connection,
@@ -511,7 +525,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
                 (500, "RDMATransferFailed".into(), None),
                 "{fault}"
             );
-            failures += 1;
+            expected_failures += 1;
             // The failure has closed the connection.
             let retry_response = put_with_descriptor(
                 &server,
@@ -541,8 +555,8 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
             grant.revoke().unwrap()[..] == bytes,
             "the read-only buffer was modified"
         );
-        failures += 1;
-        assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
+        expected_failures += 1;
+        assert_eq!(counters.failed.load(Ordering::SeqCst), expected_failures);
         assert_eq!(
             read_over_http(&server, "/photos/old").await.unwrap(),
             b"old"
@@ -564,7 +578,7 @@ async fn failed_transfer_is_500_and_keeps_old_object() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn vanished_client_fails_only_its_own_transfer() {
+async fn disconnected_or_idle_client_fails_only_its_own_transfer() {
     with_timeout(async {
         let mut config = token_config();
         (config.ready_timeout, config.write_timeout) =
@@ -578,14 +592,14 @@ async fn vanished_client_fails_only_its_own_transfer() {
         .await;
         let client = open_client(server.address, ALICE, 24 << 20);
         let bytes = pattern(5, 8 << 20);
-        let body = registered_copy(&client, &bytes).await;
+        let body = copy_to_registered_buffer(&client, &bytes).await;
         // The client's queue pair closes while the gateway is reading.
         let connection = client.connect().await.unwrap();
         let grant = connection.pair().expose_for_read(body.clone()).unwrap();
-        let pair = connection.pair().clone();
-        let close_pair = async {
+        let queue_pair = connection.pair().clone();
+        let close_queue_pair = async {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            pair.close();
+            queue_pair.close();
         };
         let put_future = put_with_descriptor(
             &server,
@@ -594,13 +608,13 @@ async fn vanished_client_fails_only_its_own_transfer() {
             bytes.len() as u64,
             "/photos/old",
         );
-        let (response, ()) = tokio::join!(put_future, close_pair);
+        let (response, ()) = tokio::join!(put_future, close_queue_pair);
         assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         drop(grant);
         // A client connects, and then stays idle.
         let idle_connection = client.connect().await.unwrap();
-        // A client sends the `prepare` request but never the `ready` request. Its grant is revoked,
-        // and the memory is released.
+        // A client sends the `prepare` request but never the `ready` request. The gateway must
+        // revoke its write grant and release the memory.
         let closed_connection = client.connect().await.unwrap();
         closed_connection.pair().close();
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/new", 1 << 20).await;
@@ -625,16 +639,17 @@ async fn vanished_client_fails_only_its_own_transfer() {
     .await;
 }
 
-/// Returns an unconnected queue pair, and the gateway's end, which is already connected to it. The
-/// gateway's operations stall until the local pair is connected too.
-async fn open_half_connected_pair(
+/// Returns an unconnected local queue pair, and a description of the gateway's queue pair. The
+/// gateway has already connected its end, so its operations stall until the local end is connected
+/// too.
+async fn open_half_connected_queue_pair(
     server: &ModelServer,
     domain: &ForeignDomain,
 ) -> (ForeignPair, Connected) {
-    let pair = domain
+    let queue_pair = domain
         .create_queue_pair(PeerAccess::ReadWrite, None)
         .unwrap();
-    let local_address = pair.local_address();
+    let local_address = queue_pair.local_address();
     let token = QueuePairToken::new(
         local_address.number,
         local_address.gid,
@@ -655,7 +670,7 @@ async fn open_half_connected_pair(
     let headers: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
         .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
-    (pair, Connected::from_headers(&headers[..]).unwrap())
+    (queue_pair, Connected::from_headers(&headers[..]).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -673,15 +688,15 @@ async fn no_data_moves_after_an_error_response() {
             &server,
         )
         .await;
-        let domain = raw_domain();
+        let domain = open_raw_domain();
         for (method, path) in [("GET", &failing_read_path), ("PUT", &timing_out_path)] {
-            let (pair, gateway_end) = open_half_connected_pair(&server, &domain).await;
+            let (queue_pair, gateway_end) = open_half_connected_queue_pair(&server, &domain).await;
             let buffer = domain.pool().try_lease(bytes.len()).unwrap();
             let (write_grant, read_grant) = match method {
-                "GET" => (Some(pair.expose_for_write(buffer).unwrap()), None),
-                _ => (None, Some(pair.expose_for_read(buffer.freeze()).unwrap())),
+                "GET" => (Some(queue_pair.expose_for_write(buffer).unwrap()), None),
+                _ => (None, Some(queue_pair.expose_for_read(buffer.freeze()).unwrap())),
             };
-            let remote = write_grant
+            let remote_address = write_grant
                 .as_ref()
                 .map(ExposedMemory::remote_address)
                 .or(read_grant.as_ref().map(ExposedMemory::remote_address))
@@ -689,9 +704,9 @@ async fn no_data_moves_after_an_error_response() {
             let (session, size) = (gateway_end.session, bytes.len() as u64);
             let token = RcToken {
                 session,
-                address: remote.address,
+                address: remote_address.address,
                 bytes: size,
-                key: remote.key,
+                key: remote_address.key,
             };
             let build_request = |path: &str| {
                 let request = TestRequest::new(method, path, ALICE).header("content-length", "0");
@@ -702,15 +717,15 @@ async fn no_data_moves_after_an_error_response() {
             tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
             assert!(
                 !request_task.is_finished(),
-                "{method}: responded while transfers were in flight"
+                "{method}: the gateway responded while its RDMA operations were still in flight"
             );
-            let QueuePairAddress { port, lid, .. } = pair.local_address();
+            let QueuePairAddress { port, lid, .. } = queue_pair.local_address();
             let (number, gid, psn) = (
                 gateway_end.queue_pair.number,
                 gateway_end.queue_pair.gid,
                 gateway_end.psn.get(),
             );
-            pair.connect(QueuePairAddress {
+            queue_pair.connect(QueuePairAddress {
                 number,
                 gid,
                 psn,
@@ -727,7 +742,7 @@ async fn no_data_moves_after_an_error_response() {
                 Some(write_grant) => {
                     assert!(
                         write_grant.revoke().unwrap()[..1 << 20] == bytes[..1 << 20],
-                        "all posted writes arrived"
+                        "every RDMA WRITE that the gateway posted should arrive before its error response"
                     );
                 }
                 // The connection is still usable.
@@ -740,7 +755,7 @@ async fn no_data_moves_after_an_error_response() {
     .await;
 }
 
-fn raw_domain() -> ForeignDomain {
+fn open_raw_domain() -> ForeignDomain {
     let (name, tunables) = ("by-hand".to_owned(), Tunables::default());
     ForeignDomain::open(ForeignConfig {
         name,
@@ -751,10 +766,10 @@ fn raw_domain() -> ForeignDomain {
     .unwrap()
 }
 
-/// A manually driven transfer, so that tests can violate the protocol.
+/// A hipObject transfer whose steps the test sends itself, so that it can violate the protocol.
 struct PreparedTransfer {
     domain: ForeignDomain,
-    pair: ForeignPair,
+    queue_pair: ForeignPair,
     session: String,
     remote: RemoteAddress,
     bytes: usize,
@@ -765,13 +780,13 @@ impl PreparedTransfer {
         model_server: &ModelServer,
         _: &TokenClient,
         target: &str,
-        bytes: usize,
+        size: usize,
     ) -> Self {
-        let domain = raw_domain();
-        let pair = domain
+        let domain = open_raw_domain();
+        let queue_pair = domain
             .create_queue_pair(PeerAccess::ReadWrite, None)
             .unwrap();
-        let local_address = pair.local_address();
+        let local_address = queue_pair.local_address();
         let token = QueuePairToken::new(
             local_address.number,
             local_address.gid,
@@ -786,34 +801,37 @@ impl PreparedTransfer {
             .header("x-amz-rdma-cookie", "0000c00c")
             .header("x-amz-rdma-op", "PUT")
             .header("x-amz-rdma-target", target)
-            .header("x-amz-rdma-size", &bytes.to_string());
+            .header("x-amz-rdma-size", &size.to_string());
         let response = send_ok(request, model_server).await;
         let header_text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let hex_header = |name: &str| u64::from_str_radix(&header_text(name), 16).unwrap();
-        let server_pair: QueuePairToken = header_text("x-amz-rdma-reply")
+        let gateway_queue_pair: QueuePairToken = header_text("x-amz-rdma-reply")
             .strip_prefix("200:")
             .unwrap()
             .parse()
             .unwrap();
-        assert_eq!(u64::from(server_pair.number), hex_header("x-amz-rdma-qpn"));
-        let peer = QueuePairAddress {
-            number: server_pair.number,
-            gid: server_pair.gid,
+        assert_eq!(
+            u64::from(gateway_queue_pair.number),
+            hex_header("x-amz-rdma-qpn")
+        );
+        let peer_address = QueuePairAddress {
+            number: gateway_queue_pair.number,
+            gid: gateway_queue_pair.gid,
             psn: hex_header("x-amz-rdma-psn") as u32,
-            port: server_pair.port,
-            lid: server_pair.lid,
+            port: gateway_queue_pair.port,
+            lid: gateway_queue_pair.lid,
         };
-        pair.connect(peer).await.unwrap();
+        queue_pair.connect(peer_address).await.unwrap();
         let destination = RemoteAddress {
             address: hex_header("x-amz-rdma-mr-addr"),
             key: hex_header("x-amz-rdma-mr-rkey") as u32,
         };
         Self {
             domain,
-            pair,
+            queue_pair,
             session: header_text("x-amz-rdma-session"),
             remote: destination,
-            bytes,
+            bytes: size,
         }
     }
 
@@ -829,19 +847,19 @@ impl PreparedTransfer {
             .header("x-amz-rdma-cookie", cookie)
             .header(
                 "x-amz-rdma-qpn",
-                &format!("{:x}", self.pair.local_address().number),
+                &format!("{:x}", self.queue_pair.local_address().number),
             )
     }
 
     async fn write(
         &self,
-        bytes: usize,
+        size: usize,
         destination: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
-        let mut buffer = self.domain.pool().try_lease(bytes).unwrap();
+        let mut buffer = self.domain.pool().try_lease(size).unwrap();
         buffer.fill(7);
-        self.pair
+        self.queue_pair
             .post_write(buffer.freeze(), destination, immediate)
             .await?
             .wait()
@@ -859,7 +877,7 @@ impl PreparedTransfer {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn write_grant_is_private_and_exactly_bounded() {
+async fn write_grant_covers_only_its_own_transfer_and_range() {
     with_timeout(async {
         let server = start(TokenConfig {
             ready_timeout: Duration::from_secs(2),
@@ -868,7 +886,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
         .await;
         let client = open_client(server.address, ALICE, 4 << 20);
         let size = 8192;
-        let assert_fails = async |fault: &str| {
+        let assert_transfer_fails = async |fault: &str| {
             let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
             let other_transfer =
                 PreparedTransfer::prepare(&server, &client, "/photos/other", size).await;
@@ -923,10 +941,10 @@ async fn write_grant_is_private_and_exactly_bounded() {
             "too short",
             "without the cookie",
         ] {
-            assert_fails(fault).await;
+            assert_transfer_fails(fault).await;
         }
-        // A wrong cookie ends the session before any data is written, and other users cannot see
-        // the session.
+        // Another user cannot see the session. If the owner sends a wrong cookie, the session ends
+        // before any data is written.
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", size).await;
         let other_user_request = TestRequest {
             credentials: (BOB.0.into(), BOB.1.into()),
@@ -982,7 +1000,7 @@ async fn write_grant_is_private_and_exactly_bounded() {
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn prepared_transfer_uses_bucket_encryption() {
     with_timeout(async {
-        let model = Model::with_keys(EncryptionSettings {
+        let model = Model::with_master_key(EncryptionSettings {
             encrypt_by_default: true,
             ..EncryptionSettings::default()
         });
@@ -991,7 +1009,7 @@ async fn prepared_transfer_uses_bucket_encryption() {
             rdma_tokens: token_config(),
             ..HttpConfig::default()
         };
-        let server = with_bucket(ModelServer::with_model(model, config).await).await;
+        let server = with_photos_bucket(ModelServer::with_model(model, config).await).await;
         let client = open_client(server.address, ALICE, 4 << 20);
         let transfer = PreparedTransfer::prepare(&server, &client, "/photos/k", 8192).await;
         let (ready_request, address) = (transfer.ready_request("0000c00c"), server.address);
@@ -1015,18 +1033,18 @@ async fn prepared_transfer_uses_bucket_encryption() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
+async fn sessions_are_private_to_their_user_and_limited_in_count_and_memory() {
     with_timeout(async {
         let mut config = token_config();
-        (config.sessions_max, config.memory_bytes) = (4, 2 << 20);
+        (config.max_sessions, config.memory_bytes) = (4, 2 << 20);
         let server = start(config).await;
         send_ok(TestRequest::new("PUT", "/bobs", BOB), &server).await;
-        let (alice, bob) = (
+        let (alice_client, bob_client) = (
             open_client(server.address, ALICE, 4 << 20),
             open_client(server.address, BOB, 4 << 20),
         );
-        let connection = alice.connect().await.unwrap();
-        let body = registered_copy(&alice, &pattern(6, 4096)).await;
+        let connection = alice_client.connect().await.unwrap();
+        let body = copy_to_registered_buffer(&alice_client, &pattern(6, 4096)).await;
         let grant = connection.pair().expose_for_read(body.clone()).unwrap();
         let token = connection.token(grant.remote_address(), 4096).to_string();
         let other_user_request = TestRequest {
@@ -1039,21 +1057,21 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
         );
         drop(grant);
         // Exceed the size limit of a transfer, and then the session limit.
-        let result = alice
+        let result = alice_client
             .put_agreed(
                 ("photos", "k"),
                 None,
-                &registered_copy(&alice, &vec![1; (1 << 20) + 1]).await,
+                &copy_to_registered_buffer(&alice_client, &vec![1; (1 << 20) + 1]).await,
             )
             .await;
         assert!(result.unwrap_err().to_string().contains("EntityTooLarge"));
         let extra_connections = [
-            alice.connect().await.unwrap(),
-            alice.connect().await.unwrap(),
-            alice.connect().await.unwrap(),
+            alice_client.connect().await.unwrap(),
+            alice_client.connect().await.unwrap(),
+            alice_client.connect().await.unwrap(),
         ];
-        let Err(error) = bob.connect().await else {
-            panic!("a fifth session was accepted")
+        let Err(error) = bob_client.connect().await else {
+            panic!("the gateway accepted a fifth session although sessions_max is 4")
         };
         assert!(
             error.to_string().contains("SlowDown") && error.is_retryable(),
@@ -1064,14 +1082,14 @@ async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
         }
         // Objects larger than the whole memory pool are transferred in chunks.
         let bytes = pattern(8, 3 << 20);
-        let body = registered_copy(&alice, &bytes).await;
+        let body = copy_to_registered_buffer(&alice_client, &bytes).await;
         connection
             .put_object("photos", "large", &body, &[])
             .await
             .unwrap();
         assert!(read_over_http(&server, "/photos/large").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
-        let bob_connection = bob.connect().await.unwrap();
+        let bob_connection = bob_client.connect().await.unwrap();
         bob_connection.disconnect().await.unwrap();
         wait_for_sessions_to_end(&server).await;
         server.stop().await;

@@ -1,7 +1,7 @@
-//! Tests regions with the mock driver in `tests/driver/cuda.cpp`, whose device memory kills the
-//! process on direct access.
+//! Tests regions with the mock driver in `tests/driver/cuda.cpp`. The process is killed if the CPU
+//! accesses the mock's device memory directly.
 //!
-//! The loader's search path is fixed at process start, so the tests run in a child process.
+//! The dynamic loader's search path is fixed at process start, so the tests run in a child process.
 
 use std::fs::File;
 use std::io::Seek as _;
@@ -54,7 +54,7 @@ impl Drop for Allocation {
     }
 }
 
-// SAFETY: the memory is freed when this is dropped.
+// SAFETY: the memory stays allocated until the `Allocation` is dropped.
 unsafe impl CudaMemory for Allocation {
     fn address(&self) -> u64 {
         self.start
@@ -98,7 +98,7 @@ fn random_bytes(bytes: usize) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "needs the driver that the test below provides"]
+#[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn copies_both_ways_and_hashes_on_device() {
     let devices = CudaDevices::default();
     let max_len = (64 << 20) + SUBTREE_BYTES + 5;
@@ -134,7 +134,7 @@ fn copies_both_ways_and_hashes_on_device() {
 }
 
 #[test]
-#[ignore = "needs the driver that the test below provides"]
+#[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn non_device_memory_is_rejected() {
     let devices = CudaDevices::default();
     let (allocation, host_buffer) = (Allocation::new(10_000), vec![0_u8; 100]);
@@ -152,18 +152,18 @@ fn non_device_memory_is_rejected() {
         region_error(BorrowedRange(pinned_address, 100)),
         PointerError::Host(pinned_address)
     );
-    let too_long = |address, bytes, available| PointerError::TooLong {
+    let too_long_error = |address, bytes, available_bytes| PointerError::TooLong {
         address,
         bytes,
-        room: available,
+        room: available_bytes,
     };
     assert_eq!(
         region_error(allocation.subrange(0..10_001)),
-        too_long(start, 10_001, 10_000)
+        too_long_error(start, 10_001, 10_000)
     );
     assert_eq!(
         region_error(allocation.subrange(9_000..10_001)),
-        too_long(start + 9_000, 1_001, 1_000)
+        too_long_error(start + 9_000, 1_001, 1_000)
     );
     assert_eq!(
         region_error(BorrowedRange(start, usize::MAX)),
@@ -171,7 +171,7 @@ fn non_device_memory_is_rejected() {
     );
 
     let region = devices.region(allocation.subrange(100..200)).unwrap();
-    let out_of_range_error = too_long(start + 100, 101, 100);
+    let out_of_range_error = too_long_error(start + 100, 101, 100);
     assert_eq!(
         region.read(1, &mut [0; 100]),
         Err(out_of_range_error.clone())
@@ -195,7 +195,7 @@ fn non_device_memory_is_rejected() {
 }
 
 #[test]
-#[ignore = "needs the driver that the test below provides"]
+#[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn dma_buf_exposes_the_same_bytes() {
     let devices = CudaDevices::default();
     let whole_region = devices.region(Allocation::new(20_000)).unwrap();
@@ -205,7 +205,7 @@ fn dma_buf_exposes_the_same_bytes() {
         .region(BorrowedRange(whole_region.address() + 8_208, 9_000))
         .unwrap();
     let dma_buf = subregion.share().unwrap();
-    // The mock driver reports the start of the range as the file position.
+    // The mock driver sets the file position to the start of the exported range.
     let mut file = File::from(dma_buf.file);
     let start_offset = file.stream_position().unwrap() + dma_buf.offset;
     let mut read_back = vec![0; 9_000];
@@ -229,7 +229,7 @@ fn dma_buf_exposes_the_same_bytes() {
 }
 
 #[test]
-#[ignore = "needs the driver that the test below provides"]
+#[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn unshareable_memory_can_still_be_copied() {
     let region = CudaDevices::default().region(Allocation::new(100)).unwrap();
     assert!(region.share().unwrap_err().to_string().contains("DMA-BUF"));
@@ -240,7 +240,7 @@ fn unshareable_memory_can_still_be_copied() {
 }
 
 #[test]
-#[ignore = "needs the driver that the test below provides"]
+#[ignore = "needs the mock driver; run by runs_against_mock_driver"]
 fn contiguous_mappings_form_one_region() {
     let devices = CudaDevices::default();
     let allocation = Allocation::new(10_000);
@@ -275,7 +275,7 @@ fn runs_against_mock_driver() {
     let Some(dir) = on_host::compile("tests/driver/cuda.cpp", "libcuda.so") else {
         return;
     };
-    for (test, (variable, value)) in [
+    for (test_name, (variable, value)) in [
         (
             "copies_both_ways_and_hashes_on_device",
             ("TENFOUR_TEST_HANGS", "never"),
@@ -299,15 +299,15 @@ fn runs_against_mock_driver() {
     ] {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command
-            .args(["--ignored", test])
+            .args(["--ignored", test_name])
             .env("LD_LIBRARY_PATH", dir.path())
             .env(variable, value);
         let process_output = command.output().unwrap();
-        let output = String::from_utf8_lossy(&process_output.stdout);
-        let passed = process_output.status.success() && output.contains("1 passed; 0 failed");
+        let stdout = String::from_utf8_lossy(&process_output.stdout);
+        let passed = process_output.status.success() && stdout.contains("1 passed; 0 failed");
         assert!(
             passed,
-            "{test}: {output}{}",
+            "{test_name}: {stdout}{}",
             String::from_utf8_lossy(&process_output.stderr)
         );
     }

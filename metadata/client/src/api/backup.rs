@@ -1,18 +1,20 @@
-//! The record of metadata backups in group 0 (the cluster configuration group): their numbers and
-//! ages, which backups are retained, and which the next backup can build on.
+//! The catalog of metadata backups, stored in group 0 (the cluster configuration group). It records
+//! each backup's number and age, which backups are retained, and which ones the next backup can
+//! build on.
 //!
-//! This record is never needed to locate a backup, which is done by scanning the disks.
+//! A restore does not need the catalog: it locates backups by scanning the disks.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{DiskId, MetaGroupId};
 
-/// Holder name of the lease that pins the data referenced by the newest backup. It belongs to no
-/// gateway.
+/// Holder name of the lease that keeps the data referenced by the newest backup from being deleted.
+/// This lease belongs to no gateway.
 pub const BACKUP_HOLDER: &str = "the newest metadata backup";
-/// Number of complete backups retained below cluster feature level 3. Older backups are deleted
-/// from the disks.
+/// Number of complete backups that are retained while the cluster feature level is below 3. Older
+/// backups are deleted from the disks.
 pub const BACKUPS_RETAINED: usize = 3;
-/// Minimum number of full backups retained regardless of age, with all later increments.
+/// Minimum number of full backups retained regardless of age, together with all later incremental
+/// backups.
 pub const FULL_BACKUPS_RETAINED_MIN: usize = 2;
 /// Maximum number of full backups retained, regardless of age.
 pub const FULL_BACKUPS_RETAINED_MAX: usize = 6;
@@ -32,8 +34,8 @@ impl Backups {
         self.retained.last()
     }
 
-    /// Returns the highest number of a complete backup. The most recently completed backup may have
-    /// a lower number, since full backups take long.
+    /// Returns the highest number of any complete backup. That need not be the most recently
+    /// completed backup, since a slow full backup can finish after later incremental ones.
     pub fn highest_number(&self) -> u64 {
         self.retained
             .iter()
@@ -42,8 +44,9 @@ impl Backups {
             .unwrap_or(0)
     }
 
-    /// Whether a backup's stripes may be deleted: it is not retained, and a later one is complete.
-    /// Backups that are in progress, or newer than this cluster knows of, are therefore kept.
+    /// Whether a backup's stripes may be deleted: the backup is not retained, and a later backup is
+    /// complete. A backup that is in progress, or newer than any that this cluster knows of, is
+    /// therefore never obsolete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number < self.highest_number()
             && self
@@ -57,13 +60,13 @@ impl Backups {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BackupInfo {
     pub number: u64,
-    /// Time of the snapshot by the backing-up process's clock, in milliseconds since the Unix
-    /// epoch.
+    /// Time of the snapshot, in milliseconds since the Unix epoch, by the clock of the process that
+    /// took the backup.
     pub taken_ms: u64,
     /// Total size of all snapshots.
     pub bytes: u64,
-    /// The log index of each group's snapshot. From feature level 3 on, kept only for the newest
-    /// backup.
+    /// The log index of each metadata group's snapshot. From feature level 3 on, this list is kept
+    /// only for the newest backup.
     pub applied: Vec<(MetaGroupId, u64)>,
 }
 
@@ -76,12 +79,13 @@ pub struct BackupSeries {
 
 impl BackupSeries {
     /// Like [`Backups::is_obsolete`], but also protects the latest full backup, which can run for
-    /// hours while increments complete.
+    /// hours while incremental backups complete.
     pub fn is_obsolete(&self, backup_number: u64) -> bool {
         backup_number != self.full.last_started && self.backups.is_obsolete(backup_number)
     }
 
-    /// Whether a full backup is in progress, or was abandoned and this has not been detected yet.
+    /// Whether the latest full backup is incomplete. It may still be running, or its failure may
+    /// not have been detected yet.
     pub fn is_full_in_progress(&self) -> bool {
         self.full.last_started
             > self
@@ -97,11 +101,12 @@ impl BackupSeries {
 pub struct FullBackups {
     /// Number of the most recently started full backup.
     pub last_started: u64,
-    /// Highest number of a complete backup when the latest full backup started. Increments based on
-    /// that full backup have higher numbers.
+    /// The highest number of any complete backup at the time when the latest full backup started.
+    /// Incremental backups based on that full backup have higher numbers.
     pub started_after: u64,
-    /// Random id of the newest backup's series; increments build only on backups of the same
-    /// series. It is 0 just after a restore, which forces the next backup to be a full one.
+    /// Random id of the newest backup's series. An incremental backup builds only on backups of the
+    /// same series. The id is 0 just after a restore, which forces the next backup to be a full
+    /// one.
     pub series: u128,
     /// Sorted by number.
     pub retained: Vec<FullBackup>,
@@ -111,7 +116,7 @@ pub struct FullBackups {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FullBackup {
     pub number: u64,
-    /// Increments based on this backup have numbers above this.
+    /// Incremental backups based on this full backup have numbers above this value.
     pub started_after: u64,
     /// Time of the snapshot, in milliseconds since the Unix epoch.
     pub taken_ms: u64,
@@ -124,10 +129,11 @@ pub struct FullBackup {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FinishedBackup {
     pub backup: BackupInfo,
-    /// The series that it belongs to.
+    /// The id of the series that the backup belongs to.
     pub series: u128,
     /// For a full backup, the disks that were permanently out of service when it started.
     pub lost_disks: Option<Vec<DiskId>>,
-    /// Restores to this time or later must remain possible. In milliseconds since the Unix epoch.
+    /// Start of the retention window, in milliseconds since the Unix epoch. Restores to this time
+    /// or later must remain possible.
     pub keep_from_ms: u64,
 }

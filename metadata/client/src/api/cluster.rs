@@ -1,11 +1,13 @@
 //! Commands and queries of group 0, the cluster configuration group, which holds the cluster map,
 //! buckets, users and leases.
 //!
-//! A change that requests are authorized against (a bucket, a user) raises the [`ConfigVersion`],
-//! and is acknowledged only after every metadata group has committed a fence: a log entry that
-//! records the change in that group. A gateway that compares the version in a metadata group's
-//! response with its own therefore notices every change acknowledged before its request started,
-//! without querying group 0.
+//! Requests are authorized against buckets and users, so changing a bucket or a user increments the
+//! [`ConfigVersion`]. The change is acknowledged only after every metadata group has committed a
+//! fence, which is a log entry that records the change in that group.
+//!
+//! Each metadata group's response carries that group's config version, which the gateway compares
+//! with its cached version. The gateway thus notices every change that was acknowledged before its
+//! request started, without querying group 0.
 
 #![allow(clippy::large_enum_variant)] // Responses are short-lived and never stored, so their size does not matter.
 
@@ -24,7 +26,9 @@ pub use locations::{GroupMove, Location, Locations};
 pub use quota::Quota;
 pub use rejection::ClusterRejection;
 pub use settings::{BucketChange, BucketSettings, DefaultRetention, ObjectLock, SETTING_BYTES_MAX};
-pub use splitting::{Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT, Split, SplitPhase, Splits};
+pub use splitting::{
+    INDEX_GROUPS_MAX, SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
+};
 
 use crate::api::backup::{BACKUP_HOLDER, BackupInfo, BackupSeries, Backups, FinishedBackup};
 use crate::api::delta::Delta;
@@ -53,9 +57,11 @@ pub enum ClusterCommand {
         /// The first user.
         root: Option<User>,
     },
-    /// Registers a node and its disks; sent at every start. Adds or updates the node in the map as
-    /// Up, except that an Out node stays Out until `SetNodeState`. Rejected entirely if it lists
-    /// another node's disk. Poisoned disks stay poisoned, while the others are registered.
+    /// Registers a node and its disks. A node sends this at every startup.
+    ///
+    /// Adds the node to the map, or updates it, and marks it Up. A node that is Out stays Out until
+    /// `SetNodeState` changes that. The whole command is rejected if it lists another node's disk.
+    /// Poisoned (permanently failed) disks stay poisoned; the other disks are registered.
     RegisterNode {
         node: NodeId,
         /// Fabric endpoints of the node's shard service, in order of preference.
@@ -81,18 +87,19 @@ pub enum ClusterCommand {
         /// Milliseconds since the Unix epoch.
         created_ms: u64,
     },
-    /// Starts deleting a bucket: after the fence, commits to this incarnation are rejected. The
-    /// reply is [`ClusterSuccess::Closing`]. Closing a bucket that is already closing joins the
+    /// Starts deleting a bucket. Once a metadata group has committed the resulting fence, it
+    /// rejects commits to this bucket id. The reply is [`ClusterSuccess::Closing`], which numbers
+    /// this deletion attempt (the round). If the bucket is already closing, the command joins the
     /// current round.
     CloseBucket { bucket: BucketId },
-    /// Finishes closing a bucket: removes it if every group found it empty, and otherwise reopens
-    /// it.
+    /// Finishes a bucket deletion: removes the bucket if every metadata group found it empty, and
+    /// otherwise reopens it.
     FinishCloseBucket {
         bucket: BucketId,
-        /// The round of closing in which the groups were checked. Results from an earlier round are
-        /// not accepted.
+        /// The deletion attempt during which the metadata groups were checked. Results from an
+        /// earlier attempt are rejected.
         round: u64,
-        /// Whether every group found it empty after the fence.
+        /// Whether every metadata group found the bucket empty after committing the fence.
         is_empty: bool,
     },
     /// Creates or updates the user with this access key. A new access key has at most
@@ -100,47 +107,48 @@ pub enum ClusterCommand {
     PutUser { user: User },
     /// Removes a user. Its buckets remain, to be reassigned.
     RemoveUser { access_key: String },
-    /// Grants a lease to a gateway, and ends the holder's earlier leases, so that a gateway that
-    /// restarts after a crash leaves nothing held forever.
+    /// Grants a lease to a gateway, and ends that gateway's earlier leases. When a gateway restarts
+    /// after a crash, the stripes that its old lease protected can therefore be deleted.
     GrantLease {
         /// The gateway's name, which must be unique and stable across restarts. With an empty name
         /// no earlier lease is ended, and the new one lasts until it is ended explicitly.
         holder: String,
     },
-    /// Ends the lease of a gateway that has stopped or disappeared. After the fence, commits under
-    /// it are rejected.
+    /// Ends the lease of a gateway that has stopped or disappeared. Once a metadata group has
+    /// committed the resulting fence, it rejects commits under that lease.
     EndLease { lease: LeaseId },
     /// Records that a metadata group has committed all fences up to `number` (internal: sent by the
     /// fence driver).
     FenceDone { group: MetaGroupId, number: u64 },
-    /// Allocates the id of a disk that replaces a lost disk on the same node. The reply is
-    /// [`ClusterSuccess::Disk`], and stays the same until the new disk is registered. The
-    /// registration poisons the lost disk in the same epoch, so that its slots move only once.
+    /// Allocates the id for a disk that replaces a lost disk on the same node. The reply is
+    /// [`ClusterSuccess::Disk`]; repeating the command returns the same id until the new disk is
+    /// registered. That registration also poisons the lost disk, in the same epoch, so that the
+    /// lost disk's slots move only once.
     ReplaceDisk {
         node: NodeId,
         /// The lost disk, or a disk that the lost disk had itself replaced.
         disk: DiskId,
     },
-    /// Records that repair has found every shard of these slots on the disk, so the slots' previous
-    /// disks are no longer needed. Repair must have used a map whose fences all metadata groups had
-    /// committed. Slots that have moved since are skipped.
+    /// Records that repair has found every shard of these slots on `disk`, so the slots' previous
+    /// disks are no longer needed. Repair must have used a map whose fence every metadata group had
+    /// already committed. Slots that have moved since that map's epoch are skipped.
     SlotsRepaired {
         disk: DiskId,
         /// Epoch of the map that repair used.
         epoch: Epoch,
         slots: Vec<(PlacementGroupId, ShardIndex)>,
     },
-    /// Replaces the state mark, provided that the current one is `expected_mark`. The reply is
-    /// [`ClusterSuccess::StateMark`], with the mark then in effect. A state that is restored over a
-    /// newer one must get a new mark before nodes connect to it.
+    /// Replaces the [`StateMark`], provided that the current mark is `expected_mark`. The reply is
+    /// [`ClusterSuccess::StateMark`], with the mark that is in effect afterwards. After a restore
+    /// from an older backup, the mark must be replaced before nodes connect.
     SetStateMark {
         /// The expected current mark; `None` if there is none yet.
         expected_mark: Option<u128>,
         state_mark: StateMark,
     },
-    /// Raises the cluster feature level, which enables that level's messages and formats. A lower
-    /// level is ignored. This is the only command allowed before `Bootstrap`, so that a new cluster
-    /// starts at its level.
+    /// Raises the cluster feature level, which enables that level's messages and formats. A level
+    /// below the current one is ignored. This is the only command allowed before `Bootstrap`, so
+    /// that a new cluster starts out at the intended level.
     RaiseLevel { level: Level },
     /// Allocates a number for a metadata backup. The reply is [`ClusterSuccess::Backup`].
     StartBackup {
@@ -153,10 +161,10 @@ pub enum ClusterCommand {
     /// Requests that every node verify all its shards now. The reply is [`ClusterSuccess::Scrub`].
     Scrub,
     /// Admits nodes that registered after the placement groups were created, or cancels their
-    /// drain, so that slots move to them. All are admitted in one epoch, so that slots move only
-    /// once.
+    /// drain, so that slots move to them. All the nodes are admitted in one epoch, so that slots
+    /// move only once.
     AdmitNodes { nodes: Vec<NodeId> },
-    /// Starts draining a node. It serves its shards until they have moved.
+    /// Starts draining a node. The node keeps serving its shards until they have moved.
     DrainNode { node: NodeId },
     /// Replaces a node, slot by slot, with a node that has not been admitted yet. The old node is
     /// drained.
@@ -170,9 +178,9 @@ pub enum ClusterCommand {
         epoch: Epoch,
         moves: Vec<SlotMove>,
     },
-    /// Makes all metadata groups reject commits with shards on a drained node, so that a scan after
-    /// the reply finds every shard that the node will ever hold. Rejected while any slot needs the
-    /// node; undone by `AdmitNodes`.
+    /// Makes all metadata groups reject commits that place shards on a drained node. A scan after
+    /// the reply therefore finds every shard that the node will ever hold. Rejected while any slot
+    /// needs the node. Undone by `AdmitNodes`.
     CloseNode { node: NodeId },
     /// Sets the rate of slot moves that are not caused by data loss.
     SetRebalanceRate { rate: RebalanceRate },
@@ -190,27 +198,28 @@ pub enum ClusterCommand {
         bucket: BucketId,
         change: BucketChange,
     },
-    /// Advances the cluster time, according to the clocks of most nodes (internal: sent by the
-    /// leader). It never decreases.
+    /// Advances the cluster time, based on the clocks of a majority of nodes (internal: sent by the
+    /// leader). The cluster time never decreases.
     SetTime {
         /// Milliseconds since the Unix epoch.
         now_ms: u64,
     },
     /// Changes IAM users, groups, roles and policies.
     ChangeIdentities { change: IdentityChange },
-    /// Distributes a bucket's quota among the metadata groups. Rejected if the quota has been
-    /// changed or redistributed in the meantime. Before raising one group's share, the caller must
-    /// ensure that the others have given up theirs.
+    /// Divides a bucket's quota into shares, one for each metadata group. Rejected if the quota has
+    /// been changed or redistributed since the caller read it. Before raising one group's share,
+    /// the caller must ensure that the other groups' shares have been lowered by that amount.
     DistributeQuota {
         bucket: BucketId,
         quota: Quota,
-        /// Revision of the distribution that this one is based on, as reported by the groups.
+        /// Revision of the current distribution, as reported by the groups. The new shares are
+        /// based on it.
         revision: u64,
         /// A group that is not listed has no limit.
         shares: Vec<(MetaGroupId, QuotaShare)>,
     },
-    /// Starts splitting a metadata group: its replicas copy it, and half of its keys then pass to a
-    /// new group. The reply is [`ClusterSuccess::Group`].
+    /// Starts splitting a metadata group. Its replicas first copy the group's state; half of the
+    /// keys then move to a new group. The reply is [`ClusterSuccess::Group`].
     SplitGroup { group: MetaGroupId },
     /// Reports that a replica has, or has lost, an up-to-date copy of the group being split
     /// (internal: sent by the replica).
@@ -221,15 +230,15 @@ pub enum ClusterCommand {
         has_copy: bool,
     },
     /// Hands half of the keys to the new group (internal: sent by the leader). Does nothing unless
-    /// all `voters` have their copies.
+    /// every replica in `voters` has an up-to-date copy of the group being split.
     DivideGroup {
         /// The new group.
         group: MetaGroupId,
         /// The voters of the group being split.
         voters: BTreeSet<u64>,
     },
-    /// Records that both groups have removed the rows of the other's keys (internal: sent by the
-    /// leader).
+    /// Records that each of the two groups has deleted the rows that now belong to the other
+    /// (internal: sent by the leader).
     SplitDone {
         /// The new group.
         group: MetaGroupId,
@@ -255,8 +264,8 @@ pub enum ClusterCommand {
         /// The destination replica, which must be a member of group 0.
         to: u64,
     },
-    /// Records a metadata group's current voters, and ends the move that led to them (internal:
-    /// sent by the leader).
+    /// Records a metadata group's current voters, and ends the group move that produced them, if
+    /// any (internal: sent by the leader).
     GroupLocated {
         group: MetaGroupId,
         replicas: BTreeSet<u64>,
@@ -266,7 +275,7 @@ pub enum ClusterCommand {
     /// Cancels the current move, unless the new replica is already a voter.
     CancelMove,
     /// Enables or disables automatic moves of metadata groups to replicas that host fewer groups.
-    /// From then on, group 0 tracks which replicas host which group.
+    /// After this command, group 0 tracks which replicas host which group.
     SpreadGroups { is_enabled: bool },
     /// Sets the number of node losses that stripes are shortened to survive.
     SetNodeLosses { node_losses: u8 },
@@ -283,7 +292,7 @@ pub enum ClusterSuccess {
     Epoch(Epoch),
     Bucket(Bucket),
     Lease(LeaseId),
-    /// The bucket is closing, in this round.
+    /// The bucket is being deleted. `round` numbers the deletion attempt.
     Closing {
         /// Must be passed to [`ClusterCommand::FinishCloseBucket`].
         round: u64,
@@ -301,9 +310,9 @@ pub enum ClusterSuccess {
     Group(MetaGroupId),
 }
 
-/// Identifies a lineage of metadata states to the nodes. A service that was restored, or that lost
-/// its state and was reinitialised, has a different mark. A node deletes shards only if the
-/// metadata service presents the mark that the node knows.
+/// Identifies one history of the metadata, so that nodes can detect that the metadata was replaced.
+/// A service that was restored, or that lost its state and was reinitialised, has a different mark.
+/// A node deletes shards only if the metadata service presents the mark that the node has recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StateMark {
     /// A random id.
@@ -315,7 +324,7 @@ pub struct StateMark {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Bucket {
-    /// Identifies this incarnation of the name.
+    /// Unique id. A bucket that is recreated under the same name gets a new id.
     pub id: BucketId,
     pub name: BucketName,
     /// The access key of its owner.
@@ -338,7 +347,7 @@ pub enum BucketState {
 pub struct User {
     /// Identifies the user in requests.
     pub access_key: String,
-    /// Stored as is, because SigV4 needs it.
+    /// Stored in plain text, because SigV4 verification needs the secret itself.
     pub secret_key: String,
     pub display_name: String,
     /// Requests of a disabled user are rejected.
@@ -360,7 +369,7 @@ impl std::fmt::Debug for User {
 /// A linearizable read of group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ClusterQuery {
-    /// Buckets, users and slots.
+    /// The config: buckets, users and the assignment of key slots to metadata groups.
     Config,
     /// The map, if it is newer than `known_epoch`.
     Map {
@@ -368,7 +377,7 @@ pub enum ClusterQuery {
     },
     /// The cluster's identity and health.
     Status,
-    /// Buckets, users and slots, if they are newer than `known_version`.
+    /// The config, if it is newer than `known_version`.
     ConfigSince {
         known_version: ConfigVersion,
     },
@@ -378,12 +387,12 @@ pub enum ClusterQuery {
     Backups,
     /// The rebalancing rate.
     Rebalancing,
-    /// Whether a lease still exists. Its holder sends this every few seconds, and it also counts as
-    /// a heartbeat.
+    /// Whether a lease still exists. The lease's holder sends this query every few seconds, which
+    /// also counts as the holder's heartbeat.
     LeaseAlive {
         lease: LeaseId,
     },
-    /// Queries the highest backup number that may predate the restore of this state.
+    /// The highest backup number that may have been used before the metadata was last restored.
     BackupsBeforeRestore,
     /// Whether a node was removed from the cluster.
     WasRemoved {
@@ -393,25 +402,24 @@ pub enum ClusterQuery {
     RemovedIds,
     /// The split in progress, and the threshold for automatic splits.
     Splits,
-    /// The map's changes since `known_epoch`, or the whole map if that is too old.
+    /// The map's changes since `known_epoch`, or the whole map if that epoch is too old.
     MapSince {
         known_epoch: Epoch,
     },
     /// The disks' usage, as last reported by their nodes.
     DiskStatuses,
-    /// The changes to buckets, users and slots since `known_version`, or all of them if that is too
-    /// old.
+    /// The config's changes since `known_version`, or the whole config if that version is too old.
     ConfigChangesSince {
         known_version: ConfigVersion,
     },
     /// The backups of the metadata, and how they build on each other.
     BackupSeries,
-    /// Queries the replicas that host each metadata group.
+    /// The replicas that host each metadata group.
     Locations,
     /// Requests that the leader commit the cluster time now, ahead of its regular interval. The
     /// time still comes from the nodes' clocks.
     RefreshTime,
-    /// A page of all entries of the config.
+    /// One page of the full config.
     ConfigPage {
         /// The last key of the previous page.
         after: Option<ConfigKey>,
@@ -421,7 +429,7 @@ pub enum ClusterQuery {
         /// The caller's version.
         known_version: ConfigVersion,
     },
-    /// The version of the config and its slots.
+    /// The config's version, and the assignment of key slots to metadata groups.
     ConfigSlots,
 }
 
@@ -441,8 +449,8 @@ pub enum ClusterResponse {
     Backups(Backups),
     Rebalancing(Rebalancing),
     LeaseAlive(bool),
-    /// Backups up to this number may predate the restore; `None` if the state was never restored
-    /// from a backup.
+    /// Backups up to this number may predate the last restore; `None` if the metadata was never
+    /// restored from a backup.
     BackupsBeforeRestore(Option<u64>),
     WasRemoved(bool),
     /// Both lists are sorted.
@@ -451,8 +459,8 @@ pub enum ClusterResponse {
         disks: Vec<DiskId>,
     },
     Splits(Splits),
-    /// For `MapSince`: the deltas from the caller's map to the newest. `Map` is returned instead if
-    /// there are none, or too many.
+    /// For `MapSince`: the deltas from the caller's map to the newest map. `Map` is returned
+    /// instead if there are no deltas, or too many.
     MapChanges(Vec<Arc<MapDelta>>),
     DiskStatuses(Vec<DiskStatus>),
     /// For `ConfigChangesSince`: the deltas from the caller's encoded config to the newest.
@@ -461,13 +469,13 @@ pub enum ClusterResponse {
     BackupSeries(BackupSeries),
     /// `None` if every replica hosts every group.
     Locations(Option<Locations>),
-    /// For `RefreshTime`: the request was accepted, and the commit follows.
+    /// For `RefreshTime`: the request was accepted, and the leader will commit the time shortly.
     TimeRequested,
     /// For `ConfigPage`, `ConfigUpdates` and `ConfigSlots`; `None` if the change log does not reach
     /// back to the caller's version.
     ConfigBatch(Option<ConfigBatch>),
     /// For `Config`, `ConfigSince` and `ConfigChangesSince`, from feature level
-    /// [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on: the config may not fit into one
+    /// [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on: the config may not fit into one
     /// response, so it must be fetched in pages.
     ConfigIsPaged,
 }
@@ -475,8 +483,8 @@ pub enum ClusterResponse {
 /// The operator's limits on slot moves that are not caused by data loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RebalanceRate {
-    /// Maximum number of slots moving at once. 0 starts no new moves; `None` derives the limit from
-    /// the size of the placement table.
+    /// Maximum number of slots moving at once. With 0, no new moves start. With `None`, the limit
+    /// depends on the size of the placement table.
     pub slots: Option<u32>,
     /// Read rate limit per node. 0 means unlimited; `None` uses the node's configuration.
     pub bytes_per_second: Option<u64>,
@@ -503,7 +511,8 @@ pub struct ClusterStatus {
     pub fences_pending: Vec<MetaGroupId>,
     /// Time since the leader last heard from each node.
     pub silent_ms: BTreeMap<NodeId, u64>,
-    /// Nodes that are up but overdue: they may be slow, or about to be marked down.
+    /// Nodes that are up but whose heartbeat is overdue. They may be slow, or about to be marked
+    /// down.
     pub suspected_nodes: Vec<NodeId>,
     /// The last reported progress of each node that is repairing.
     pub repair: BTreeMap<NodeId, RepairProgress>,
@@ -511,7 +520,8 @@ pub struct ClusterStatus {
     pub gc: BTreeMap<NodeId, GcProgress>,
     /// Each node's last reported scrub progress.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
-    /// Time since the leader last heard from each lease's holder, or since it became leader.
+    /// Time since the leader last heard from each lease's holder, or since the leader was elected
+    /// if it has not heard from the holder yet.
     pub holders_silent_ms: BTreeMap<LeaseId, u64>,
     /// Each node's last reported disk status.
     pub disks: BTreeMap<NodeId, Vec<DiskStatus>>,
@@ -543,8 +553,8 @@ impl ClusterStatus {
     }
 }
 
-/// Sent by a node to the leader of group 0 every `NODE_HEARTBEAT_MS`. Heartbeats are not Raft
-/// entries; only changes of state are.
+/// Sent by a node to the leader of group 0 every `NODE_HEARTBEAT_MS`. Heartbeats are not written to
+/// the Raft log; only the resulting changes of a node's state are.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Heartbeat {
     pub node: NodeId,
@@ -555,15 +565,15 @@ pub struct Heartbeat {
     pub repair: RepairProgress,
     pub gc: GcProgress,
     pub scrub: ScrubProgress,
-    /// Set while some of the node's disks are still opening. Leaders of earlier versions ignore
-    /// this, and mark the node as up.
+    /// Set while some of the node's disks are still opening. A leader running an older release
+    /// ignores this field, and marks the node as up.
     pub is_opening: bool,
     pub disks: Vec<DiskStatus>,
-    /// Disks that the node is not serving. Not sent by earlier versions.
+    /// Disks that the node is not serving. Not sent by older releases.
     pub offline_disks: Vec<OfflineDisk>,
-    /// The node's clock, in milliseconds since the Unix epoch; 0 from earlier versions.
+    /// The node's clock, in milliseconds since the Unix epoch. 0 if the node runs an older release.
     pub clock_ms: u64,
-    /// Disk latencies. Not sent by earlier versions.
+    /// Disk latencies. Not sent by older releases.
     pub metrics: Vec<DiskMetrics>,
 }
 

@@ -1,9 +1,9 @@
-//! Encodings for processes at earlier cluster feature levels, which omit the fields that were
-//! appended later.
+//! Encodes messages for processes at earlier cluster feature levels, by omitting the fields that
+//! were appended later.
 //!
-//! postcard is not self-describing, and level 1 rejects trailing bytes. Later levels accept both
-//! forms (`Frame::decode_extensible`), so messages from level 1 need no conversion. The tests pin
-//! the bytes that level 1 sent and expected.
+//! postcard is not self-describing, and a process at level 1 rejects trailing bytes. Later levels
+//! accept both the short and the long form (`Frame::decode_extensible`), so messages from level 1
+//! need no conversion. The tests pin the exact bytes that level 1 sent and expected.
 
 use crate::api::ClusterResponse;
 use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};
@@ -18,12 +18,12 @@ impl Serialize for AtLevel<'_, Heartbeat> {
         let Heartbeat {
             node,
             epoch,
-            poisoned_disks: poisoned,
+            poisoned_disks,
             repair,
             ..
         } = self.1;
         match self.0 {
-            Level::FIRST => (node, epoch, poisoned, repair).serialize(serializer),
+            Level::FIRST => (node, epoch, poisoned_disks, repair).serialize(serializer),
             _ => self.1.serialize(serializer),
         }
     }
@@ -48,7 +48,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     leases,
                     fences_pending,
                     silent_ms,
-                    suspected_nodes: suspected,
+                    suspected_nodes,
                     repair,
                     ..
                 } = status;
@@ -58,7 +58,7 @@ impl Serialize for AtLevel<'_, ClusterResponse> {
                     leases,
                     fences_pending,
                     silent_ms,
-                    suspected,
+                    suspected_nodes,
                     repair,
                 );
                 serializer.serialize_newtype_variant("ClusterAnswer", 2, "Status", &level_1_fields)
@@ -117,26 +117,26 @@ mod tests {
     #[test]
     fn level_one_encoding_is_compatible_both_ways() {
         let (node, epoch) = (NodeId(7), Epoch(300));
-        let level_1_value = Heartbeat {
+        let level_1_heartbeat = Heartbeat {
             node,
             epoch,
             poisoned_disks: vec![DiskId(3)],
             repair: REPAIR,
             ..Heartbeat::default()
         };
-        assert_eq!(decode_body(HEARTBEAT), Some(level_1_value.clone()));
+        assert_eq!(decode_body(HEARTBEAT), Some(level_1_heartbeat.clone()));
         let gc_progress = GcProgress {
             rounds: 8,
             ..GcProgress::default()
         };
-        let scrub = ScrubProgress {
+        let scrub_progress = ScrubProgress {
             completed_request: 9,
             ..ScrubProgress::default()
         };
         let heartbeat = Heartbeat {
             gc: gc_progress,
-            scrub,
-            ..level_1_value
+            scrub: scrub_progress,
+            ..level_1_heartbeat
         };
         assert_eq!(encode_at_level(Level::FIRST, &heartbeat), HEARTBEAT);
         assert_eq!(
@@ -162,7 +162,7 @@ mod tests {
             HEARTBEAT_RESPONSE
         );
 
-        let level_1_value = ClusterStatus {
+        let level_1_status = ClusterStatus {
             cluster: ClusterId([9; 16]),
             map: Arc::new(ClusterMap {
                 epoch,
@@ -177,13 +177,13 @@ mod tests {
         };
         assert_eq!(
             decode_body(STATUS),
-            Some(ClusterResponse::Status(level_1_value.clone()))
+            Some(ClusterResponse::Status(level_1_status.clone()))
         );
         let status = ClusterStatus {
             gc: BTreeMap::from([(node, gc_progress)]),
-            scrub: BTreeMap::from([(node, scrub)]),
+            scrub: BTreeMap::from([(node, scrub_progress)]),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 5)]),
-            ..level_1_value
+            ..level_1_status
         };
         assert_eq!(
             encode_at_level(Level::FIRST, &ClusterResponse::Status(status)),

@@ -41,22 +41,21 @@ impl Delta {
     /// Computes the delta from `old` to `new`.
     pub fn between(old: &[u8], new: &[u8]) -> Self {
         let windows = old.chunks_exact(WINDOW_BYTES).enumerate();
-        let offsets: HashMap<&[u8], usize> = windows
-            .map(|(number, window)| (window, number * WINDOW_BYTES))
+        let window_offsets: HashMap<&[u8], usize> = windows
+            .map(|(window_index, window)| (window, window_index * WINDOW_BYTES))
             .collect();
         let (mut ops, mut literal) = (Vec::new(), Vec::new());
-        // `expected_offset` is the offset in `old` at which the next bytes should be, if they have
-        // not moved.
+        // `expected_offset` is where the next bytes of `new` are in `old`, if they have not moved.
         let (mut rest, mut expected_offset) = (new, 0);
-        while let Some((first, tail)) = rest.split_first() {
-            let offset: Option<usize> =
+        while let Some((first_byte, tail)) = rest.split_first() {
+            let match_offset: Option<usize> =
                 if common_prefix_len(old, expected_offset, rest) >= WINDOW_BYTES.min(rest.len()) {
                     Some(expected_offset)
                 } else {
                     rest.get(..WINDOW_BYTES)
-                        .and_then(|window| offsets.get(window).copied())
+                        .and_then(|window| window_offsets.get(window).copied())
                 };
-            match offset {
+            match match_offset {
                 Some(offset) => {
                     let match_len: usize = common_prefix_len(old, offset, rest);
                     if !literal.is_empty() {
@@ -72,7 +71,7 @@ impl Delta {
                     );
                 }
                 None => {
-                    literal.push(*first);
+                    literal.push(*first_byte);
                     (rest, expected_offset) = (tail, expected_offset + 1);
                 }
             }
@@ -91,12 +90,9 @@ impl Delta {
         let mut new: Vec<u8> = Vec::with_capacity(old.len());
         for op in &self.ops {
             let bytes: &[u8] = match op {
-                DeltaOp::Copy {
-                    offset: first,
-                    len: bytes,
-                } => {
-                    let first: usize = *first as usize;
-                    old.get(first..first.checked_add(*bytes as usize)?)?
+                DeltaOp::Copy { offset, len } => {
+                    let start: usize = *offset as usize;
+                    old.get(start..start.checked_add(*len as usize)?)?
                 }
                 DeltaOp::Insert(bytes) => bytes,
             };
@@ -160,11 +156,11 @@ mod tests {
             offset: 0,
             len: 80_000,
         };
-        let oversized = Delta {
+        let oversized_delta = Delta {
             ops: vec![copy_op; 1000],
             digest: delta.digest,
         };
-        assert_eq!(oversized.apply(&old), None);
+        assert_eq!(oversized_delta.apply(&old), None);
     }
 
     proptest! {

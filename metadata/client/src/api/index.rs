@@ -1,8 +1,8 @@
 //! Commands and queries of metadata groups 1..n, which hold objects, uploads and the stripe table.
 //!
-//! A fence is a numbered decision of group 0 (the cluster configuration group) that every other
-//! metadata group commits in order. An override records that a shard is stored on a disk other than
-//! its home, the disk that its placement group assigns.
+//! A fence is a numbered change in group 0 (the cluster configuration group) that every other
+//! metadata group also commits, in order. A shard's home is the disk that its placement group
+//! assigns to it. An override records that a shard is stored on a different disk.
 
 mod lifecycle;
 mod rejection;
@@ -12,7 +12,7 @@ mod restripe;
 mod usage;
 mod versions;
 
-pub use lifecycle::LifecycleRound;
+pub use lifecycle::LifecycleScanProgress;
 pub use rejection::IndexRejection;
 pub use repack::{RepackPage, Repackable};
 pub use responses::{
@@ -58,7 +58,7 @@ pub enum IndexCommand {
     CreateUpload {
         bucket: BucketId,
         key: ObjectKey,
-        /// Headers of the future object.
+        /// Headers for the object that the upload will create.
         headers: Headers,
         /// The checksum algorithm that the client chose, and whether it is full-object rather than
         /// composite.
@@ -75,9 +75,9 @@ pub enum IndexCommand {
         /// The stripes that the extents reference.
         stripes: Vec<StripeRow>,
     },
-    /// Completes an upload. The manifest's body lists parts by number and version, all of which
-    /// must be current; the upload's other parts are released. Completing it again returns the
-    /// first reply.
+    /// Completes an upload. The manifest's body lists parts by number and version, and each must be
+    /// the current version of its part. The upload's other parts are released. Completing the
+    /// upload again returns the first reply.
     CompleteUpload {
         bucket: BucketId,
         key: ObjectKey,
@@ -92,15 +92,16 @@ pub enum IndexCommand {
         key: ObjectKey,
         upload: UploadId,
     },
-    /// Applies a decision of group 0 (internal: sent by the fence driver). Fences are numbered, and
+    /// Applies a change from group 0 (internal: sent by the fence driver). Fences are numbered, so
     /// repeating one has no effect.
     Fence {
         /// The fence's sequence number in group 0.
         number: u64,
         fence: Fence,
     },
-    /// Advances a lease's watermark. Stored replies below the watermark are discarded, and replaced
-    /// data is released once no reader can still see it (`Watermark::reads_below`).
+    /// Advances a lease's watermark, which says which of the gateway's commands, stripes and reads
+    /// have finished. Stored replies below the watermark are discarded. The data of overwritten or
+    /// deleted objects is released once no reader can still see it (`Watermark::reads_below`).
     Watermark {
         lease: LeaseId,
         watermark: Watermark,
@@ -109,17 +110,16 @@ pub enum IndexCommand {
     /// command without a lease, so its reply is not recorded. A shard is skipped if its override
     /// has changed or its slot has moved in the meantime.
     ClearOverrides {
-        /// Epoch of the map that defines the home disks; no later than the last epoch that this
-        /// group has committed in a fence.
+        /// Epoch of the map that defines the home disks. Must not be later than the last epoch that
+        /// this group has committed in a fence.
         epoch: Epoch,
         shards: Vec<DisplacedShard>,
     },
-    /// Adds the next stripe rows to the secondary index for [`StripeSelector`] (internal: repeated
-    /// by the group's leader until the index is complete).
+    /// Adds the next batch of stripe rows to the secondary index for [`StripeSelector`] (internal:
+    /// repeated by the group's leader until the index is complete).
     IndexStripes { limit: u32 },
-    /// Updates the overrides of shards that repair has moved to other disks, because one node held
-    /// too many shards of their stripe. A shard whose override has changed in the meantime is
-    /// skipped.
+    /// Updates the overrides of shards that repair has moved because one node held too many shards
+    /// of the same stripe. A shard is skipped if its override has changed in the meantime.
     SpreadShards {
         /// The shards, and their new disks.
         shards: Vec<(DisplacedShard, DiskId)>,
@@ -145,8 +145,8 @@ pub enum IndexCommand {
         manifest: Manifest,
         new_version: NewVersion,
     },
-    /// Deletes the object, which adds a delete marker in a versioned bucket, or permanently deletes
-    /// one version.
+    /// Either deletes the object (in a versioned bucket, by adding a delete marker), or permanently
+    /// deletes one version.
     DeleteVersion {
         bucket: BucketId,
         key: ObjectKey,
@@ -154,7 +154,7 @@ pub enum IndexCommand {
         version: Option<VersionRef>,
         /// Conditions on the named version, or on the current object.
         conditions: DeleteConditions,
-        /// Version parameters of the delete marker.
+        /// Version parameters of the delete marker, if one is added.
         marker: NewVersion,
         /// The marker's timestamp, in milliseconds since the Unix epoch.
         deleted_ms: u64,
@@ -171,8 +171,8 @@ pub enum IndexCommand {
         /// The event to record, if any.
         notification: Option<EventNotification>,
     },
-    /// Removes events that were delivered or dropped. Sent by a gateway without a lease; it is
-    /// idempotent, so its reply is not recorded.
+    /// Removes events that were delivered or dropped. A gateway sends this command without a lease.
+    /// The command is idempotent, so its reply is not recorded.
     RemoveEvents {
         target: String,
         /// Events below this number are removed.
@@ -183,17 +183,17 @@ pub enum IndexCommand {
         /// Numbers of the removed events that were dropped rather than delivered.
         dropped: Vec<u64>,
     },
-    /// Records the progress of this group's lifecycle scan. Sent by a gateway without a lease, and
-    /// its reply is not recorded. Ignored if later progress is already known.
-    RecordLifecycle(LifecycleRound),
+    /// Records the progress of this group's lifecycle scan, unless later progress is already
+    /// recorded. A gateway sends this command without a lease, so its reply is not recorded.
+    RecordLifecycle(LifecycleScanProgress),
     /// Adds the next batch of rows to their buckets' usage counters (internal: repeated by the
     /// group's leader until all rows are counted).
     CountUsage {
         /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// Points a version at a new copy of its data, changing nothing else. Rejected if the version's
-    /// extents no longer equal `from`.
+    /// Replaces a version's extents with those of a new copy of its data, and changes nothing else.
+    /// Rejected if the version's extents no longer equal `from`.
     Repack {
         bucket: BucketId,
         key: ObjectKey,
@@ -202,23 +202,23 @@ pub enum IndexCommand {
         from: Vec<Extent>,
         /// The new extents, with the same number of bytes.
         to: Vec<Extent>,
-        /// The stripes that `to` names.
+        /// The stripes that the extents in `to` reference.
         stripes: Vec<StripeRow>,
     },
-    /// Counts the usage of the next rows whose keys will move to the new group in a split
+    /// Counts the usage of the next batch of rows whose keys a split will move to the new group
     /// (internal: sent by the group's leader).
     CountLeavingUsage {
         /// Approximate maximum number of rows.
         limit: u32,
     },
-    /// Removes the next rows whose keys belong to another group after a split (internal: sent by
-    /// the group's leader).
+    /// Removes the next batch of rows whose keys belong to another group after a split (internal:
+    /// sent by the group's leader).
     Trim {
         /// Maximum number of rows to scan.
         limit: u32,
     },
-    /// Rebinds a plaintext version to an encrypted copy of its bytes. Its id, ETag, dates, parts
-    /// and other attributes stay, and no event is recorded.
+    /// Replaces a plaintext version's data with an encrypted copy. The version keeps its id, ETag,
+    /// dates, parts and other attributes, and no event is recorded.
     Encrypt {
         bucket: BucketId,
         key: ObjectKey,
@@ -240,18 +240,19 @@ pub enum IndexCommand {
 /// The ciphertext of a version, durable but not yet committed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EncryptedCopy {
-    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if it
-    /// has changed since.
+    /// The [`Manifest::version`] that was read. The command fails with `PreconditionFailed` if the
+    /// manifest's version has changed since.
     pub source: CommandId,
     /// The wrapped data key.
     pub encryption: Encryption,
-    /// All bytes in order. No extent spans two parts of a multipart object.
+    /// The extents of the whole ciphertext, in order. No extent spans two parts of a multipart
+    /// object.
     pub extents: Vec<Extent>,
-    /// The stripes that the extents name.
+    /// The stripes that the extents reference.
     pub stripes: Vec<StripeRow>,
 }
 
-/// A shard that has an override.
+/// A shard that is stored on a disk other than its home, and therefore has an override.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DisplacedShard {
     pub stripe: StripeId,
@@ -260,17 +261,18 @@ pub struct DisplacedShard {
     pub disk: DiskId,
 }
 
-/// A numbered decision of the cluster configuration group (group 0), which every other metadata
-/// group commits in order.
+/// A numbered change in the cluster configuration group (group 0), which every other metadata group
+/// also commits, in order.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fence {
     /// Buckets or users changed. Commands authorized under an earlier version must be authorized
     /// again.
     Config(ConfigVersion),
-    /// A new map epoch. Shards written under an earlier epoch get overrides if their slot has
-    /// moved. The slot moves are sent before this fence, in `Moves` fences.
+    /// Announces a new map epoch. The epoch's slot moves precede this fence, in `Moves` fences. If
+    /// a stripe from an earlier epoch is committed later, each of its shards whose slot has moved
+    /// gets an override.
     Epoch(Epoch),
-    /// A batch of an epoch's slot moves, followed by its `Epoch` fence.
+    /// A batch of an epoch's slot moves. The epoch's `Epoch` fence follows the last batch.
     Moves {
         epoch: Epoch,
         /// At most [`MOVES_MAX`] of the epoch's moves.
@@ -281,14 +283,14 @@ pub enum Fence {
     LeaseGranted(LeaseId),
     /// Commits under the lease are rejected from now on.
     LeaseEnded(LeaseId),
-    /// The bucket is closing, and commits to it are rejected.
+    /// The bucket is being deleted, and commits to it are rejected.
     BucketClosed(BucketId),
     /// The bucket was not empty, and accepts commits again.
     BucketReopened(BucketId),
     /// The bucket was deleted.
     BucketRemoved(BucketId),
-    /// Commits with shards on these disks are rejected; such shards were written under a map in
-    /// which the disks still had slots.
+    /// Commits that place shards on these disks are rejected from now on. Such a commit comes from
+    /// a write under an older map, in which the disks still had slots.
     DisksClosed(Vec<DiskId>),
     /// Reverses `DisksClosed`.
     DisksOpened(Vec<DiskId>),
@@ -310,11 +312,11 @@ pub enum Fence {
         /// The key slots that move to the child, in order.
         slots: Vec<u16>,
     },
-    /// The split was cancelled, and the keys stay.
+    /// The split was cancelled, and the parent keeps all its keys.
     SplitCancelled {
         parent: MetaGroupId,
     },
-    /// The keys now belong to the child, and the parent rejects them.
+    /// The moving keys now belong to the child, and the parent rejects requests for them.
     Split {
         parent: MetaGroupId,
         child: MetaGroupId,
@@ -337,7 +339,8 @@ pub struct SlotMove {
     pub to: DiskId,
 }
 
-/// A gateway's progress in one metadata group.
+/// The point up to which a gateway's commands, stripes and reads in one metadata group have
+/// finished.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Watermark {
     /// Every command of the lease below this sequence number has completed, and the gateway has
@@ -345,7 +348,8 @@ pub struct Watermark {
     pub commands_below: u64,
     /// Every stripe of the lease below this counter is committed or abandoned.
     pub stripes_below: u64,
-    /// Every read of the lease that observed this group below this log index has finished.
+    /// Every read of the lease that saw this group's state at a log index below this value has
+    /// finished.
     pub reads_below: u64,
 }
 
@@ -376,8 +380,8 @@ pub enum IndexDone {
     Deleted {
         existed: bool,
     },
-    /// For `CompleteUpload`: the object's version, which is the original one if the upload was
-    /// already completed.
+    /// For `CompleteUpload`: the object's version. If the upload was already completed, this is the
+    /// version from the first completion.
     Completed {
         version: CommandId,
         etag: ETag,
@@ -403,12 +407,12 @@ pub enum IndexDone {
 /// One part of an upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Part {
-    /// 1 to 10,000.
+    /// The part number, from 1 to 10,000.
     pub number: u32,
-    /// The command that committed it.
+    /// The command that committed the part.
     pub version: CommandId,
     pub size: u64,
-    /// The MD5 of its bytes.
+    /// The MD5 of the part's data.
     pub etag: ETag,
     /// Checksums verified or computed during the upload.
     pub checksums: Vec<Checksum>,
@@ -427,8 +431,8 @@ pub enum IndexQuery {
         /// The half-open byte range whose segments are returned; `None` for HEAD.
         range: Option<(u64, u64)>,
     },
-    /// Further segments of a version that is being read. A replaced version remains available until
-    /// the reader's watermark passes the replacement.
+    /// More segments of a version that is being read. If the version is replaced, it remains
+    /// available until the reader's watermark passes the log index of the replacement.
     Segments {
         bucket: BucketId,
         key: ObjectKey,
@@ -438,9 +442,9 @@ pub enum IndexQuery {
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// This group's uploads in progress, starting after the (key, upload id) in `after`; at most
-    /// `limit` or `LIST_KEYS_MAX`, whichever is lower. Of their headers, only the storage class is
-    /// returned.
+    /// This group's uploads in progress, starting after the (key, upload id) in `after`. Returns at
+    /// most `limit` or `LIST_KEYS_MAX` uploads, whichever is lower. The only header returned for an
+    /// upload is its storage class.
     Uploads {
         bucket: BucketId,
         prefix: String,
@@ -457,12 +461,12 @@ pub enum IndexQuery {
     },
     /// Whether the bucket holds no object and no upload in this group.
     IsEmpty { bucket: BucketId },
-    /// Stripe rows in id order, for checks and repair. A result shorter than both `limit` and
-    /// [`STRIPES_MAX`] is the last.
+    /// Stripe rows in id order, for checks and repair. A page with fewer rows than both `limit` and
+    /// [`STRIPES_MAX`] is the last page.
     Stripes { after: Option<StripeId>, limit: u32 },
-    /// An object's manifest, and the segments of one part. The manifest's body lists only this
-    /// part, or none if it does not exist. For an object that was not uploaded in parts, the body
-    /// is omitted as usual, and the segments cover all its bytes.
+    /// An object's manifest, and the segments of one part. The manifest's body lists only that
+    /// part, and is empty if the part does not exist. If the object was not uploaded in parts, the
+    /// body is omitted as for `Object`, and the segments cover the whole object.
     ObjectPart {
         bucket: BucketId,
         key: ObjectKey,
@@ -473,10 +477,11 @@ pub enum IndexQuery {
     StripesWithOverrides { after: Option<StripeId>, limit: u32 },
     /// The states of the first [`STRIPE_STATES_MAX`] of these stripes, in order.
     StripeStates { stripes: Vec<StripeId> },
-    /// The oldest replaced data that is waiting to be released. Lease holders query this because
-    /// their readers may be blocking the release.
+    /// The oldest overwritten or deleted data that is waiting to be released. A gateway sends this
+    /// query to learn whether its own reads are blocking the release.
     PendingRelease,
-    /// Like `Stripes`, but only rows that match a selector, each once.
+    /// Like `Stripes`, but only rows that match a selector. A row that matches several selectors is
+    /// returned once.
     StripesAt {
         selectors: Vec<StripeSelector>,
         after: Option<StripeId>,
@@ -491,7 +496,7 @@ pub enum IndexQuery {
         /// Approximate limit.
         limit: u32,
     },
-    /// Like `Object` and `ObjectPart`, for a specific version. A delete marker is reported as such.
+    /// Like `Object` and `ObjectPart`, for a specific version, which may be a delete marker.
     Version {
         bucket: BucketId,
         key: ObjectKey,
@@ -552,8 +557,8 @@ pub enum IndexQuery {
 pub enum StripeSelector {
     /// Rows of a placement group.
     Group(PlacementGroupId),
-    /// Rows that have an override for this shard of the group.
+    /// Rows of this placement group that have an override for this shard index.
     OverrideFrom(PlacementGroupId, ShardIndex),
-    /// Rows that have an override to this disk.
+    /// Rows with an override that points to this disk.
     OverrideOn(DiskId),
 }

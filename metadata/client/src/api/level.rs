@@ -10,7 +10,7 @@ pub struct LevelStatus {
     pub level: Level,
     /// The highest level that the responding replica supports.
     pub max_supported: Level,
-    /// Descriptions of the processes that support only a lower level, or have not reported; empty
-    /// if the level can be raised.
+    /// Descriptions of the processes that support only a lower level, or have not reported their
+    /// level. Empty if the level can be raised.
     pub lagging_processes: Vec<String>,
 }

@@ -5,8 +5,8 @@ use std::any::{Any, TypeId};
 use std::fmt;
 use std::sync::Arc;
 
-/// Caches one derived value per type. It is never serialized or compared, and a clone starts empty,
-/// because the cloned value may be modified.
+/// Caches one derived value per type. The cache is never serialized or compared. A cloned cache
+/// starts empty, because the cloned source value may be modified afterwards.
 #[derive(Default)]
 pub struct Memo(RwLock<Vec<(TypeId, Arc<dyn Any + Send + Sync>)>>);
 
@@ -21,20 +21,20 @@ impl Memo {
         &self,
         init: impl FnOnce() -> Arc<T>,
     ) -> Arc<T> {
-        let id = TypeId::of::<T>();
-        let find = |cached: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
-            let hit = cached
+        let type_id = TypeId::of::<T>();
+        let find_cached = |entries: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
+            let matching_entry = entries
                 .iter()
-                .find(|(cached_type_id, _)| *cached_type_id == id);
-            hit.and_then(|(_, value)| Arc::clone(value).downcast::<T>().ok())
+                .find(|(cached_type_id, _)| *cached_type_id == type_id);
+            matching_entry.and_then(|(_, value)| Arc::clone(value).downcast::<T>().ok())
         };
-        if let Some(hit) = find(&self.0.read()) {
-            return hit;
+        if let Some(cached_value) = find_cached(&self.0.read()) {
+            return cached_value;
         }
         let value = init();
-        let mut cached = self.0.write();
-        find(&cached).unwrap_or_else(|| {
-            cached.push((id, value.clone()));
+        let mut entries = self.0.write();
+        find_cached(&entries).unwrap_or_else(|| {
+            entries.push((type_id, value.clone()));
             value
         })
     }

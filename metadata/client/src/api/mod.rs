@@ -35,11 +35,12 @@ use tenfour_types::{CommandId, ConfigVersion};
 /// A command with an id, so that it is applied only once, however often it is sent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Envelope<C> {
-    /// The reply is stored under this id until the lease's watermark passes it.
+    /// The reply is stored under this id until the lease's watermark shows that the sender has
+    /// received the reply.
     pub id: CommandId,
-    /// The config version under which the sender authorized the command. A metadata group that is
-    /// fenced to a later one rejects the command with [`IndexRejection::StaleConfig`], and the
-    /// sender authorizes it again.
+    /// The config version under which the sender authorized the command. A metadata group that has
+    /// committed a later config version rejects the command with [`IndexRejection::StaleConfig`],
+    /// and the sender then authorizes it again.
     pub config: ConfigVersion,
     pub command: C,
 }
@@ -47,8 +48,7 @@ pub struct Envelope<C> {
 /// The wire and log format of a command for group 0.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ClusterEnvelope {
-    /// Set for commands that must not be applied twice. Internal commands that may be repeated have
-    /// none.
+    /// Set for commands that must not be applied twice. `None` for idempotent internal commands.
     pub id: Option<CommandId>,
     pub command: ClusterCommand,
 }

@@ -1,5 +1,5 @@
-//! Progress of background work, which nodes report in every heartbeat. It is shown by `status`, and
-//! drives no decisions.
+//! Progress of background work, which nodes report in every heartbeat. It is only displayed by
+//! `tenfour status`, and no decisions depend on it.
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::DiskId;
@@ -27,12 +27,13 @@ pub struct GcProgress {
     /// Shard copies tombstoned as garbage.
     pub copies_tombstoned: u64,
     pub bytes_tombstoned: u64,
-    /// In the last round: copies of uncommitted stripes that a commit may still reference.
+    /// Shard copies in the last pass whose stripe is not committed yet, but still may be.
     pub copies_undecided: u64,
-    /// In the last round: copies that are unknown to the metadata service. They are kept.
+    /// Shard copies in the last pass whose stripe is unknown to the metadata service. These copies
+    /// are kept.
     pub copies_unknown: u64,
-    /// Number of disks on which garbage collection is suspended, because the metadata state
-    /// recorded on the disk does not match the metadata service's.
+    /// Number of disks on which garbage collection is suspended, because the state mark recorded on
+    /// the disk does not match the metadata service's.
     pub disks_suspended: u32,
     /// Bytes of tombstoned copies whose space has not been reclaimed yet.
     pub bytes_dead: u64,
@@ -43,8 +44,9 @@ pub struct GcProgress {
 /// Progress of a node's scrub, over all its disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ScrubProgress {
-    /// The latest scrub request ([`super::cluster::ClusterSuccess::Scrub`]) after which all disks in
-    /// service have been read completely.
+    /// Number of the latest completed scrub request ([`super::cluster::ClusterSuccess::Scrub`]). A
+    /// request is complete once every disk in service has been read in full after the request was
+    /// made.
     pub completed_request: u64,
     /// Number of disks being scrubbed.
     pub disks_in_progress: u32,
@@ -52,8 +54,8 @@ pub struct ScrubProgress {
     pub bytes_read: u64,
     /// Total bytes to read on the disks being scrubbed.
     pub bytes_to_read: u64,
-    /// Age of the oldest completed scrub cycle among the disks; `None` if some disk has not
-    /// completed one.
+    /// Time since the last scrub cycle ended, as the maximum over all disks. `None` if some disk
+    /// has not completed a cycle.
     pub ended_seconds_ago: Option<u64>,
     /// Shards found intact since the node started.
     pub intact: u64,
@@ -63,7 +65,7 @@ pub struct ScrubProgress {
     pub unreadable: u64,
     /// Shards that the stripe table places on this node, but that are absent.
     pub missing: u64,
-    /// Shards waiting to be rebuilt, however they were detected.
+    /// Shards waiting to be rebuilt, whether or not the scrub found the damage.
     pub pending_rebuilds: u64,
 }
 

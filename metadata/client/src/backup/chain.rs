@@ -1,11 +1,13 @@
-//! Finds the backups needed to restore a point in time: a full one, and the increments on top of
-//! it.
+//! Finds the backups needed to restore a point in time: a full backup, and the incremental backups
+//! on top of it.
 //!
-//! An increment holds all rows that changed between two log indexes of each of metadata groups
-//! 1..n, with their values at the later one. It can therefore be applied to any backup of the same
-//! series whose snapshot lies in that range: its original base, or a full backup that was being
-//! stored at the time. The chain with the fewest bytes is chosen, and another chain may bypass a
-//! missing or damaged backup.
+//! For each metadata group 1..n, an incremental backup holds the latest value of every row that
+//! changed between a base log index and the backup's own log index. The incremental backup can
+//! therefore be applied on top of any backup of the same series whose snapshot lies in that range.
+//! The base may be the original one, or a full backup that was being stored at the same time.
+//!
+//! The chain with the fewest bytes is chosen. If a backup is missing or damaged, another chain may
+//! bypass it.
 
 use super::Backup;
 use std::cmp::Reverse;
@@ -19,10 +21,10 @@ pub struct Chain {
 
 impl From<Backup> for Chain {
     /// The backup must be a full one.
-    fn from(newest: Backup) -> Self {
+    fn from(backup: Backup) -> Self {
         Self {
             earlier: Vec::new(),
-            newest,
+            newest: backup,
         }
     }
 }
@@ -59,29 +61,29 @@ impl<'a> Chains<'a> {
     /// `complete_backups` must contain only backups that have all their chunks.
     pub fn new(complete_backups: impl IntoIterator<Item = &'a Backup>) -> Self {
         let mut backups: Vec<&Backup> = complete_backups.into_iter().collect();
-        // Ignore group 0: every backup contains all of it, so its position does not constrain the
-        // order.
-        let total_applied = |backup: &Backup| {
-            let index_groups = backup
+        // Ignore group 0: every backup contains that whole group, so its log index does not
+        // constrain the order.
+        let sum_of_log_indexes = |backup: &Backup| {
+            let object_group_snapshots = backup
                 .catalogue
                 .snapshots
                 .iter()
                 .filter(|snapshot| snapshot.group.0 > 0);
-            index_groups
+            object_group_snapshots
                 .map(|snapshot| u128::from(snapshot.applied))
                 .sum::<u128>()
         };
         backups.sort_by_key(|backup| {
             (
-                total_applied(backup),
+                sum_of_log_indexes(backup),
                 Reverse(backup.is_full()),
                 backup.catalogue.number,
             )
         });
         let mut links: Vec<Option<ChainLink>> = Vec::with_capacity(backups.len());
         for backup in &backups {
-            let bytes = backup.catalogue.bytes();
-            let mut chain_link = backup.is_full().then_some((bytes, None));
+            let backup_bytes = backup.catalogue.bytes();
+            let mut best_link = backup.is_full().then_some((backup_bytes, None));
             for (index, (base_link, base)) in links
                 .iter()
                 .zip(&backups)
@@ -89,54 +91,56 @@ impl<'a> Chains<'a> {
                 .filter(|_| !backup.is_full())
             {
                 if let Some((base_bytes, _)) = base_link
-                    && chain_link
-                        .is_none_or(|(best_bytes, _)| base_bytes.saturating_add(bytes) < best_bytes)
+                    && best_link.is_none_or(|(best_bytes, _)| {
+                        base_bytes.saturating_add(backup_bytes) < best_bytes
+                    })
                     && can_apply_on(backup, base)
                 {
-                    chain_link = Some((base_bytes.saturating_add(bytes), Some(index)));
+                    best_link = Some((base_bytes.saturating_add(backup_bytes), Some(index)));
                 }
             }
-            links.push(chain_link);
+            links.push(best_link);
         }
         Self { backups, links }
     }
 
-    /// Returns the shortest chain to a backup, or else the number of a required backup that is
-    /// missing or incomplete.
-    pub fn chain_to(&self, number: u64) -> Result<Chain, u64> {
-        let mut index = self.position(number).ok_or(number)?;
-        let newest = self.backups.get(index).copied().ok_or(number)?;
-        let mut earlier = Vec::new();
+    /// Returns the chain with the fewest bytes that ends at a backup. If there is none, returns the
+    /// number of a required backup that is missing or incomplete.
+    pub fn chain_to(&self, backup_number: u64) -> Result<Chain, u64> {
+        let mut index = self.position(backup_number).ok_or(backup_number)?;
+        let newest_backup = self.backups.get(index).copied().ok_or(backup_number)?;
+        let mut earlier_backups = Vec::new();
         loop {
-            let Some((_, previous)) = self.links.get(index).copied().flatten() else {
-                return Err(self.missing_ancestor(newest));
+            let Some((_, previous_index)) = self.links.get(index).copied().flatten() else {
+                return Err(self.missing_ancestor(newest_backup));
             };
-            let Some(previous) = previous else { break };
-            index = previous;
-            earlier.extend(self.backups.get(index).copied().cloned());
+            let Some(previous_index) = previous_index else {
+                break;
+            };
+            index = previous_index;
+            earlier_backups.extend(self.backups.get(index).copied().cloned());
         }
-        earlier.reverse();
+        earlier_backups.reverse();
         Ok(Chain {
-            earlier,
-            newest: newest.clone(),
+            earlier: earlier_backups,
+            newest: newest_backup.clone(),
         })
     }
 
-    /// Returns the first missing ancestor of `backup`.
+    /// Returns the number of the nearest missing ancestor of `backup`.
     fn missing_ancestor(&self, backup: &Backup) -> u64 {
-        let mut oldest = backup;
+        let mut oldest_ancestor = backup;
         while let Some(parent) = self
-            .position(oldest.parent)
+            .position(oldest_ancestor.parent)
             .and_then(|index| self.backups.get(index))
         {
-            // Parent numbers must decrease; stopping otherwise guarantees termination on damaged
-            // input.
-            if parent.is_full() || parent.parent >= oldest.parent {
+            // Stop unless the parent numbers decrease, so that the loop ends even on damaged input.
+            if parent.is_full() || parent.parent >= oldest_ancestor.parent {
                 break;
             }
-            oldest = parent;
+            oldest_ancestor = parent;
         }
-        oldest.parent
+        oldest_ancestor.parent
     }
 
     fn position(&self, number: u64) -> Option<usize> {
@@ -146,7 +150,7 @@ impl<'a> Chains<'a> {
     }
 }
 
-/// Whether an increment can be restored on top of another backup.
+/// Whether an incremental backup can be restored on top of `base`.
 fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
     let is_compatible =
         |snapshot: &super::GroupSnapshot| match incremental.base_log_index(snapshot.group) {
@@ -174,9 +178,9 @@ mod tests {
     use crate::backup::{Catalogue, GroupSnapshot};
     use tenfour_types::{ClusterId, MetaGroupId, Wire};
 
-    /// Builds a backup of two metadata groups at these log indexes. `base` makes it an increment,
-    /// and holds the number and log indexes of its parent.
-    fn backup(number: u64, applied: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
+    /// Builds a backup of two metadata groups at these log indexes. For an incremental backup,
+    /// `base` holds the number and log indexes of its parent.
+    fn backup(number: u64, log_indexes: [u64; 2], base: Option<(u64, [u64; 2])>) -> Backup {
         let to_snapshot = |(group, applied)| GroupSnapshot {
             group: MetaGroupId(group),
             applied,
@@ -185,7 +189,7 @@ mod tests {
             bytes: 10,
         };
         let snapshots = (0..)
-            .zip([7, applied[0], applied[1]])
+            .zip([7, log_indexes[0], log_indexes[1]])
             .map(to_snapshot)
             .collect();
         let catalogue = Catalogue {
@@ -194,14 +198,18 @@ mod tests {
             created_ms: number,
             snapshots,
         };
-        let (parent, since) = base.map_or((0, Vec::new()), |(after, since)| {
-            (after, (1..).map(MetaGroupId).zip(since).collect())
-        });
+        let (parent, base_log_indexes) =
+            base.map_or((0, Vec::new()), |(parent_number, base_log_indexes)| {
+                (
+                    parent_number,
+                    (1..).map(MetaGroupId).zip(base_log_indexes).collect(),
+                )
+            });
         Backup {
             catalogue,
             series: 5,
             parent,
-            base_log_indexes: since,
+            base_log_indexes,
         }
     }
 
@@ -215,55 +223,67 @@ mod tests {
 
     #[test]
     fn incremental_applies_on_concurrently_stored_full_backup() {
-        let first = backup(1, [10, 10], None);
-        let second = backup(2, [20, 15], Some((1, [10, 10])));
-        // Its snapshot follows backup 2, but it completes after backup 4.
-        let full = backup(3, [25, 18], None);
-        let fourth = backup(4, [30, 18], Some((2, [20, 15])));
-        let fifth = backup(5, [40, 30], Some((4, [30, 18])));
-        let backups = [&first, &second, &full, &fourth, &fifth].map(Clone::clone);
+        let backup_1 = backup(1, [10, 10], None);
+        let backup_2 = backup(2, [20, 15], Some((1, [10, 10])));
+        // Full backup 3 takes its snapshot after backup 2, but completes after backup 4.
+        let full_backup_3 = backup(3, [25, 18], None);
+        let backup_4 = backup(4, [30, 18], Some((2, [20, 15])));
+        let backup_5 = backup(5, [40, 30], Some((4, [30, 18])));
+        let backups =
+            [&backup_1, &backup_2, &full_backup_3, &backup_4, &backup_5].map(Clone::clone);
         assert_eq!(chain_numbers(&backups, 2), Ok(vec![1, 2]));
         assert_eq!(chain_numbers(&backups, 5), Ok(vec![3, 4, 5]));
         assert_eq!(chain_numbers(&backups[..2], 1), Ok(vec![1]));
         // A missing backup is bypassed if possible, and reported otherwise.
         assert_eq!(
             chain_numbers(
-                &[first.clone(), second.clone(), fourth.clone(), fifth.clone()],
+                &[
+                    backup_1.clone(),
+                    backup_2.clone(),
+                    backup_4.clone(),
+                    backup_5.clone()
+                ],
                 5
             ),
             Ok(vec![1, 2, 4, 5])
         );
         assert_eq!(
-            chain_numbers(&[full.clone(), fourth.clone(), fifth.clone()], 5),
+            chain_numbers(
+                &[full_backup_3.clone(), backup_4.clone(), backup_5.clone()],
+                5
+            ),
             Ok(vec![3, 4, 5])
         );
         assert_eq!(
-            chain_numbers(&[first.clone(), second.clone(), fifth.clone()], 5),
+            chain_numbers(&[backup_1.clone(), backup_2.clone(), backup_5.clone()], 5),
             Err(4)
         );
         assert_eq!(
-            chain_numbers(&[first.clone(), fourth.clone(), fifth.clone()], 5),
+            chain_numbers(&[backup_1.clone(), backup_4.clone(), backup_5.clone()], 5),
             Err(2)
         );
         assert_eq!(
-            chain_numbers(&[second.clone(), fourth, fifth.clone()], 5),
+            chain_numbers(&[backup_2.clone(), backup_4, backup_5.clone()], 5),
             Err(1)
         );
-        assert_eq!(chain_numbers(&[first, second], 5), Err(5));
+        assert_eq!(chain_numbers(&[backup_1, backup_2], 5), Err(5));
         // A backup from another series cannot serve as a base.
-        let other = Backup { series: 6, ..full };
-        assert_eq!(chain_numbers(&[other, fifth], 5), Err(4));
+        let other_series_backup = Backup {
+            series: 6,
+            ..full_backup_3
+        };
+        assert_eq!(chain_numbers(&[other_series_backup, backup_5], 5), Err(4));
     }
 
     #[test]
     fn incremental_applies_on_full_backup_regardless_of_group_0_index() {
         let incremental = backup(2, [20, 15], Some((1, [10, 10])));
         for group_0_index in [6, 7, 8] {
-            let mut full = backup(3, [20, 15], None);
-            full.catalogue.snapshots[0].applied = group_0_index;
+            let mut full_backup = backup(3, [20, 15], None);
+            full_backup.catalogue.snapshots[0].applied = group_0_index;
             // The original base is missing.
             assert_eq!(
-                chain_numbers(&[incremental.clone(), full], 2),
+                chain_numbers(&[incremental.clone(), full_backup], 2),
                 Ok(vec![3, 2]),
                 "group 0 was at {group_0_index}"
             );
@@ -273,8 +293,12 @@ mod tests {
     #[test]
     fn legacy_catalogue_decodes_as_full_backup() {
         let Backup { catalogue, .. } = backup(4, [5, 6], None);
-        let decoded = Backup::from_bytes(&catalogue.to_bytes()).unwrap();
-        assert!(decoded.is_full() && decoded.catalogue == catalogue && decoded.series == 0);
+        let decoded_backup = Backup::from_bytes(&catalogue.to_bytes()).unwrap();
+        assert!(
+            decoded_backup.is_full()
+                && decoded_backup.catalogue == catalogue
+                && decoded_backup.series == 0
+        );
         let incremental = backup(5, [7, 8], Some((4, [5, 6])));
         assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
         assert!(

@@ -27,11 +27,11 @@ const OMITTED_SHIFT: u32 = 56;
 
 /// Returns the stripe id of a backup's chunk in a full stripe, which is the lowest that the chunk
 /// can have. Chunk 0 is the catalogue.
-pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
+pub fn chunk_stripe_id(backup_number: u64, chunk_number: u64) -> StripeId {
     StripeId {
         meta_group: MetaGroupId::BACKUPS,
-        lease: LeaseId(backup),
-        counter: number,
+        lease: LeaseId(backup_number),
+        counter: chunk_number,
     }
 }
 
@@ -49,19 +49,20 @@ pub fn chunk_shape(stripe: StripeId) -> Option<Shape> {
     Shape::new(DATA_SHARDS.checked_sub((stripe.counter >> OMITTED_SHIFT) as usize)?)
 }
 
-/// The content of chunk 0: the backup's catalogue, and the base that an increment builds on.
+/// The content of chunk 0: the backup's catalogue and, for an incremental backup, the base that it
+/// builds on.
 ///
 /// Before feature level 3 (version 1 of the format), chunk 0 holds just a [`Catalogue`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Backup {
     pub catalogue: Catalogue,
-    /// The backup's series, or 0 if it was taken before level 3. Only backups of the same series
-    /// build on each other, and a restore starts a new one.
+    /// The id of the backup's series, or 0 if the backup was taken before feature level 3. Only
+    /// backups of the same series build on each other, and a restore starts a new series.
     pub series: u128,
-    /// For an increment: the number of its base.
+    /// For an incremental backup, the number of the backup that it is based on.
     pub parent: u64,
-    /// For an increment: the log index in each of metadata groups 1..n after which it holds the
-    /// changes. Empty for a full backup.
+    /// For an incremental backup, the base log index of each metadata group 1..n. The backup holds
+    /// the changes after that index. Empty for a full backup.
     pub base_log_indexes: Vec<(MetaGroupId, u64)>,
 }
 
@@ -101,8 +102,8 @@ impl Backup {
     pub fn base_log_index(&self, group: MetaGroupId) -> Option<u64> {
         self.base_log_indexes
             .iter()
-            .find(|(id, _)| *id == group)
-            .map(|(_, since)| *since)
+            .find(|(group_id, _)| *group_id == group)
+            .map(|(_, log_index)| *log_index)
     }
 }
 
@@ -136,10 +137,10 @@ pub struct GroupSnapshot {
 impl Catalogue {
     /// Returns the stripe ids of all chunks except the catalogue.
     pub fn chunk_stripe_ids(&self) -> impl Iterator<Item = StripeId> {
-        let numbers = self.snapshots.iter().flat_map(|snapshot| {
+        let chunk_numbers = self.snapshots.iter().flat_map(|snapshot| {
             snapshot.first_chunk..snapshot.first_chunk.saturating_add(snapshot.chunk_count)
         });
-        numbers.map(|number| chunk_stripe_id(self.number, number))
+        chunk_numbers.map(|number| chunk_stripe_id(self.number, number))
     }
 
     /// Returns the total size of the snapshots.

@@ -9,8 +9,8 @@
 //!  48  content, encrypted with ChaCha20-Poly1305, then the tag (16)
 //! ```
 //! Numbers are little-endian. The key is derived with BLAKE3 from the cluster key and the salt, so
-//! each backup has its own. The nonce is the stripe's counter, which is unique within a backup. The
-//! cluster id, stripe id and header are authenticated with the content, so a chunk that was
+//! each backup has its own key. The nonce is the stripe's counter, which is unique within a backup.
+//! The cluster id, stripe id and header are authenticated with the content, so a chunk that was
 //! modified, truncated or swapped fails to decrypt. The content is opaque to this module.
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -36,7 +36,9 @@ pub const fn chunk_bytes_max(shape: Shape) -> usize {
 /// Error sealing or opening a backup chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SealError {
-    #[error("not a backup chunk, or written in a format that this version does not support")]
+    #[error(
+        "the stripe is not a metadata backup chunk, or has a format that this version does not support"
+    )]
     UnknownFormat,
     #[error("failed to decrypt the backup: it was made with another cluster key, or it is damaged")]
     AuthenticationFailed,
@@ -62,26 +64,26 @@ impl Sealer {
         }
     }
 
-    /// Encrypts a chunk for `stripe`. Call it only once per stripe, because the counter is the
-    /// nonce.
+    /// Encrypts a chunk for `stripe`. Call this only once per stripe, because the stripe's counter
+    /// is the nonce.
     pub fn seal(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
         if content.len() > CHUNK_BYTES_MAX {
             return Err(SealError::TooLong);
         }
-        let mut out = Vec::with_capacity(HEADER_BYTES + content.len() + TAG_BYTES);
-        out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&VERSION.to_le_bytes());
-        out.extend_from_slice(&[0; 2]);
-        out.extend_from_slice(&((content.len() + TAG_BYTES) as u32).to_le_bytes());
-        out.extend_from_slice(&self.salt);
-        let aad = associated_data(self.cluster, stripe, &out);
-        out.extend_from_slice(content);
-        let (_, body) = out.split_at_mut(HEADER_BYTES);
+        let mut sealed_chunk = Vec::with_capacity(HEADER_BYTES + content.len() + TAG_BYTES);
+        sealed_chunk.extend_from_slice(MAGIC);
+        sealed_chunk.extend_from_slice(&VERSION.to_le_bytes());
+        sealed_chunk.extend_from_slice(&[0; 2]);
+        sealed_chunk.extend_from_slice(&((content.len() + TAG_BYTES) as u32).to_le_bytes());
+        sealed_chunk.extend_from_slice(&self.salt);
+        let aad = associated_data(self.cluster, stripe, &sealed_chunk);
+        sealed_chunk.extend_from_slice(content);
+        let (_, body) = sealed_chunk.split_at_mut(HEADER_BYTES);
         let tag = self
             .cipher
             .seal_in_place_separate_tag(nonce(stripe), Aad::from(aad), body);
-        out.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
-        Ok(out)
+        sealed_chunk.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
+        Ok(sealed_chunk)
     }
 }
 
@@ -97,18 +99,18 @@ pub fn open(
         .ok_or(SealError::UnknownFormat)?;
     let is_known_format =
         header.starts_with(MAGIC) && header.get(8..10) == Some(&VERSION.to_le_bytes()[..]);
-    let length = header
+    let sealed_len = header
         .get(12..16)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u32::from_le_bytes);
     let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
-    let (Some(length), Some(salt), true) = (length, salt, is_known_format) else {
+    let (Some(length), Some(salt), true) = (sealed_len, salt, is_known_format) else {
         return Err(SealError::UnknownFormat);
     };
-    let sealed = rest
+    let sealed_bytes = rest
         .get(..length as usize)
         .ok_or(SealError::AuthenticationFailed)?;
-    let (content, tag) = sealed
+    let (content, tag) = sealed_bytes
         .split_last_chunk::<TAG_BYTES>()
         .ok_or(SealError::AuthenticationFailed)?;
     let mut content = content.to_vec();

@@ -1,12 +1,12 @@
-//! Refreshes the client's cached config. Only a config that is consistent at one version is ever
-//! cached.
+//! Refreshes the client's cached config. The cached config always reflects exactly one config
+//! version, never a mix of several.
 
 use crate::api::cluster::{ConfigBatch, ConfigEntry};
 use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
 use crate::client::{Metadata, MetadataError, invalid_response, replace_if_newer};
 use std::sync::Arc;
 use tenfour_types::ConfigVersion;
-use tenfour_types::level::{CLUSTER_QUERIES, CONFIG_ENTRIES};
+use tenfour_types::level::{CLUSTER_QUERY_COUNTS, CONFIG_ENTRIES_LEVEL};
 use tenfour_types::limits::CONFIG_LOG_VERSIONS;
 
 /// How much of the config a client loads and keeps up to date.
@@ -20,20 +20,21 @@ pub enum ConfigScope {
 }
 
 impl Metadata {
-    /// Reads the current buckets, users and slots linearizably. Only changes are transferred.
+    /// Reads the current buckets, users and key slots linearizably. Only the changes since the
+    /// cached version are transferred.
     pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
-        let cached: Arc<Config> = self.config();
-        if self.level() < CONFIG_ENTRIES {
-            match self.fetch_full_config(&cached).await? {
+        let cached_config: Arc<Config> = self.config();
+        if self.level() < CONFIG_ENTRIES_LEVEL {
+            match self.fetch_unpaged_config(&cached_config).await? {
                 ClusterResponse::Config(config) => {
-                    let lineage = Arc::clone(&cached.lineage);
+                    let lineage = Arc::clone(&cached_config.lineage);
                     return Ok(self.cache_config(Config {
                         lineage,
                         ..Arc::unwrap_or_clone(config)
                     }));
                 }
                 ClusterResponse::ConfigUpToDate => return Ok(self.config()),
-                ClusterResponse::ConfigIsPaged => self.require_level(CONFIG_ENTRIES).await?,
+                ClusterResponse::ConfigIsPaged => self.require_level(CONFIG_ENTRIES_LEVEL).await?,
                 _ => return Err(invalid_response()),
             }
         }
@@ -44,18 +45,24 @@ impl Metadata {
                 .ok_or_else(invalid_response)?;
             return Ok(self.cache_config(Config::default().apply_batch(batch)));
         }
-        if let Some(config) = self.catch_up(Config::clone(&cached)).await? {
+        if let Some(config) = self
+            .apply_newer_changes(Config::clone(&cached_config))
+            .await?
+        {
             return Ok(self.cache_config(config));
         }
-        // Only one caller loads all pages. Callers that waited for it need only the changes since
-        // then.
-        let _loading = self.shared.config_load_lock.lock().await;
-        let cached: Arc<Config> = self.config();
-        let config = match self.catch_up(Config::clone(&cached)).await? {
+        // Let only one caller load all pages. Callers that waited for the lock then need only the
+        // changes since that load.
+        let _load_guard = self.shared.config_load_lock.lock().await;
+        let cached_config: Arc<Config> = self.config();
+        let config = match self
+            .apply_newer_changes(Config::clone(&cached_config))
+            .await?
+        {
             Some(config) => config,
             None => Config {
-                lineage: Arc::clone(&cached.lineage),
-                ..self.load_pages().await?
+                lineage: Arc::clone(&cached_config.lineage),
+                ..self.load_config_pages().await?
             },
         };
         Ok(self.cache_config(config))
@@ -69,9 +76,12 @@ impl Metadata {
         self.config()
     }
 
-    /// Applies all changes after the version of `config`; `None` if the change log does not reach
-    /// back to it.
-    async fn catch_up(&self, mut config: Config) -> Result<Option<Config>, MetadataError> {
+    /// Applies all changes after the version of `config`. Returns `None` if the change log does not
+    /// reach back to that version.
+    async fn apply_newer_changes(
+        &self,
+        mut config: Config,
+    ) -> Result<Option<Config>, MetadataError> {
         if config.version == ConfigVersion::default() {
             return Ok(None);
         }
@@ -89,29 +99,33 @@ impl Metadata {
                 return Ok(Some(config));
             }
         }
-        Err(too_many_changes())
+        Err(too_many_changes_error())
     }
 
     /// Loads the whole config page by page. Pages are read at different versions, so the changes
     /// since the first page are replayed to make the result consistent.
-    async fn load_pages(&self) -> Result<Config, MetadataError> {
-        let (mut config, mut after, mut first_version) = (Config::default(), None, None);
+    async fn load_config_pages(&self) -> Result<Config, MetadataError> {
+        let (mut config, mut cursor, mut first_version) = (Config::default(), None, None);
         loop {
             let page = self
-                .fetch_config_batch(ClusterQuery::ConfigPage { after })
+                .fetch_config_batch(ClusterQuery::ConfigPage { after: cursor })
                 .await?
                 .ok_or_else(invalid_response)?;
-            let (version, is_last) = (*first_version.get_or_insert(page.version), page.is_last);
-            after = page.entries.last().map(ConfigEntry::key);
+            let (first_page_version, is_last) =
+                (*first_version.get_or_insert(page.version), page.is_last);
+            cursor = page.entries.last().map(ConfigEntry::key);
             config = config.apply_batch(page);
-            if is_last && config.version == version {
+            if is_last && config.version == first_page_version {
                 return Ok(config);
             }
             if is_last {
                 return self
-                    .catch_up(Config { version, ..config })
+                    .apply_newer_changes(Config {
+                        version: first_page_version,
+                        ..config
+                    })
                     .await?
-                    .ok_or_else(too_many_changes);
+                    .ok_or_else(too_many_changes_error);
             }
         }
     }
@@ -126,14 +140,19 @@ impl Metadata {
         }
     }
 
-    /// Fetches the config at feature levels below [`CONFIG_ENTRIES`], where it is sent as one
-    /// message, and changes are deltas of its encoding.
-    async fn fetch_full_config(&self, cached: &Config) -> Result<ClusterResponse, MetadataError> {
-        let version: ConfigVersion = cached.version;
+    /// Fetches the config at feature levels below [`CONFIG_ENTRIES_LEVEL`]. At those levels, the config
+    /// is sent as one message, and changes are sent as binary deltas of its encoding.
+    async fn fetch_unpaged_config(
+        &self,
+        cached_config: &Config,
+    ) -> Result<ClusterResponse, MetadataError> {
+        let version: ConfigVersion = cached_config.version;
         let mut query = ClusterQuery::ConfigChangesSince {
             known_version: version,
         };
-        if CLUSTER_QUERIES.level_of(&query) > self.level() || version == ConfigVersion::default() {
+        if CLUSTER_QUERY_COUNTS.level_of(&query) > self.level()
+            || version == ConfigVersion::default()
+        {
             query = ClusterQuery::ConfigSince {
                 known_version: version,
             };
@@ -142,7 +161,7 @@ impl Metadata {
         let ClusterResponse::ConfigChanges(deltas) = &response else {
             return Ok(response);
         };
-        if let Some(config) = apply_deltas(cached, deltas) {
+        if let Some(config) = apply_deltas(cached_config, deltas) {
             return Ok(ClusterResponse::Config(Arc::new(config)));
         }
         tracing::warn!(
@@ -158,14 +177,14 @@ impl Metadata {
 
 /// Returns `None` if the deltas do not apply to this config.
 fn apply_deltas(config: &Config, deltas: &[Arc<Delta>]) -> Option<Config> {
-    let mut bytes: Vec<u8> = postcard::to_stdvec(config).ok()?;
+    let mut encoded_config: Vec<u8> = postcard::to_stdvec(config).ok()?;
     for delta in deltas {
-        bytes = delta.apply(&bytes)?;
+        encoded_config = delta.apply(&encoded_config)?;
     }
-    postcard::from_bytes(&bytes).ok()
+    postcard::from_bytes(&encoded_config).ok()
 }
 
-fn too_many_changes() -> MetadataError {
+fn too_many_changes_error() -> MetadataError {
     MetadataError::Unavailable(
         "buckets and users changed faster than they could be loaded".to_owned(),
     )

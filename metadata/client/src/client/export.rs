@@ -1,13 +1,16 @@
-//! A consistent snapshot of all Raft groups, read in chunks.
+//! Exports a consistent snapshot of all Raft groups, in chunks. *Freezing* a group makes one of its
+//! replicas keep a point-in-time snapshot of it.
 //!
-//! **Why it is consistent.** The groups are linked only by fences: numbered decisions of group 0
-//! (the cluster configuration group), which each other metadata group commits in order. Groups 1..n
-//! are frozen first, then group 0. A group's last fence never exceeds group 0's, and both only
-//! increase, so if they are equal, no fence was created or committed between the two freezes, and
-//! the states match. If any differs (a process joined or left, or a bucket changed), all groups are
-//! frozen again. Groups 1..n share no keys, and each has its own row for a stripe that they share
-//! after a split, so the time between their freezes does not matter: an object written meanwhile is
-//! either completely in the snapshot or absent.
+//! **Why the snapshot is consistent.** The groups are linked only by fences: numbered changes in
+//! group 0 (the cluster configuration group), which every other metadata group commits in order.
+//! Groups 1..n are frozen first, then group 0. A group's last fence number never exceeds group 0's,
+//! and both only increase. So if the two numbers are equal, no fence was created or committed
+//! between the two freezes, and the states match. If the numbers differ for any group (because a
+//! process joined or left, or a bucket changed), all groups are frozen again.
+//!
+//! Groups 1..n need not be frozen at the same time. They share no keys, and if two of them share a
+//! stripe after a split, each has its own row for it. An object written between two freezes is
+//! therefore either completely in the snapshot or absent.
 
 use crate::api::IndexQuery;
 use crate::client::{Metadata, MetadataError, invalid_response};
@@ -17,29 +20,30 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_types::level::INCREMENTAL_BACKUPS;
+use tenfour_types::level::INCREMENTAL_BACKUPS_LEVEL;
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use tokio::time::Instant;
 
-/// Timeout for freezing a group, and for each chunk.
+/// Timeout of each request that freezes a group or reads a chunk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for obtaining a consistent set of snapshots.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// One group's snapshot. It stays frozen until this is dropped, or for a day after the last read.
+/// One group's snapshot. The replica keeps the snapshot until this value is dropped, or until a day
+/// after the last read.
 pub struct Export {
     pub group: MetaGroupId,
     /// Log index of the snapshot.
     pub applied: u64,
     /// If set, the export holds only the changes after this log index.
     pub since: Option<u64>,
-    last_fence: u64,
+    last_fence_number: u64,
     export_id: u64,
     connection: Arc<Connection>,
 }
 
-type Connections = [Result<Arc<Connection>, LinkError>];
+type ConnectionResults = [Result<Arc<Connection>, LinkError>];
 /// A log index for each of metadata groups 1..n.
 pub type LogPositions = BTreeMap<MetaGroupId, u64>;
 
@@ -48,24 +52,29 @@ impl Metadata {
     /// The snapshot contains everything acknowledged before the call. Groups 1..n are frozen on a
     /// follower if possible.
     pub async fn export_all(&self) -> Result<Vec<Export>, MetadataError> {
-        self.consistent_export(None)
+        self.export_with_retry(None)
             .await?
             .ok_or_else(invalid_response)
     }
 
-    /// Like `export_all`, but groups 1..n export only their changes after `since`. Returns `None`
-    /// if no replica has those changes. Requires [`INCREMENTAL_BACKUPS`].
+    /// Like `export_all`, but groups 1..n export only their changes after `base_positions`. Returns
+    /// `None` if no replica has those changes. Requires [`INCREMENTAL_BACKUPS_LEVEL`].
     pub async fn export_since(
         &self,
-        since: &LogPositions,
+        base_positions: &LogPositions,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
-        self.consistent_export(Some(since)).await
+        self.export_with_retry(Some(base_positions)).await
     }
 
     /// Lets the replicas discard their change logs before these positions. Best effort: a replica
-    /// that misses this just keeps more for a while.
+    /// that misses the request just keeps its log for longer.
     pub async fn trim_change_logs(&self, positions: &LogPositions) {
-        for connection in self.dedicated_connections().await.into_iter().flatten() {
+        for connection in self
+            .open_dedicated_connections()
+            .await
+            .into_iter()
+            .flatten()
+        {
             for (group, position) in positions {
                 if send_request(&connection, *group, ExportRequest::TrimChangeLog(*position))
                     .await
@@ -77,19 +86,19 @@ impl Metadata {
         }
     }
 
-    async fn consistent_export(
+    async fn export_with_retry(
         &self,
-        since: Option<&LogPositions>,
+        base_positions: Option<&LogPositions>,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
         let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
         self.refresh_config().await?;
         loop {
-            let reason = match self.try_export_all(since).await {
+            let failure_reason = match self.try_export_all(base_positions).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(exports))
                     if exports.iter().all(|export| {
                         exports.first().is_some_and(|cluster_export| {
-                            cluster_export.last_fence == export.last_fence
+                            cluster_export.last_fence_number == export.last_fence_number
                         })
                     }) =>
                 {
@@ -102,12 +111,15 @@ impl Metadata {
                     }
                     "a metadata group was split while the snapshot was being taken".to_owned()
                 }
-                Ok(Some(_)) => "the cluster changed while the snapshot was being taken".to_owned(),
+                Ok(Some(_)) => {
+                    "the cluster configuration changed while the metadata snapshot was being taken"
+                        .to_owned()
+                }
                 Err(error) if error.is_retryable() => error.to_string(),
                 Err(error) => return Err(error),
             };
             if Instant::now() > deadline {
-                return Err(MetadataError::Unavailable(reason));
+                return Err(MetadataError::Unavailable(failure_reason));
             }
             tokio::time::sleep(SNAPSHOT_RETRY_INTERVAL.scaled()).await;
         }
@@ -115,38 +127,44 @@ impl Metadata {
 
     /// Freezes one group on its leader, which must be a replica known to this client.
     pub async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
-        freeze_on_leader(&self.dedicated_connections().await, group).await
+        freeze_on_leader(&self.open_dedicated_connections().await, group).await
     }
 
-    /// Opens a separate connection to each replica, because the shared connections are closed at
-    /// the first stall, which would abort a long backup.
-    async fn dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
+    /// Opens a separate connection to each replica. A shared connection is closed as soon as it
+    /// stalls, which would abort a long backup.
+    async fn open_dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
         join_all(
             self.shared
                 .router
                 .links()
                 .iter()
-                .map(|link| link.dedicated_connection()),
+                .map(|link| link.open_dedicated_connection()),
         )
         .await
     }
 
     async fn try_export_all(
         &self,
-        since: Option<&LogPositions>,
+        base_positions: Option<&LogPositions>,
     ) -> Result<Option<Vec<Export>>, MetadataError> {
-        let connections = self.dedicated_connections().await;
-        let mut freezes = Vec::new();
+        let connections = self.open_dedicated_connections().await;
+        let mut freeze_futures = Vec::new();
         for group in self.index_groups() {
-            let since = since.map(|since| since.get(&group).copied());
-            // The group did not exist at the time of the base backup.
-            if since == Some(None) {
+            let base_log_index =
+                base_positions.map(|base_positions| base_positions.get(&group).copied());
+            // The group did not exist at the time of the base backup, so it cannot be exported
+            // incrementally.
+            if base_log_index == Some(None) {
                 return Ok(None);
             }
-            freezes.push(self.freeze_on_any_replica(&connections, group, since.flatten()));
+            freeze_futures.push(self.freeze_on_any_replica(
+                &connections,
+                group,
+                base_log_index.flatten(),
+            ));
         }
         let mut exports = Vec::new();
-        for export in join_all(freezes).await {
+        for export in join_all(freeze_futures).await {
             match export? {
                 Some(export) => exports.push(export),
                 None => return Ok(None),
@@ -157,18 +175,19 @@ impl Metadata {
     }
 
     /// Freezes one of groups 1..n on any replica, preferring followers. Returns `None` if no
-    /// replica has the changes after `since`.
+    /// replica has the changes after `base_log_index`.
     async fn freeze_on_any_replica(
         &self,
-        connections: &Connections,
+        connections: &ConnectionResults,
         group: MetaGroupId,
-        since: Option<u64>,
+        base_log_index: Option<u64>,
     ) -> Result<Option<Export>, MetadataError> {
-        if self.level() < INCREMENTAL_BACKUPS {
+        if self.level() < INCREMENTAL_BACKUPS_LEVEL {
             return freeze_on_leader(connections, group).await.map(Some);
         }
-        // The leader's applied index covers everything acknowledged so far.
-        let min_applied = self
+        // Get the leader's applied index with a cheap query. That index covers everything
+        // acknowledged so far.
+        let min_applied_index = self
             .query(
                 group,
                 IndexQuery::IsEmpty {
@@ -179,11 +198,12 @@ impl Metadata {
             .applied;
         // Start at a random replica, in case one is damaged.
         let first_replica = rand::random_range(0..connections.len().max(1));
-        let (mut reason, mut changes_available) = ("no replica responded".to_owned(), true);
+        let (mut failure_reason, mut may_have_changes) =
+            ("no metadata replica responded".to_owned(), true);
         for allow_leader in [false, true] {
             let request = ExportRequest::BeginWithOptions(ExportOptions {
-                min_applied,
-                since,
+                min_applied_index,
+                since: base_log_index,
                 allow_leader,
             });
             for connection in connections
@@ -193,30 +213,30 @@ impl Metadata {
                 .take(connections.len())
             {
                 match start_export(connection, group, request).await {
-                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => changes_available = false,
+                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => may_have_changes = false,
                     Ok((
                         connection,
                         ExportStarted {
-                            export_id: export,
+                            export_id,
                             applied,
-                            last_fence: fence,
+                            last_fence,
                         },
                     )) => {
                         return Ok(Some(Export {
                             group,
                             applied,
-                            since,
-                            last_fence: fence,
-                            export_id: export,
+                            since: base_log_index,
+                            last_fence_number: last_fence,
+                            export_id,
                             connection,
                         }));
                     }
-                    Err(error) => reason = error.to_string(),
+                    Err(error) => failure_reason = error.to_string(),
                 }
             }
         }
-        if changes_available {
-            Err(MetadataError::Unavailable(reason))
+        if may_have_changes {
+            Err(MetadataError::Unavailable(failure_reason))
         } else {
             Ok(None)
         }
@@ -225,33 +245,33 @@ impl Metadata {
 
 /// Tries each replica in turn until the group's leader has frozen it.
 async fn freeze_on_leader(
-    connections: &Connections,
+    connections: &ConnectionResults,
     group: MetaGroupId,
 ) -> Result<Export, MetadataError> {
-    let mut reason = "no replica responded".to_owned();
+    let mut failure_reason = "no metadata replica responded".to_owned();
     for connection in connections {
         match start_export(connection, group, ExportRequest::Begin).await {
             Ok((
                 connection,
                 ExportStarted {
-                    export_id: export,
+                    export_id,
                     applied,
-                    last_fence: fence,
+                    last_fence,
                 },
             )) => {
                 return Ok(Export {
                     group,
                     applied,
                     since: None,
-                    last_fence: fence,
-                    export_id: export,
+                    last_fence_number: last_fence,
+                    export_id,
                     connection,
                 });
             }
-            Err(error) => reason = error.to_string(),
+            Err(error) => failure_reason = error.to_string(),
         }
     }
-    Err(MetadataError::Unavailable(reason))
+    Err(MetadataError::Unavailable(failure_reason))
 }
 
 /// Why a replica did not freeze a group.
@@ -261,11 +281,11 @@ enum FreezeError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("{0} has no leader")]
+    #[error("metadata group {0} has no leader")]
     NoLeader(MetaGroupId),
     #[error("{0}")]
     Rejected(String),
-    #[error("the replica is busy")]
+    #[error("the metadata replica is too busy to take a snapshot")]
     Busy,
 }
 
@@ -279,8 +299,8 @@ async fn start_export(
     let response = send_request(&connection, group, request).await?;
     match response.kind {
         Kind::Done => {
-            let started = response.decode().ok_or_else(invalid_response)?;
-            Ok((connection, started))
+            let export_started = response.decode().ok_or_else(invalid_response)?;
+            Ok((connection, export_started))
         }
         Kind::NotLeader => Err(FreezeError::NoLeader(group)),
         _ => Err(response
@@ -293,7 +313,9 @@ impl Export {
     /// Returns the next chunk of the snapshot, or `None` at its end. An error ends the export.
     pub async fn next_chunk(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
         let interrupted_error = |error: LinkError| {
-            MetadataError::Unavailable(format!("snapshot transfer was interrupted: {error}"))
+            MetadataError::Unavailable(format!(
+                "the metadata snapshot transfer was interrupted: {error}"
+            ))
         };
         let response = send_request(
             &self.connection,
@@ -303,13 +325,13 @@ impl Export {
         .await
         .map_err(interrupted_error)?;
         if response.kind != Kind::Done {
-            let reason = response
-                .decode()
-                .unwrap_or_else(|| "the replica is busy".to_owned());
-            return Err(MetadataError::Unavailable(reason));
+            let failure_reason = response.decode().unwrap_or_else(|| {
+                "the metadata replica is too busy to send the snapshot".to_owned()
+            });
+            return Err(MetadataError::Unavailable(failure_reason));
         }
-        let bytes: Vec<u8> = response.decode().ok_or_else(invalid_response)?;
-        Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
+        let chunk: Vec<u8> = response.decode().ok_or_else(invalid_response)?;
+        Ok(Some(chunk).filter(|bytes| !bytes.is_empty()))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Keeps a client's map and config up to date: a long poll detects changes, and a linearizable read
 //! fetches them.
 //!
-//! A poll is served from one replica's applied state, which may lag or be partitioned, so polls
-//! rotate through the replicas, and the map is also read periodically. The replica that responds is
-//! also asked for the current members, which may have moved.
+//! A poll is served from one replica's applied state, and that replica may lag or be partitioned.
+//! Polls therefore rotate through the replicas, and the map is also read periodically. The replica
+//! that responds is also asked for the current replica addresses, which may have changed.
 //!
-//! Only deltas are transferred where possible, because a thousand processes may request the same
+//! Where possible, only deltas are transferred, because a thousand processes may request the same
 //! change at once.
 
 use crate::api::{ClusterQuery, ClusterResponse};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tenfour_placement::{ClusterMap, MapDelta};
 use tenfour_types::backoff::{Backoff, jitter};
 use tenfour_types::bugs::{Bug, is_planted};
-use tenfour_types::level::CLUSTER_QUERIES;
+use tenfour_types::level::CLUSTER_QUERY_COUNTS;
 use tenfour_types::{ConfigVersion, Epoch, Scaled};
 
 /// Timeout of a long poll. The server responds after 10 s if nothing has changed.
@@ -24,18 +24,19 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Backoff after a failed poll, so that restarting replicas are not overwhelmed.
 const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
 /// Maximum random delay between polls, per node in the cluster. When many nodes start, each creates
-/// an epoch, and following them one by one would cost the replicas a thousand queries per epoch.
+/// a new map epoch. Without a delay, every client would fetch every epoch separately, which costs a
+/// thousand queries per epoch in a large cluster.
 const JITTER_PER_NODE: Duration = Duration::from_micros(500);
 const JITTER_MAX: Duration = Duration::from_millis(500);
 /// Approximate interval at which the map is read even if no poll reports a change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs until the last handle is dropped.
+/// Polls for changes until the last `Metadata` handle is dropped.
 pub(super) async fn run(shared: Weak<Shared>) {
     // Start at a random replica, to spread the load.
     let mut next_replica: usize = rand::random_range(0..1024);
     let mut backoff = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
-    // Jitter keeps processes that started together from reading together.
+    // Add jitter, so that processes that started together do not all read at the same time.
     let refresh_interval: Duration =
         REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
     let mut last_map_refresh = Instant::now();
@@ -45,10 +46,12 @@ pub(super) async fn run(shared: Weak<Shared>) {
         Metadata { shared }.discover_replicas().await;
     }
     loop {
-        let Some(strong) = shared.upgrade() else {
+        let Some(strong_shared) = shared.upgrade() else {
             return;
         };
-        let metadata = Metadata { shared: strong };
+        let metadata = Metadata {
+            shared: strong_shared,
+        };
         let cached_versions = (
             metadata.shared.map.load().epoch,
             metadata.shared.config.load().version,
@@ -59,21 +62,23 @@ pub(super) async fn run(shared: Weak<Shared>) {
         // Hold no strong reference while the poll waits.
         drop((metadata, links));
         let poll_result = match &link {
-            Some(link) => poll(link, cached_versions).await,
+            Some(link) => long_poll(link, cached_versions).await,
             None => None,
         };
-        let Some(strong) = shared.upgrade() else {
+        let Some(strong_shared) = shared.upgrade() else {
             return;
         };
-        let metadata = Metadata { shared: strong };
-        // Discover replicas before reading the new state, so that the known replicas are at least
-        // as recent as that state.
+        let metadata = Metadata {
+            shared: strong_shared,
+        };
+        // Refresh the replica addresses before reading the new state, so that the addresses are at
+        // least as recent as that state.
         if let Some(link) = link.as_ref().filter(|_| poll_result.is_some()) {
-            metadata.discover_from(link).await;
+            metadata.discover_replicas_from(link).await;
         }
         let is_refreshed = match poll_result {
             Some((epoch, config_version)) => {
-                refresh(&metadata, cached_versions, epoch, config_version).await
+                refresh_stale_caches(&metadata, cached_versions, epoch, config_version).await
             }
             None => false,
         };
@@ -104,8 +109,8 @@ impl Metadata {
         let query = ClusterQuery::MapSince {
             known_epoch: cached_map.epoch,
         };
-        let is_supported: bool = CLUSTER_QUERIES.level_of(&query) <= self.level();
-        if !is_supported || cached_map.epoch == Epoch::default() {
+        let are_deltas_supported: bool = CLUSTER_QUERY_COUNTS.level_of(&query) <= self.level();
+        if !are_deltas_supported || cached_map.epoch == Epoch::default() {
             return self.fetch_full_map(cached_map.epoch).await;
         }
         match self.cluster_query(query).await? {
@@ -144,11 +149,11 @@ impl Metadata {
     }
 }
 
-async fn poll(
+async fn long_poll(
     link: &crate::net::Link,
     cached_versions: (Epoch, ConfigVersion),
 ) -> Option<(Epoch, ConfigVersion)> {
-    let encode = |out: &mut Vec<u8>| {
+    let encode_request = |out: &mut Vec<u8>| {
         postcard::to_io(&cached_versions, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
@@ -157,7 +162,7 @@ async fn poll(
         .connection()
         .await
         .ok()?
-        .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, encode)
+        .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, encode_request)
         .await
         .ok()?;
     (response.kind == Kind::Done)
@@ -165,7 +170,7 @@ async fn poll(
         .flatten()
 }
 
-async fn refresh(
+async fn refresh_stale_caches(
     metadata: &Metadata,
     cached_versions: (Epoch, ConfigVersion),
     epoch: Epoch,
@@ -178,7 +183,7 @@ async fn refresh(
         return false;
     }
     if config_version > cached_versions.1 {
-        // Raising the level also changes the config version.
+        // Raising the feature level also changes the config version, so refresh the level too.
         return metadata.refresh_config().await.is_ok() && metadata.refresh_level().await.is_ok();
     }
     true

@@ -1,14 +1,17 @@
 //! Routes requests to metadata groups 1..n, including during a split.
 //!
-//! Each response carries the version of the last split that its group knows. If this client's
-//! version differs, a request for a key is sent to the key's current group. A response about a
-//! whole group is valid only if both versions match, since a new group's rows could otherwise be
-//! missing or duplicated. A scan over all groups has therefore seen all rows if the set of groups
-//! is unchanged at the end ([`Metadata::index_groups`]).
+//! Each response carries the config version of the last split that its group knows of (the split
+//! version). If this client's split version differs, a request for a single key is sent to the
+//! key's current group.
 //!
-//! A stripe's id names the group that it was written for, but after splits its objects may belong
-//! to several groups. Queries about its state, and repair's updates, therefore go to that group and
-//! all its descendants.
+//! A group-wide response (such as a listing) is valid only if the client's and the group's split
+//! versions match. Otherwise, rows moved by the split could be missed or seen twice. A scan over
+//! all groups has therefore seen all rows if the set of groups
+//! ([`Metadata::index_groups`]) is unchanged at its end.
+//!
+//! A stripe's id names the group that the stripe was written for, but after splits its objects may
+//! belong to several groups. Queries about a stripe's state, and repair's updates, therefore go to
+//! that group and to all groups split from it.
 
 use crate::api::index::{StripeState, VersionedIndexResponse};
 use crate::api::{
@@ -18,7 +21,7 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::Kind;
 use futures::future::try_join_all;
 use std::time::Duration;
-use tenfour_types::level::{INDEX_COMMANDS, INDEX_QUERIES};
+use tenfour_types::level::{INDEX_COMMAND_COUNTS, INDEX_QUERY_COUNTS};
 use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
 use tokio::time::Instant;
 
@@ -90,7 +93,7 @@ impl Metadata {
         group_for_key(&self.config(), (bucket, key)).unwrap_or(MetaGroupId(1))
     }
 
-    /// Returns all metadata groups except group 0.
+    /// Returns the metadata groups that hold objects, which are all except group 0.
     pub fn index_groups(&self) -> Vec<MetaGroupId> {
         let mut groups = self.config().slots.clone();
         groups.sort_unstable();
@@ -98,21 +101,21 @@ impl Metadata {
         groups
     }
 
-    /// Returns the groups that may hold rows of stripes whose ids name this group, starting with
-    /// the group itself.
-    pub fn groups_with_stripes_of(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
+    /// Returns `group`, followed by the groups split from it. Any of them may hold rows of stripes
+    /// that were written for `group`.
+    pub fn group_with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         self.config().grouping.with_descendants(group)
     }
 
-    /// Commits a command to one of groups 1..n. The command is retransmitted under the same id to
-    /// the current leader until it is decided or times out, and redirected if its key has moved in
-    /// a split.
+    /// Commits a command to one of groups 1..n. The command is resent to the current leader, under
+    /// the same id, until there is a reply or the request times out. If the command's key has moved
+    /// in a split, the command is redirected to the new group.
     pub async fn commit(
         &self,
         group: MetaGroupId,
         envelope: Envelope<IndexCommand>,
     ) -> Result<IndexReply, MetadataError> {
-        self.require_level(INDEX_COMMANDS.level_of(&envelope.command))
+        self.require_level(INDEX_COMMAND_COUNTS.level_of(&envelope.command))
             .await?;
         let router = &self.shared.router;
         if matches!(
@@ -120,7 +123,7 @@ impl Metadata {
             IndexCommand::ClearOverrides { .. } | IndexCommand::SpreadShards { .. }
         ) {
             let mut first_reply = None;
-            for related_group in self.groups_with_stripes_of(group) {
+            for related_group in self.group_with_descendants(group) {
                 let reply: IndexReply = router
                     .command(Kind::Commit, related_group, &envelope)
                     .await?;
@@ -136,7 +139,7 @@ impl Metadata {
             if reply != Err(IndexRejection::KeyMoved) {
                 return Ok(reply);
             }
-            // The command was not applied in that group, and never will be.
+            // The key has moved, so the old group has not applied the command, and never will.
             let config = self.refresh_config().await?;
             match command_key(&envelope.command).and_then(|key| group_for_key(&config, key)) {
                 Some(group) if group != current_group => current_group = group,
@@ -146,7 +149,7 @@ impl Metadata {
         }
     }
 
-    /// Returns the current group of the query's key, or else `group`.
+    /// Returns the group that currently owns the query's key, or `group` if the query has no key.
     pub(super) fn group_for_query(&self, query: &IndexQuery, group: MetaGroupId) -> MetaGroupId {
         query_key(query)
             .and_then(|key| group_for_key(&self.config(), key))
@@ -159,21 +162,22 @@ impl Metadata {
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<VersionedIndexResponse, MetadataError> {
-        self.query_with_group(group, query)
+        self.query_returning_group(group, query)
             .await
             .map(|(_, response)| response)
     }
 
     /// Like `query`, but also returns the group that responded.
-    pub(super) async fn query_with_group(
+    pub(super) async fn query_returning_group(
         &self,
         group: MetaGroupId,
         query: IndexQuery,
     ) -> Result<(MetaGroupId, VersionedIndexResponse), MetadataError> {
-        self.require_level(INDEX_QUERIES.level_of(&query)).await?;
+        self.require_level(INDEX_QUERY_COUNTS.level_of(&query))
+            .await?;
         match &query {
             IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
-                Ok((group, self.stripe_states(group, stripes).await?))
+                Ok((group, self.query_stripe_states(group, stripes).await?))
             }
             _ => self.query_routed(group, &query).await,
         }
@@ -198,20 +202,21 @@ impl Metadata {
                 .router
                 .read(Kind::Query, current_group, query)
                 .await?;
-            let known_version = config.grouping.last_split_version;
-            if response.grouping_version == known_version
+            let cached_split_version = config.grouping.last_split_version;
+            if response.grouping_version == cached_split_version
                 || !(key.is_some() || depends_on_key_ownership(query))
             {
                 return Ok((current_group, response));
             }
-            let is_group_behind = response.grouping_version < known_version;
+            let is_group_behind = response.grouping_version < cached_split_version;
             let config = if is_group_behind {
                 config
             } else {
                 self.refresh_config().await?
             };
             match key {
-                // The key belongs to this group under both versions.
+                // The key belongs to this group under both split versions, so the response is
+                // valid.
                 Some(key)
                     if group_for_key(&config, key).is_none_or(|group| group == current_group) =>
                 {
@@ -235,7 +240,7 @@ impl Metadata {
             let groups = self.index_groups();
             let queries = groups
                 .iter()
-                .map(|group| self.query_with_group(*group, query.clone()));
+                .map(|group| self.query_returning_group(*group, query.clone()));
             match try_join_all(queries).await {
                 Ok(responses) if self.index_groups() == groups => return Ok(responses),
                 Ok(_) | Err(MetadataError::GroupSplit) if Instant::now() < deadline => {}
@@ -246,18 +251,18 @@ impl Metadata {
     }
 
     /// Returns the states of stripes, merged over all groups that may hold their rows.
-    async fn stripe_states(
+    async fn query_stripe_states(
         &self,
         group: MetaGroupId,
         stripes: &[StripeId],
     ) -> Result<VersionedIndexResponse, MetadataError> {
         let (related_groups, query) = (
-            self.groups_with_stripes_of(group),
+            self.group_with_descendants(group),
             IndexQuery::StripeStates {
                 stripes: stripes.to_vec(),
             },
         );
-        let mut merged: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
+        let mut merged_result: Option<(VersionedIndexResponse, Vec<StripeState>)> = None;
         for related_group in &related_groups {
             let (_, mut response) = self.query_routed(*related_group, &query).await?;
             let IndexResponse::StripeStates(group_states) =
@@ -265,7 +270,7 @@ impl Metadata {
             else {
                 return Err(invalid_response());
             };
-            merged = Some(match merged {
+            merged_result = Some(match merged_result {
                 None => (response, group_states),
                 Some((first_response, merged_states))
                     if merged_states.len() == group_states.len() =>
@@ -282,10 +287,10 @@ impl Metadata {
                 Some(_) => return Err(invalid_response()),
             });
         }
-        if self.groups_with_stripes_of(group) != related_groups {
+        if self.group_with_descendants(group) != related_groups {
             return Err(MetadataError::GroupSplit);
         }
-        let (first_response, stripe_states) = merged.ok_or_else(invalid_response)?;
+        let (first_response, stripe_states) = merged_result.ok_or_else(invalid_response)?;
         Ok(VersionedIndexResponse {
             response: IndexResponse::StripeStates(stripe_states),
             ..first_response
@@ -293,8 +298,8 @@ impl Metadata {
     }
 }
 
-/// Merges two related groups' states of a stripe. A shard is needed if either group's row needs it,
-/// or a row may still be committed.
+/// Merges the states that two related groups report for one stripe. A shard is still needed if
+/// either group's row needs it, or if a row may still be committed.
 fn merge_states(left: StripeState, right: StripeState) -> StripeState {
     match (left, right) {
         (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,
@@ -329,7 +334,7 @@ mod tests {
 
     #[test]
     fn shard_is_garbage_only_if_no_related_group_needs_it() {
-        let referenced = |disks: &[u32]| {
+        let referenced_state = |disks: &[u32]| {
             let to_override = |disk: &u32| Override {
                 index: ShardIndex::new(3).unwrap(),
                 disk: DiskId(*disk),
@@ -339,19 +344,43 @@ mod tests {
                 overrides: disks.iter().map(to_override).collect(),
             }
         };
-        let (garbage, undecided, unknown) = (
+        let (garbage_state, undecided_state, unknown_state) = (
             StripeState::Garbage,
             StripeState::Undecided,
             StripeState::Unknown,
         );
         for (left, right, expected) in [
-            (garbage.clone(), garbage.clone(), garbage.clone()),
-            (garbage.clone(), referenced(&[7]), referenced(&[7])),
-            (referenced(&[7]), referenced(&[]), referenced(&[7])),
-            (referenced(&[7]), referenced(&[8, 7]), referenced(&[7, 8])),
-            (referenced(&[7]), undecided.clone(), undecided.clone()),
-            (garbage, unknown.clone(), undecided.clone()),
-            (unknown.clone(), unknown.clone(), unknown),
+            (
+                garbage_state.clone(),
+                garbage_state.clone(),
+                garbage_state.clone(),
+            ),
+            (
+                garbage_state.clone(),
+                referenced_state(&[7]),
+                referenced_state(&[7]),
+            ),
+            (
+                referenced_state(&[7]),
+                referenced_state(&[]),
+                referenced_state(&[7]),
+            ),
+            (
+                referenced_state(&[7]),
+                referenced_state(&[8, 7]),
+                referenced_state(&[7, 8]),
+            ),
+            (
+                referenced_state(&[7]),
+                undecided_state.clone(),
+                undecided_state.clone(),
+            ),
+            (
+                garbage_state,
+                unknown_state.clone(),
+                undecided_state.clone(),
+            ),
+            (unknown_state.clone(), unknown_state.clone(), unknown_state),
         ] {
             assert_eq!(merge_states(left, right), expected);
         }

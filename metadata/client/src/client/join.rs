@@ -1,5 +1,5 @@
-//! Client side of joining, by which a machine that has a token but no cluster key fetches its
-//! configuration.
+//! The client side of joining a cluster: a machine that has a join token, but no cluster key yet,
+//! fetches its configuration from a metadata replica.
 
 use crate::net::{ConnectionKeys, Frame, JoinToken, Kind};
 use std::io;
@@ -10,8 +10,8 @@ use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Overall timeout. It includes the time that the replica needs to verify the token with the other
-/// replicas.
+/// Timeout of the whole join request, including the time that the replica needs to verify the token
+/// with the other replicas.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Error of a join request.
@@ -32,7 +32,7 @@ pub enum JoinError {
 
 /// The response to a join request. It has no `Debug`, because it may contain keys.
 pub struct JoinResponse {
-    /// Opaque to this crate; supplied by the process that hosts the replica.
+    /// The configuration, as supplied by the process that hosts the replica. Opaque to this crate.
     pub payload: Vec<u8>,
     /// The local address from which this machine reached the replica.
     pub local_address: IpAddr,
@@ -51,12 +51,16 @@ pub async fn request_join(
             "timed out waiting for a response".to_owned(),
         )
     };
-    let response =
-        tokio::time::timeout(RESPONSE_TIMEOUT.scaled(), exchange(address, token, request));
-    response.await.unwrap_or_else(|_| Err(timeout_error()))
+    let response_future = tokio::time::timeout(
+        RESPONSE_TIMEOUT.scaled(),
+        send_join_request(address, token, request),
+    );
+    response_future
+        .await
+        .unwrap_or_else(|_| Err(timeout_error()))
 }
 
-async fn exchange(
+async fn send_join_request(
     address: &HostPort,
     token: &JoinToken,
     request: &[u8],
@@ -77,7 +81,7 @@ async fn exchange(
         handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
     let session = handshake_result.map_err(|error| match error {
         HandshakeError::WrongKey => JoinError::UnknownToken(address.clone()),
-        other => unreachable_error(other.to_string()),
+        error => unreachable_error(error.to_string()),
     })?;
     let keys = ConnectionKeys::always_encrypted(session, &mut stream)
         .await

@@ -1,11 +1,12 @@
-//! A gateway's lease: numbers commands and stripes, tracks which are undecided (have no known
-//! outcome yet), and publishes watermarks. Each command, stripe or read in progress is represented
-//! by a ticket.
+//! A gateway's lease. The lease numbers the gateway's commands and stripes, and tracks which of
+//! them are undecided (have no known outcome yet). Each command, stripe or read in progress is
+//! represented by a ticket. The lease periodically publishes a watermark, which tells a metadata
+//! group that everything below certain numbers has finished.
 //!
-//! Invariant: a watermark never passes a command or stripe with an unknown outcome, or a read in
-//! progress. A ticket that is dropped undecided therefore holds the watermark back until the lease
-//! ends, either explicitly or when its holder acquires another lease, as a gateway does after a
-//! crash.
+//! Invariant: a watermark never passes an undecided command or stripe, or a read in progress. A
+//! ticket that is dropped undecided therefore holds the watermark back until the lease ends. A
+//! lease ends either explicitly, or when its holder acquires another lease, as a gateway does after
+//! a crash.
 
 mod numbers;
 mod tickets;
@@ -26,22 +27,22 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tenfour_types::Scaled;
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, StripeId};
-use tickets::TicketState;
+use tickets::StripeTicketState;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
-/// An idle lease publishes its read floor (the lowest log index that a read may still use) once in
-/// this many publish intervals.
-const IDLE_PUBLISH_ROUNDS: u64 = 10;
+/// Number of publish intervals between two checks of whether an idle lease should publish its read
+/// floor (the lowest log index that a read may still use).
+const IDLE_PUBLISH_INTERVAL_COUNT: u64 = 10;
 /// An idle lease publishes only if the group's log has advanced by this many entries, or if the
 /// lease is blocking the release of replaced data.
 const IDLE_ADVANCE_ENTRIES_MIN: u64 = 64;
-/// Maximum number of watermarks per round for a group with pending releases. Each watermark
-/// releases a bounded batch of replaced data, and millions of entries may be pending after a
-/// backup.
+/// Maximum number of watermarks sent per publish interval to a group with pending releases. Each
+/// watermark releases one batch of overwritten or deleted data, and millions of entries may be
+/// pending after a backup.
 const RELEASE_BATCHES_MAX: usize = 32;
 /// A group that takes longer than this to release one batch is considered busy, and gets no further
-/// watermarks in this round.
-const RELEASE_TIME_MAX: Duration = Duration::from_millis(20);
+/// watermarks until the next publish interval.
+const RELEASE_BUSY_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// A handle to a lease, shared between clones.
 #[derive(Clone)]
@@ -58,15 +59,15 @@ struct Shared {
 #[derive(Default)]
 struct State {
     commands: SequenceTracker,
-    /// One sequence for all groups, because a stripe may be committed in a descendant of the group
-    /// that its id names.
+    /// One sequence serves all groups, because a stripe may be committed in a different group than
+    /// the one in its id, if that group has been split.
     stripes: SequenceTracker,
     /// Reads in progress, numbered in the order in which they started.
     reads: SequenceTracker,
     groups: BTreeMap<MetaGroupId, GroupState>,
     /// A ticket was decided since the last watermark.
     has_new_decisions: bool,
-    /// Some group has releases that are waiting for watermarks.
+    /// Some group has replaced data whose release is waiting for a watermark.
     has_pending_releases: bool,
     is_ended: bool,
 }
@@ -85,31 +86,31 @@ enum PublishReason {
 
 #[derive(Default)]
 struct GroupState {
-    /// Number of the first read that started after this group became known. Earlier reads may
-    /// depend on this group's data, although they queried its parent.
+    /// Number of the first read that started after this lease learned of the group. Earlier reads
+    /// queried the group's parent, but may still depend on data that now belongs to this group.
     first_read_number: u64,
     /// Number of reads in progress at each log index.
     read_counts: BTreeMap<u64, usize>,
-    /// The highest log index that was seen.
-    highest_applied: u64,
-    /// The read floor of the previous round. Any read that had received its response by then has
-    /// since acquired a ticket.
-    previous_floor: u64,
+    /// The highest log index seen in this group's responses.
+    highest_applied_index: u64,
+    /// The read floor at the previous publish interval. The published floor lags by one interval,
+    /// which gives a read that has just received its response time to acquire a ticket.
+    previous_read_floor: u64,
     published_watermark: Watermark,
 }
 
 impl GroupState {
     /// Registers a read at this log index.
-    fn pin(&mut self, applied: u64) {
-        self.highest_applied = self.highest_applied.max(applied);
-        *self.read_counts.entry(applied).or_default() += 1;
+    fn pin(&mut self, log_index: u64) {
+        self.highest_applied_index = self.highest_applied_index.max(log_index);
+        *self.read_counts.entry(log_index).or_default() += 1;
     }
 
-    fn unpin(&mut self, applied: u64) {
-        if let Some(count) = self.read_counts.get_mut(&applied) {
+    fn unpin(&mut self, log_index: u64) {
+        if let Some(count) = self.read_counts.get_mut(&log_index) {
             *count -= 1;
             if *count == 0 {
-                self.read_counts.remove(&applied);
+                self.read_counts.remove(&log_index);
             }
         }
     }
@@ -120,7 +121,7 @@ impl GroupState {
             .next()
             .copied()
             .unwrap_or(u64::MAX)
-            .min(self.highest_applied)
+            .min(self.highest_applied_index)
     }
 }
 
@@ -142,8 +143,9 @@ impl Lease {
         match metadata.cluster_command(command).await? {
             Ok(ClusterSuccess::Lease(id)) => {
                 let mut state = State::default();
-                // Register the existing groups now: groups that appear later may hold data of reads
-                // in progress.
+                // Register the existing groups now. A group that is registered later is assumed to
+                // come from a split, so any read that is in progress at that time may depend on its
+                // data.
                 for group in metadata.index_groups() {
                     state.group(group);
                 }
@@ -155,7 +157,7 @@ impl Lease {
                 let lease = Self {
                     shared: Arc::new(shared),
                 };
-                tokio::spawn(publish_while_held(Arc::downgrade(&lease.shared)));
+                tokio::spawn(publish_periodically(Arc::downgrade(&lease.shared)));
                 Ok(lease)
             }
             Ok(_) => Err(invalid_response()),
@@ -195,20 +197,21 @@ impl Lease {
         StripeTicket {
             id,
             lease: self.clone(),
-            state: TicketState::Open,
+            state: StripeTicketState::Open,
         }
     }
 
-    /// Pins the data that a read saw at this log index until the ticket is dropped. Must be called
-    /// immediately after the response, with no await in between; [`Lease::query`] avoids that gap.
-    pub fn pin_read(&self, group: MetaGroupId, applied: u64) -> ReadTicket {
+    /// Keeps the data that a read saw at this log index from being released, until the ticket is
+    /// dropped. Must be called immediately after the response arrives, with no `.await` in between.
+    /// [`Lease::query`] has no such restriction.
+    pub fn pin_read(&self, group: MetaGroupId, log_index: u64) -> ReadTicket {
         let mut state = self.shared.state.lock();
-        state.group(group).pin(applied);
+        state.group(group).pin(log_index);
         let number = state.reads.allocate();
         ReadTicket {
             number,
             group,
-            applied,
+            applied: log_index,
             lease: self.clone(),
         }
     }
@@ -221,16 +224,21 @@ impl Lease {
         query: IndexQuery,
     ) -> Result<(VersionedIndexResponse, ReadTicket), MetadataError> {
         let group = self.shared.metadata.group_for_query(&query, group);
-        // The response cannot be older than the highest index seen before the query.
-        let highest_applied = self.shared.state.lock().group(group).highest_applied;
-        let mut ticket = self.pin_read(group, highest_applied);
-        let (group, response) = self.shared.metadata.query_with_group(group, query).await?;
+        // Pin the highest log index seen so far before querying, since the response cannot be older
+        // than that.
+        let highest_applied_index = self.shared.state.lock().group(group).highest_applied_index;
+        let mut ticket = self.pin_read(group, highest_applied_index);
+        let (group, response) = self
+            .shared
+            .metadata
+            .query_returning_group(group, query)
+            .await?;
         ticket.move_to(group, response.applied);
         Ok((response, ticket))
     }
 
-    /// Ends the lease, which rejects further commits and releases whatever it left undecided. Call
-    /// it only when nothing is in flight.
+    /// Ends the lease. Further commits under it are rejected, and whatever it left undecided is
+    /// released. Call this only when no request is in flight.
     pub async fn end(self) -> Result<(), MetadataError> {
         self.shared.state.lock().is_ended = true;
         match self
@@ -250,16 +258,19 @@ impl Lease {
     }
 }
 
-async fn publish_while_held(shared: Weak<Shared>) {
-    let mut round = 0;
+async fn publish_periodically(shared: Weak<Shared>) {
+    let mut interval_count = 0;
     loop {
         tokio::time::sleep(PUBLISH_INTERVAL.scaled()).await;
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        round += 1;
-        if let Err(error) = shared.publish(round % IDLE_PUBLISH_ROUNDS == 0).await {
-            tracing::debug!(%error, "failed to publish the watermark; will retry");
+        interval_count += 1;
+        if let Err(error) = shared
+            .publish(interval_count % IDLE_PUBLISH_INTERVAL_COUNT == 0)
+            .await
+        {
+            tracing::debug!(%error, "failed to publish the lease's watermark; will retry");
         }
         if shared.state.lock().is_ended {
             return;
@@ -268,8 +279,8 @@ async fn publish_while_held(shared: Weak<Shared>) {
 }
 
 impl Shared {
-    /// Sends a heartbeat, and checks that the lease is still alive, which a read-only gateway would
-    /// not otherwise notice.
+    /// Sends the lease's heartbeat, and checks that the lease still exists. A gateway that only
+    /// reads would not otherwise notice that its lease has ended.
     async fn keep_alive(&self) {
         if self.state.lock().is_ended {
             return;
@@ -307,16 +318,19 @@ impl Shared {
         Ok(())
     }
 
-    /// Returns whether any release is still waiting for watermarks.
+    /// Publishes to every group. Returns whether any release is still waiting for a watermark.
     async fn publish_all(&self, has_new_decisions: bool) -> Result<bool, MetadataError> {
         let mut has_pending_releases = false;
         for group in self.metadata.index_groups() {
-            // The group's applied index lets the floor advance even without reads.
-            let (pending, applied) = self.oldest_pending_release(group).await?;
-            let can_release = pending.is_some_and(|pending| pending.is_releasable);
+            // Also fetch the group's applied index, which lets the read floor advance even without
+            // reads.
+            let (pending_release, log_index) = self.oldest_pending_release(group).await?;
+            let can_release = pending_release.is_some_and(|pending| pending.is_releasable);
             let is_blocking_release = || {
-                let published = self.state.lock().group(group).published_watermark;
-                pending.is_some_and(|pending| published.reads_below < pending.replaced_at_index)
+                let published_watermark = self.state.lock().group(group).published_watermark;
+                pending_release.is_some_and(|pending| {
+                    published_watermark.reads_below < pending.replaced_at_index
+                })
             };
             let reason = match (has_new_decisions, is_blocking_release(), can_release) {
                 (.., true) => PublishReason::ReleaseReady,
@@ -324,7 +338,7 @@ impl Shared {
                 (_, true, _) => PublishReason::BlocksRelease,
                 _ => PublishReason::Idle,
             };
-            if let Some(watermark) = self.next_watermark(group, applied, reason) {
+            if let Some(watermark) = self.next_watermark(group, log_index, reason) {
                 match reason {
                     PublishReason::ReleaseReady => self.drain_releases(group, watermark).await?,
                     _ => drop(self.commit_watermark(group, watermark).await?),
@@ -335,7 +349,7 @@ impl Shared {
         Ok(has_pending_releases)
     }
 
-    /// Returns a group's oldest pending release, and its applied index.
+    /// Returns a group's oldest pending release, and the group's applied index.
     async fn oldest_pending_release(
         &self,
         group: MetaGroupId,
@@ -354,16 +368,17 @@ impl Shared {
             }
             response => response?,
         };
-        let pending = match response.response {
+        let pending_release = match response.response {
             IndexResponse::PendingRelease(pending) => pending,
             _ => None,
         };
-        Ok((pending, response.applied))
+        Ok((pending_release, response.applied))
     }
 
-    /// Resends a watermark while more data can be released. The watermark is not advanced, so that
-    /// reads that have just received their response have one round to acquire a ticket. Pauses for
-    /// as long as each batch took, to leave the group time for other work.
+    /// Resends the same watermark for as long as the group has more data to release. The watermark
+    /// is not advanced, so that a read that has just received its response has one publish interval
+    /// to acquire a ticket. After each batch, this function sleeps for as long as the batch took,
+    /// which leaves the group time for other work.
     async fn drain_releases(
         &self,
         group: MetaGroupId,
@@ -371,7 +386,7 @@ impl Shared {
     ) -> Result<(), MetadataError> {
         for _ in 0..RELEASE_BATCHES_MAX {
             let elapsed = self.commit_watermark(group, watermark).await?;
-            if elapsed > RELEASE_TIME_MAX.scaled()
+            if elapsed > RELEASE_BUSY_THRESHOLD.scaled()
                 || !self
                     .oldest_pending_release(group)
                     .await?
@@ -389,7 +404,7 @@ impl Shared {
     fn next_watermark(
         &self,
         group: MetaGroupId,
-        applied: u64,
+        log_index: u64,
         reason: PublishReason,
     ) -> Option<Watermark> {
         let mut state = self.state.lock();
@@ -398,29 +413,29 @@ impl Shared {
         let oldest_active_read = state.reads.watermark();
         let group_state = state.group(group);
         let has_pre_split_reads = oldest_active_read < group_state.first_read_number;
-        let floor = if has_pre_split_reads {
+        let read_floor = if has_pre_split_reads {
             0
         } else {
             group_state.read_floor()
         };
-        group_state.highest_applied = group_state.highest_applied.max(applied);
+        group_state.highest_applied_index = group_state.highest_applied_index.max(log_index);
         let watermark = Watermark {
             commands_below,
             stripes_below,
-            reads_below: floor
-                .min(group_state.previous_floor)
+            reads_below: read_floor
+                .min(group_state.previous_read_floor)
                 .max(group_state.published_watermark.reads_below),
         };
-        group_state.previous_floor = floor;
-        let published = group_state.published_watermark;
-        let advance = watermark.reads_below - published.reads_below;
-        let is_worthwhile = match reason {
+        group_state.previous_read_floor = read_floor;
+        let published_watermark = group_state.published_watermark;
+        let floor_advance = watermark.reads_below - published_watermark.reads_below;
+        let should_publish = match reason {
             PublishReason::ReleaseReady => true,
-            PublishReason::NewDecisions => watermark != published,
-            PublishReason::BlocksRelease => advance > 0,
-            PublishReason::Idle => advance >= IDLE_ADVANCE_ENTRIES_MIN,
+            PublishReason::NewDecisions => watermark != published_watermark,
+            PublishReason::BlocksRelease => floor_advance > 0,
+            PublishReason::Idle => floor_advance >= IDLE_ADVANCE_ENTRIES_MIN,
         };
-        is_worthwhile.then_some(watermark)
+        should_publish.then_some(watermark)
     }
 
     /// Commits a watermark, and returns how long that took.
@@ -445,7 +460,7 @@ impl Shared {
         let result = self.metadata.commit(group, envelope).await;
         let elapsed = started.elapsed();
         let mut state = self.state.lock();
-        // The command is idempotent, so decide it regardless of its outcome; otherwise it would
+        // The command is idempotent, so mark it as decided whatever its outcome. Otherwise it would
         // hold the watermark back.
         state.commands.release(sequence);
         match result? {

@@ -10,67 +10,68 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
 
-/// How long to wait for the cluster feature level to be raised, in case that is about to happen.
+/// How long `require_level` waits for the feature level to be raised before it fails.
 const RAISE_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
-    /// Returns the cached level of the cluster.
+    /// Returns the cluster's cached feature level.
     pub fn level(&self) -> Level {
         Level(self.shared.level.load(Ordering::Relaxed))
     }
 
-    /// Reads the cluster's level, and what prevents raising it. Replicas that predate levels count
-    /// as level 1.
+    /// Reads the cluster's feature level, and what prevents raising it. Replicas that predate
+    /// feature levels count as level 1.
     pub async fn refresh_level(&self) -> Result<LevelStatus, MetadataError> {
         match self.cluster_query_unchecked(ClusterQuery::Level).await {
             Ok(ClusterResponse::Level(mut status)) => {
                 self.shared
                     .level
                     .fetch_max(status.level.0, Ordering::Relaxed);
-                let local_max = Level::process_max();
-                if status.max_supported < local_max {
+                let local_max_level = Level::process_max();
+                if status.max_supported < local_max_level {
                     status.lagging_processes.push(format!(
-                        "the metadata leader supports only level {}",
+                        "the metadata leader supports only feature level {}",
                         status.max_supported
                     ));
-                    status.max_supported = local_max;
+                    status.max_supported = local_max_level;
                 }
                 Ok(status)
             }
             Ok(_) => Err(super::invalid_response()),
             Err(MetadataError::Rejected(_)) => {
-                let blockers =
-                    vec!["a metadata replica: its version does not support levels".to_owned()];
+                let lagging_processes = vec![
+                    "a metadata replica runs a version that predates feature levels".to_owned(),
+                ];
                 Ok(LevelStatus {
                     level: Level::FIRST,
                     max_supported: Level::process_max(),
-                    lagging_processes: blockers,
+                    lagging_processes,
                 })
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Raises the cluster to the highest feature level that all its processes support. The error
-    /// names the processes that prevent it.
+    /// Raises the cluster to the highest feature level that all its processes support. If some
+    /// processes prevent the raise, the error names them.
     pub async fn raise_level(&self) -> Result<Level, MetadataError> {
         let status = self.refresh_level().await?;
         if !status.lagging_processes.is_empty() {
             return Err(MetadataError::Rejected(format!(
-                "the cluster stays at level {}: {}",
+                "cannot raise the cluster's feature level above {}: {}",
                 status.level,
                 status.lagging_processes.join("; ")
             )));
         }
-        let id = CommandId {
+        let command_id = CommandId {
             lease: LeaseId(0),
             sequence: rand::random(),
         };
         let command = ClusterCommand::RaiseLevel {
             level: status.max_supported,
         };
-        self.cluster_command_with_id(Some(id), command)
+        self.cluster_command_with_id(Some(command_id), command)
             .await?
             .map_err(|error| MetadataError::Rejected(error.to_string()))?;
         Ok(self.refresh_level().await?.level)
@@ -80,14 +81,14 @@ impl Metadata {
     pub async fn require_level(&self, required_level: Level) -> Result<(), MetadataError> {
         let deadline = tokio::time::Instant::now() + RAISE_TIMEOUT.scaled();
         while required_level > self.level() {
-            let level = self.refresh_level().await?.level;
-            if required_level > level && tokio::time::Instant::now() >= deadline {
+            let current_level = self.refresh_level().await?.level;
+            if required_level > current_level && tokio::time::Instant::now() >= deadline {
                 return Err(MetadataError::FeatureLevelTooLow {
                     required: required_level,
-                    current: level,
+                    current: current_level,
                 });
             }
-            if required_level > level {
+            if required_level > current_level {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
@@ -111,11 +112,11 @@ mod tests {
             Vec::<HostPort>::new(),
         );
         let metadata = Metadata::unconnected(&config);
-        let opening_heartbeat = Heartbeat {
+        let starting_node_heartbeat = Heartbeat {
             is_opening: true,
             ..Heartbeat::default()
         };
-        let result = metadata.heartbeat(opening_heartbeat).await;
+        let result = metadata.heartbeat(starting_node_heartbeat).await;
         assert!(
             matches!(result, Err(MetadataError::FeatureLevelTooLow { .. })),
             "{result:?}"

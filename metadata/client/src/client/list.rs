@@ -6,8 +6,8 @@ use crate::client::{Metadata, MetadataError, invalid_response};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
-    /// Returns one page over all groups, and the newest config version that any of them is fenced
-    /// to. It reflects everything acknowledged before the call.
+    /// Returns one page of the listing over all groups, and the newest config version that any
+    /// group has committed. The page reflects everything acknowledged before the call.
     pub async fn list(
         &self,
         request: ListRequest,
@@ -16,11 +16,11 @@ impl Metadata {
             IndexResponse::List(page) => Some((page.entries, page.has_more)),
             _ => None,
         };
-        let (version, pages) = self
+        let (config_version, pages) = self
             .query_pages(&IndexQuery::List(request.clone()), extract_page)
             .await?;
-        let (entries, has_more) = merge(pages, request.limit as usize);
-        Ok((version, ListPage { entries, has_more }))
+        let (entries, has_more) = merge_pages(pages, request.limit as usize);
+        Ok((config_version, ListPage { entries, has_more }))
     }
 
     /// Like `list`, for all versions.
@@ -32,12 +32,12 @@ impl Metadata {
             IndexResponse::Versions(page) => Some((page.entries, page.is_truncated)),
             _ => None,
         };
-        let (version, pages) = self
+        let (config_version, pages) = self
             .query_pages(&IndexQuery::Versions(request.clone()), extract_page)
             .await?;
-        let (entries, has_more) = merge(pages, request.limit as usize);
+        let (entries, has_more) = merge_pages(pages, request.limit as usize);
         Ok((
-            version,
+            config_version,
             VersionPage {
                 entries,
                 is_truncated: has_more,
@@ -50,26 +50,26 @@ impl Metadata {
         query: &IndexQuery,
         extract_page: impl Fn(IndexResponse) -> Option<P>,
     ) -> Result<(ConfigVersion, Vec<P>), MetadataError> {
-        let (mut version, mut pages) = (ConfigVersion(0), Vec::new());
+        let (mut config_version, mut pages) = (ConfigVersion(0), Vec::new());
         for (_, response) in self.query_all(query).await? {
-            version = version.max(response.config);
+            config_version = config_version.max(response.config);
             pages.push(extract_page(response.response).ok_or_else(invalid_response)?);
         }
-        Ok((version, pages))
+        Ok((config_version, pages))
     }
 }
 
 /// An entry of an object or version listing.
 trait Entry: PartialEq {
     fn sort_key(&self) -> &str;
-    fn is_prefix(&self) -> bool;
+    fn is_common_prefix(&self) -> bool;
 }
 
 impl Entry for ListEntry {
     fn sort_key(&self) -> &str {
         self.sort_key()
     }
-    fn is_prefix(&self) -> bool {
+    fn is_common_prefix(&self) -> bool {
         matches!(self, Self::CommonPrefix(_))
     }
 }
@@ -78,16 +78,17 @@ impl Entry for VersionListEntry {
     fn sort_key(&self) -> &str {
         self.sort_key()
     }
-    fn is_prefix(&self) -> bool {
+    fn is_common_prefix(&self) -> bool {
         matches!(self, Self::CommonPrefix(_))
     }
 }
 
 /// Merges sorted pages, each with its truncation flag, and deduplicates common prefixes. All
-/// versions of a key are in one group, so their order is preserved.
-fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
-    // Stop at the earliest end of a truncated page, since that group's later entries are unknown.
-    let last_safe_key = pages
+/// versions of a key come from one group, so their order is preserved.
+fn merge_pages<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
+    // Stop at the smallest last key of any truncated page, since that group's later entries are
+    // unknown.
+    let cutoff_key = pages
         .iter()
         .filter(|(_, has_more)| *has_more)
         .map(|(entries, _)| {
@@ -99,8 +100,8 @@ fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     let mut has_more = pages.iter().any(|(_, has_more)| *has_more);
     let mut entries: Vec<E> = pages.into_iter().flat_map(|(entries, _)| entries).collect();
     entries.sort_by(|a, b| a.sort_key().cmp(b.sort_key()));
-    entries.dedup_by(|a, b| a.is_prefix() && a == b);
-    if let Some(last_safe_key) = last_safe_key {
+    entries.dedup_by(|a, b| a.is_common_prefix() && a == b);
+    if let Some(last_safe_key) = cutoff_key {
         entries.retain(|entry| entry.sort_key() <= last_safe_key.as_str());
     }
     if entries.len() > limit {
@@ -127,7 +128,7 @@ mod tests {
     #[test]
     fn pages_merge_in_order_without_duplicates() {
         assert_eq!(
-            merge(vec![page(&["a", "c"], false), page(&["a", "b"], false)], 10),
+            merge_pages(vec![page(&["a", "c"], false), page(&["a", "b"], false)], 10),
             page(&["a", "b", "c"], false)
         );
     }
@@ -135,11 +136,11 @@ mod tests {
     #[test]
     fn merge_stops_at_end_of_truncated_page() {
         assert_eq!(
-            merge(vec![page(&["a", "b"], true), page(&["c", "d"], false)], 10),
+            merge_pages(vec![page(&["a", "b"], true), page(&["c", "d"], false)], 10),
             page(&["a", "b"], true)
         );
         assert_eq!(
-            merge(vec![page(&["a", "d"], true), page(&["b", "e"], true)], 10),
+            merge_pages(vec![page(&["a", "d"], true), page(&["b", "e"], true)], 10),
             page(&["a", "b", "d"], true)
         );
     }
@@ -147,7 +148,7 @@ mod tests {
     #[test]
     fn merged_page_respects_limit() {
         assert_eq!(
-            merge(vec![page(&["a", "b"], false), page(&["c"], false)], 2),
+            merge_pages(vec![page(&["a", "b"], false), page(&["c"], false)], 2),
             page(&["a", "b"], true)
         );
     }

@@ -5,10 +5,11 @@ use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::{Kind, Members, MembersRequest};
 use std::time::{Duration, Instant};
-use tenfour_types::level::MOVABLE_GROUPS;
+use tenfour_types::level::MOVABLE_GROUPS_LEVEL;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Time allowed for a membership change to finish, even one that was interrupted.
+/// Time allowed for a membership change to finish, including one that was interrupted and must be
+/// resumed.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -16,7 +17,7 @@ impl Metadata {
     /// Returns which replicas host each metadata group, or `None` if every replica hosts all
     /// groups.
     pub async fn locations(&self) -> Result<Option<Locations>, MetadataError> {
-        if self.refresh_level().await?.level < MOVABLE_GROUPS {
+        if self.refresh_level().await?.level < MOVABLE_GROUPS_LEVEL {
             return Ok(None);
         }
         match self.cluster_query(ClusterQuery::Locations).await? {
@@ -25,12 +26,12 @@ impl Metadata {
         }
     }
 
-    /// Adds a replica as a learner of group 0 only; it votes in no group until groups move to it.
-    /// It must be running with an empty directory and an unused id. Also enables automatic moves,
-    /// unless an operator has configured them before. Idempotent.
-    pub async fn add_host(
+    /// Adds a replica as a learner of group 0 only. The replica votes in no group until groups are
+    /// moved to it. It must be running with an empty directory and an unused id. Also enables
+    /// automatic group moves, unless an operator has configured them before. Idempotent.
+    pub async fn add_non_voting_replica(
         &self,
-        id: u64,
+        replica_id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
@@ -39,12 +40,12 @@ impl Metadata {
                 .await?;
             reply.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
-        self.add_learner(id, address.into(), &[MetaGroupId(0)])
+        self.add_learner(replica_id, address.into(), &[MetaGroupId(0)])
             .await
     }
 
-    /// Replaces a replica in all its groups: the new one joins as a learner, and then votes
-    /// wherever the old one did. Idempotent.
+    /// Replaces a replica in all its groups: the new replica joins as a learner, and then becomes a
+    /// voter wherever the old replica was one. Idempotent.
     pub async fn replace_replica(
         &self,
         old_id: u64,
@@ -57,11 +58,11 @@ impl Metadata {
         }
         let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next_group {
-            let members = self.stable_members_of(group).await?;
+            let members = self.wait_for_stable_members(group).await?;
             if members.contains(old_id) {
                 self.add_learner(new_id, address.clone(), &[group]).await?;
                 let added_voter = Some(new_id).filter(|_| members.voters.contains(&old_id));
-                self.change_voters_of(group, added_voter, Some(old_id))
+                self.change_group_voters(group, added_voter, Some(old_id))
                     .await?;
             }
             next_group = self.group_after(group).await?;
@@ -69,12 +70,12 @@ impl Metadata {
         Ok(())
     }
 
-    /// Returns a group's members once no change is in progress. The group's leader completes an
-    /// interrupted change.
-    async fn stable_members_of(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
+    /// Waits until no membership change is in progress in a group, and returns its members. If a
+    /// change was interrupted, the group's leader completes it.
+    async fn wait_for_stable_members(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT.scaled();
         loop {
-            if let Some(members) = self.members_of(group).await? {
+            if let Some(members) = self.confirmed_members(group).await? {
                 return Ok(members);
             }
             if Instant::now() > deadline {
@@ -87,31 +88,37 @@ impl Metadata {
     }
 
     /// Adds one voter to a group and removes another, in a single change.
-    async fn change_voters_of(
+    async fn change_group_voters(
         &self,
         group: MetaGroupId,
-        added: Option<u64>,
-        removed: Option<u64>,
+        added_voter: Option<u64>,
+        removed_replica: Option<u64>,
     ) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::ChangeVoters { added, removed })
-            .await
+        self.change_members(
+            group,
+            &MembersRequest::ChangeVoters {
+                added: added_voter,
+                removed: removed_replica,
+            },
+        )
+        .await
     }
 
-    /// Like `change_voters_of`, but only if the membership is still the one committed at
+    /// Like `change_group_voters`, but only if the membership is still the one committed at
     /// `membership_index`.
     pub async fn change_voters_if_unchanged(
         &self,
         group: MetaGroupId,
         membership_index: u64,
-        added: Option<u64>,
-        removed: u64,
+        added_voter: Option<u64>,
+        removed_replica: u64,
     ) -> Result<(), MetadataError> {
         self.change_members(
             group,
             &MembersRequest::ChangeVotersIfUnchanged {
                 membership_index,
-                added,
-                removed,
+                added: added_voter,
+                removed: removed_replica,
             },
         )
         .await
@@ -121,14 +128,17 @@ impl Metadata {
     pub async fn add_learner_to_group(
         &self,
         group: MetaGroupId,
-        id: u64,
+        replica_id: u64,
         address: HostPort,
     ) -> Result<(), MetadataError> {
-        self.add_learner(id, address, &[group]).await
+        self.add_learner(replica_id, address, &[group]).await
     }
 
     /// Returns a group's members, as confirmed by its leader, or `None` during a change.
-    pub async fn members_of(&self, group: MetaGroupId) -> Result<Option<Members>, MetadataError> {
+    pub async fn confirmed_members(
+        &self,
+        group: MetaGroupId,
+    ) -> Result<Option<Members>, MetadataError> {
         self.shared
             .router
             .read(Kind::ConfirmMembers, group, &())

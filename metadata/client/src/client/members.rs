@@ -15,7 +15,7 @@ use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 /// Timeout of a status request.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Initial delay before polling a lagging voter again; doubled after each poll.
-const LAG_BACKOFF: Duration = Duration::from_millis(8);
+const LAG_POLL_INITIAL_BACKOFF: Duration = Duration::from_millis(8);
 /// Timeout for learning a replica's id.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a digest request, which makes a replica read all its tables.
@@ -24,7 +24,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 /// retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a replica's pending flush of a group's tables has been waiting.
+/// How long a flush of one group's tables has been pending on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlushWait {
     pub replica: u64,
@@ -40,8 +40,9 @@ impl Metadata {
         let initial_links = self.shared.router.links();
         let fetch_status =
             async |link: &Link| (link.address().clone(), fetch_replica_status(link).await);
-        let fetch_status_and_discover =
-            async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
+        let fetch_status_and_discover = async |link: &Link| {
+            futures::join!(fetch_status(link), self.discover_replicas_from(link)).0
+        };
         let mut responses = join_all(
             initial_links
                 .iter()
@@ -50,45 +51,45 @@ impl Metadata {
         .await;
         let links = self.shared.router.links();
         // Also query the replicas that were just discovered.
-        let discovered = links.iter().filter(|link| {
+        let discovered_links = links.iter().filter(|link| {
             !initial_links
                 .iter()
                 .any(|initial_link| Arc::ptr_eq(initial_link, link))
         });
-        responses.extend(join_all(discovered.map(|link| fetch_status(link))).await);
+        responses.extend(join_all(discovered_links.map(|link| fetch_status(link))).await);
         let mut status = MetadataStatus {
             replicas: Vec::new(),
             unreachable: Vec::new(),
         };
         for (address, response) in responses {
             match response {
-                Some(replica) => status.replicas.push((address, replica)),
+                Some(replica_status) => status.replicas.push((address, replica_status)),
                 None => status.unreachable.push(address),
             }
         }
         // Ignore configured addresses that no longer belong to a member.
-        let members = self.shared.replicas.borrow().addresses.clone();
+        let member_addresses = self.shared.replicas.borrow().addresses.clone();
         status.unreachable.retain(|address| {
-            members.is_empty() || members.values().any(|member| member == address)
+            member_addresses.is_empty() || member_addresses.values().any(|member| member == address)
         });
         status.replicas.sort_by_key(|(_, replica)| replica.replica);
         if status.replicas.is_empty() {
             return Err(MetadataError::Unavailable(
-                "no replica responded".to_owned(),
+                "no metadata replica responded".to_owned(),
             ));
         }
         let leader_progress = status.leader_progress();
-        let catch_ups = status.replicas.iter_mut().filter_map(|(address, replica)| {
+        let catch_up_futures = status.replicas.iter_mut().filter_map(|(address, replica)| {
             let link = links.iter().find(|link| *link.address() == *address)?;
-            Some(await_catch_up(link, replica, &leader_progress, deadline))
+            Some(wait_for_catch_up(link, replica, &leader_progress, deadline))
         });
-        join_all(catch_ups.collect::<Vec<_>>()).await;
+        join_all(catch_up_futures.collect::<Vec<_>>()).await;
         Ok(status)
     }
 
-    /// Returns how long full memtables have waited to be flushed, on each replica that reports it.
-    /// The value is sampled periodically, and is near zero unless flushing has stalled and the
-    /// replica's memory and disk are filling up.
+    /// Returns how long full memtables have been waiting to be flushed, on each replica that
+    /// reports this. The value is sampled periodically. It is near zero unless flushing has
+    /// stalled, in which case the replica's memory and disk are filling up.
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.shared.router.links();
         // Any non-empty request body makes the replica append the flush waits to its status.
@@ -98,15 +99,15 @@ impl Metadata {
             response
         });
         // Deduplicate replicas that have several addresses.
-        let mut waits = BTreeMap::new();
-        for (status, groups) in join_all(requests).await.into_iter().flatten() {
-            waits.extend(
-                groups
+        let mut waits_by_replica_and_group = BTreeMap::new();
+        for (status, group_waits) in join_all(requests).await.into_iter().flatten() {
+            waits_by_replica_and_group.extend(
+                group_waits
                     .into_iter()
                     .map(|(group, duration)| ((status.replica, group), duration)),
             );
         }
-        waits
+        waits_by_replica_and_group
             .into_iter()
             .map(|((replica, group), duration)| FlushWait {
                 replica,
@@ -128,21 +129,22 @@ impl Metadata {
                 STATUS_TIMEOUT.scaled(),
             )
             .await?;
-            // An earlier version responds with another type, which fails to decode.
+            // An older release responds with another type, which fails to decode.
             response.decode::<(u64, ReplicaMetrics)>()
         });
         // The map deduplicates replicas that have several addresses.
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Returns each responding replica's address, applied index and digest of a group's tables.
-    /// Digests at the same index must be equal. Each replica reads all its rows.
+    /// Returns the address, the applied index and a digest of the group's tables for each replica
+    /// that responds. Digests at the same index must be equal. Each replica reads all its rows to
+    /// compute the digest.
     pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.shared.router.links();
         let requests = links.iter().map(|link| async move {
-            let (index, digest) =
+            let (applied_index, digest) =
                 query_replica(link, Kind::Digest, group.0, &(), DIGEST_TIMEOUT.scaled()).await?;
-            Some((link.address().clone(), index, digest))
+            Some((link.address().clone(), applied_index, digest))
         });
         join_all(requests).await.into_iter().flatten().collect()
     }
@@ -156,46 +158,58 @@ impl Metadata {
             Ok(Ok(connection)) => Ok(connection.replica),
             Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
             Ok(Err(error)) => Err(unavailable_error(error.to_string())),
-            Err(_) => Err(unavailable_error(format!("{address} did not respond"))),
+            Err(_) => Err(unavailable_error(format!(
+                "the metadata replica at {address} did not respond"
+            ))),
         }
     }
 
-    /// Adds a replica to all groups as a learner, and waits until it has caught up. It must be
-    /// running with an empty directory and an unused id. Idempotent.
+    /// Adds a replica to all groups as a learner, and waits until it has caught up. The replica
+    /// must be running with an empty directory and an unused id. Idempotent.
     pub async fn add_replica(
         &self,
-        id: u64,
+        replica_id: u64,
         address: impl Into<HostPort>,
     ) -> Result<(), MetadataError> {
         let (address, mut next_group) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next_group {
-            self.add_learner(id, address.clone(), &[group]).await?;
+            self.add_learner(replica_id, address.clone(), &[group])
+                .await?;
             next_group = self.group_after(group).await?;
         }
         Ok(())
     }
 
-    /// Adds a replica to these groups, as [`Metadata::add_replica`] does to all.
+    /// Like [`Metadata::add_replica`], but only for the given groups.
     pub(super) async fn add_learner(
         &self,
-        id: u64,
+        replica_id: u64,
         address: HostPort,
         groups: &[MetaGroupId],
     ) -> Result<(), MetadataError> {
         let request = match address {
-            HostPort::Ip(address) => MembersRequest::AddLearner { id, address },
+            HostPort::Ip(address) => MembersRequest::AddLearner {
+                id: replica_id,
+                address,
+            },
             address @ HostPort::Name(_) if self.level() >= HOST_NAMES_LEVEL => {
-                MembersRequest::AddLearnerByName { id, address }
+                MembersRequest::AddLearnerByName {
+                    id: replica_id,
+                    address,
+                }
             }
             HostPort::Name(name) => {
                 let unavailable_error = |reason: String| MetadataError::Unavailable(reason);
-                let resolved = tenfour_rdma::resolve(&name)
+                let resolved_addresses = tenfour_rdma::resolve(&name)
                     .await
                     .map_err(|error| unavailable_error(error.to_string()))?;
-                let address = *resolved.first().ok_or_else(|| {
+                let address = *resolved_addresses.first().ok_or_else(|| {
                     unavailable_error(format!("{name} does not resolve to any address"))
                 })?;
-                MembersRequest::AddLearner { id, address }
+                MembersRequest::AddLearner {
+                    id: replica_id,
+                    address,
+                }
             }
         };
         for group in groups {
@@ -208,8 +222,8 @@ impl Metadata {
     /// may then be stopped. Idempotent.
     pub async fn change_voters(
         &self,
-        added: Option<u64>,
-        removed: Option<u64>,
+        added_voter: Option<u64>,
+        removed_replica: Option<u64>,
     ) -> Result<(), MetadataError> {
         let mut next_group = Some(MetaGroupId(0));
         while let Some(group) = next_group {
@@ -217,9 +231,13 @@ impl Metadata {
                 // At feature level 1 the request must list all voters; unlisted members are
                 // removed.
                 Level::FIRST => MembersRequest::SetVoters(
-                    self.voters_after_change(group, added, removed).await?,
+                    self.voters_after_change(group, added_voter, removed_replica)
+                        .await?,
                 ),
-                _ => MembersRequest::ChangeVoters { added, removed },
+                _ => MembersRequest::ChangeVoters {
+                    added: added_voter,
+                    removed: removed_replica,
+                },
             };
             self.change_members(group, &request).await?;
             next_group = self.group_after(group).await?;
@@ -230,31 +248,37 @@ impl Metadata {
     async fn voters_after_change(
         &self,
         group: MetaGroupId,
-        added: Option<u64>,
-        removed: Option<u64>,
+        added_voter: Option<u64>,
+        removed_replica: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
         let unavailable_error = || {
-            MetadataError::Unavailable(format!("no replica reported the voters of group {group}"))
+            MetadataError::Unavailable(format!(
+                "no replica reported the voters of metadata group {group}"
+            ))
         };
         let voters = &status.group(group).ok_or_else(unavailable_error)?.voters;
         Ok(voters
             .iter()
             .copied()
-            .filter(|voter| Some(*voter) != removed)
-            .chain(added)
+            .filter(|voter| Some(*voter) != removed_replica)
+            .chain(added_voter)
             .collect())
     }
 
     /// Lets a replica that lost its store rejoin a group under its new id. Idempotent.
-    pub async fn rejoin_group(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::Rejoin { id })
+    pub async fn rejoin_group(
+        &self,
+        group: MetaGroupId,
+        replica_id: u64,
+    ) -> Result<(), MetadataError> {
+        self.change_members(group, &MembersRequest::Rejoin { id: replica_id })
             .await
     }
 
-    /// Returns the next group whose membership must be changed. After the last known group,
-    /// refreshes the config, because concurrent splits may have created groups with the old
-    /// members. Groups created later inherit the new members.
+    /// Returns the group after `group`, for a membership change that visits every group. After the
+    /// last known group, the config is refreshed first, because a concurrent split may have created
+    /// a group with the old members. Groups created after that refresh inherit the new members.
     pub(super) async fn group_after(
         &self,
         group: MetaGroupId,
@@ -285,33 +309,36 @@ impl Metadata {
     }
 }
 
-/// Polls a replica at least once, until its applied index reaches the leader's reported index in
-/// every group where it votes, and refreshes its indexes for the lagging groups. Under load every
-/// follower is always a few entries behind; only a follower that keeps lagging is unfit for
+/// Waits for a lagging replica to catch up, so that normal lag is not reported as a problem. Under
+/// load every follower is a few entries behind; only a follower that keeps lagging is unfit for
 /// failover.
-async fn await_catch_up(
-    link: &Link,
-    replica: &mut ReplicaStatus,
+///
+/// Polls until the deadline, or until the replica's applied index reaches the leader's reported
+/// index in every group where the replica votes. A lagging replica is polled at least once. Updates
+/// the indexes of the lagging groups in `replica_status`.
+async fn wait_for_catch_up(
+    replica_link: &Link,
+    replica_status: &mut ReplicaStatus,
     leader_progress: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
-    let (id, mut backoff) = (replica.replica, LAG_BACKOFF.scaled());
+    let (replica_id, mut backoff) = (replica_status.replica, LAG_POLL_INITIAL_BACKOFF.scaled());
     let is_lagging = |group_status: &GroupStatus| {
         leader_progress
             .get(&group_status.group)
             .is_some_and(|(index, voters)| {
-                voters.contains(&id) && group_status.applied_index < *index
+                voters.contains(&replica_id) && group_status.applied_index < *index
             })
     };
-    while replica.groups.iter().any(is_lagging) {
+    while replica_status.groups.iter().any(is_lagging) {
         tokio::time::sleep(backoff.min(deadline.saturating_duration_since(Instant::now()))).await;
-        let Some(refreshed_status) = fetch_replica_status(link)
+        let Some(refreshed_status) = fetch_replica_status(replica_link)
             .await
-            .filter(|status| status.replica == id)
+            .filter(|status| status.replica == replica_id)
         else {
             return;
         };
-        for group_status in replica
+        for group_status in replica_status
             .groups
             .iter_mut()
             .filter(|group_status| is_lagging(group_status))
@@ -358,19 +385,21 @@ async fn call_replica(
     request: &impl Serialize,
     timeout: Duration,
 ) -> Option<Frame> {
-    let encode = |out: &mut Vec<u8>| {
+    let encode_request = |out: &mut Vec<u8>| {
         postcard::to_io(request, out)
             .map(drop)
             .map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
-    let exchange = async {
+    let response_future = async {
         link.connection()
             .await
             .ok()?
-            .request_with_timeout(timeout, kind, group, encode)
+            .request_with_timeout(timeout, kind, group, encode_request)
             .await
             .ok()
     };
-    let response = tokio::time::timeout(timeout, exchange).await.ok()??;
+    let response = tokio::time::timeout(timeout, response_future)
+        .await
+        .ok()??;
     (response.kind == Kind::Done).then_some(response)
 }

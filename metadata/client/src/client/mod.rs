@@ -1,7 +1,7 @@
 //! The metadata client, which finds leaders, reconnects, and retransmits commands under the same
 //! id.
 //!
-//! It holds only versioned caches of the cluster's state, and each linearizable response carries
+//! The client keeps cluster state only in versioned caches, and each linearizable response carries
 //! the version under which it was produced. A command whose outcome is unknown at the deadline is
 //! reported as [`MetadataError::OutcomeUnknown`], never as failed.
 
@@ -44,7 +44,7 @@ use std::sync::atomic::AtomicU16;
 use std::time::Duration;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::ClusterKey;
-use tenfour_types::level::{CLUSTER_COMMANDS, CLUSTER_QUERIES, CONFIG_ENTRIES};
+use tenfour_types::level::{CLUSTER_COMMAND_COUNTS, CLUSTER_QUERY_COUNTS, CONFIG_ENTRIES_LEVEL};
 use tenfour_types::limits::BUCKET_SETTINGS_BYTES_MAX;
 use tenfour_types::{ClusterId, CommandId, Epoch, HostPort, LeaseId, Level, MetaGroupId, Scaled};
 use thiserror::Error;
@@ -92,12 +92,12 @@ pub enum MetadataError {
     )]
     OutcomeUnknown,
     /// No replica has this cluster id and key; the request had no effect.
-    #[error("no replica matches this cluster id and cluster key: {0}")]
+    #[error("no metadata replica matches this cluster id and cluster key: {0}")]
     ClusterMismatch(String),
     /// The request itself is invalid; it had no effect.
     #[error("the metadata service rejected the request: {0}")]
     Rejected(String),
-    /// Some process in the cluster does not support the request yet; it had no effect.
+    /// Some process in the cluster does not support the request yet. The request had no effect.
     #[error(
         "this requires level {required}, but the cluster is at level {current} until its upgrade \
          completes: run `tenfour admin level` to see what it is waiting for"
@@ -108,8 +108,8 @@ pub enum MetadataError {
         /// The cluster's feature level.
         current: Level,
     },
-    /// A group was split during a request to all groups; it had no effect. The client now knows the
-    /// new groups.
+    /// A group was split during a request to all groups. The request had no effect, and the client
+    /// now knows the new groups.
     #[error("a metadata group was just split: retry the request")]
     GroupSplit,
 }
@@ -143,24 +143,24 @@ struct Shared {
     /// Held while all pages of the config are loaded.
     config_load_lock: Mutex<()>,
     replicas: watch::Sender<Replicas>,
-    /// The cached cluster level, which only increases.
+    /// The cluster's cached feature level, which only increases.
     level: AtomicU16,
 }
 
 impl Metadata {
     /// Connects to the cluster, reads its map and config, and keeps them up to date.
     pub fn connect(config: MetadataConfig) -> BoxFuture<'static, Result<Self, MetadataError>> {
-        Self::connect_with(config, ConfigScope::Full)
+        Self::connect_with_scope(config, ConfigScope::Full)
     }
 
     /// Like [`Metadata::connect`], but loads and refreshes only the part of the config that `scope`
     /// selects.
-    pub fn connect_with(
+    pub fn connect_with_scope(
         config: MetadataConfig,
         scope: ConfigScope,
     ) -> BoxFuture<'static, Result<Self, MetadataError>> {
         Box::pin(async move {
-            let metadata = Self::unconnected_with(&config, scope);
+            let metadata = Self::unconnected_with_scope(&config, scope);
             metadata.refresh_config().await?;
             metadata.refresh_map().await?;
             metadata.refresh_level().await?;
@@ -172,11 +172,11 @@ impl Metadata {
     /// Creates a handle without contacting the cluster. Its map and config stay empty until
     /// refreshed, and it loads only the part of the config that is needed to route requests.
     pub fn unconnected(config: &MetadataConfig) -> Self {
-        Self::unconnected_with(config, ConfigScope::RoutingOnly)
+        Self::unconnected_with_scope(config, ConfigScope::RoutingOnly)
     }
 
     /// Like [`Self::unconnected`], but loads the part of the config that `scope` selects.
-    pub fn unconnected_with(config: &MetadataConfig, scope: ConfigScope) -> Self {
+    pub fn unconnected_with_scope(config: &MetadataConfig, scope: ConfigScope) -> Self {
         let shared = Shared {
             router: Router::new(config),
             map: ArcSwap::from_pointee(ClusterMap::default()),
@@ -228,16 +228,16 @@ impl Metadata {
     }
 
     /// Sends a command to group 0 (the cluster configuration group), and returns once every other
-    /// metadata group has committed the resulting fences. If a leader is lost, the command is
-    /// retransmitted under the same random id, so it is applied once.
+    /// metadata group has committed the resulting fences. If the leader fails, the command is
+    /// retransmitted under the same random id, so it is applied only once.
     pub async fn cluster_command(
         &self,
         command: ClusterCommand,
     ) -> Result<ClusterReply, MetadataError> {
-        self.require_level(CLUSTER_COMMANDS.level_of(&command))
+        self.require_level(CLUSTER_COMMAND_COUNTS.level_of(&command))
             .await?;
-        // An oversized document might not fit into a Raft entry, so the state machine could not
-        // reject it.
+        // Reject an oversized document here: it might not fit into a Raft entry, and would then
+        // never reach the state machine's own size check.
         if let ClusterCommand::ChangeBucket {
             change: BucketChange::Document {
                 text: Some(text), ..
@@ -246,22 +246,23 @@ impl Metadata {
         } = &command
             && text.len() > BUCKET_SETTINGS_BYTES_MAX
         {
-            let has_old_limits = self.level() < CONFIG_ENTRIES;
-            return Ok(Err(if has_old_limits {
+            let uses_legacy_size_limits = self.level() < CONFIG_ENTRIES_LEVEL;
+            return Ok(Err(if uses_legacy_size_limits {
                 ClusterRejection::SettingTooLong
             } else {
                 ClusterRejection::BucketSettingsTooLarge
             }));
         }
-        let id = CommandId {
+        let command_id = CommandId {
             lease: LeaseId(0),
             sequence: rand::random(),
         };
-        self.cluster_command_with_id(Some(id), command).await
+        self.cluster_command_with_id(Some(command_id), command)
+            .await
     }
 
-    /// Sends a command to group 0. With an `id` it is applied at most once, however often it is
-    /// sent.
+    /// Sends a command to group 0. With an `id`, the command is applied at most once, however often
+    /// it is sent.
     pub async fn cluster_command_with_id(
         &self,
         id: Option<CommandId>,
@@ -279,7 +280,8 @@ impl Metadata {
         &self,
         query: ClusterQuery,
     ) -> Result<ClusterResponse, MetadataError> {
-        self.require_level(CLUSTER_QUERIES.level_of(&query)).await?;
+        self.require_level(CLUSTER_QUERY_COUNTS.level_of(&query))
+            .await?;
         self.cluster_query_unchecked(query).await
     }
 
@@ -296,23 +298,24 @@ impl Metadata {
     /// Sends a node's heartbeat. The timeout is short, since the next heartbeat follows anyway.
     ///
     /// At feature level 1, a heartbeat with `is_opening` fails with
-    /// [`MetadataError::FeatureLevelTooLow`], because the leader would take it to mean that the
-    /// node is serving.
+    /// [`MetadataError::FeatureLevelTooLow`], because the leader would ignore the flag and mark the
+    /// node as up.
     pub async fn heartbeat(
         &self,
         heartbeat: Heartbeat,
     ) -> Result<HeartbeatResponse, MetadataError> {
-        let level = self.level();
-        if heartbeat.is_opening && level == Level::FIRST {
+        let feature_level = self.level();
+        if heartbeat.is_opening && feature_level == Level::FIRST {
             return Err(MetadataError::FeatureLevelTooLow {
                 required: Level(2),
-                current: level,
+                current: feature_level,
             });
         }
-        let timeout_error =
-            MetadataError::Unavailable("timed out waiting for a response".to_owned());
+        let timeout_error = MetadataError::Unavailable(
+            "timed out waiting for the response to a heartbeat".to_owned(),
+        );
         let timeout = self.shared.router.timeout().min(HEARTBEAT_TIMEOUT.scaled());
-        let heartbeat = AtLevel(level, &heartbeat);
+        let heartbeat = AtLevel(feature_level, &heartbeat);
         self.shared
             .router
             .request(
@@ -325,24 +328,29 @@ impl Metadata {
             .await
     }
 
-    /// Acquires a lease, and ends the earlier leases of `holder`, a gateway name that is unique and
-    /// stable across restarts. If `holder` is empty, no earlier lease is ended.
+    /// Acquires a lease, and ends the earlier leases of `holder`. The holder is a gateway's name,
+    /// which must be unique and stable across restarts. If `holder` is empty, no earlier lease is
+    /// ended.
     pub async fn acquire_lease(&self, holder: &str) -> Result<Lease, MetadataError> {
         Lease::acquire(self, holder).await
     }
 }
 
-/// Stores `new` in the cache, unless the cached value is at least as new.
-fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn(&T) -> V) {
-    cache.rcu(|cached| {
-        if version(cached) < version(&new) {
-            Arc::clone(&new)
+/// Stores `new_value` in the cache, unless the cached value is at least as new.
+fn replace_if_newer<T, V: Ord>(
+    cache: &ArcSwap<T>,
+    new_value: Arc<T>,
+    version_of: impl Fn(&T) -> V,
+) {
+    cache.rcu(|cached_value| {
+        if version_of(cached_value) < version_of(&new_value) {
+            Arc::clone(&new_value)
         } else {
-            Arc::clone(cached)
+            Arc::clone(cached_value)
         }
     });
 }
 
 fn invalid_response() -> MetadataError {
-    MetadataError::Rejected("failed to decode the response".to_owned())
+    MetadataError::Rejected("failed to decode the metadata service's response".to_owned())
 }

@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
 
-/// From this level on, replicas report the log id of their membership.
+/// From this feature level on, replicas report the log id of their Raft membership entry.
 const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 
 /// The members of the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Replicas {
-    /// Term and index of the membership entry, needed because a removed replica keeps reporting an
-    /// older membership.
+    /// Term and index of the Raft membership entry. Used to discard stale reports, since a removed
+    /// replica keeps reporting an older membership.
     membership_log_id: (u64, u64),
     /// Addresses by replica id.
     pub addresses: BTreeMap<u64, HostPort>,
@@ -27,7 +27,7 @@ impl Metadata {
         self.shared.replicas.subscribe()
     }
 
-    /// Queries the replicas that are already connected.
+    /// Asks each connected replica for the current membership. Opens no new connections.
     pub(super) async fn discover_replicas(&self) {
         for link in self
             .shared
@@ -36,13 +36,13 @@ impl Metadata {
             .iter()
             .filter(|link| link.current_connection().is_some())
         {
-            self.discover_from(link).await;
+            self.discover_replicas_from(link).await;
         }
     }
 
     /// Learns all member addresses from a replica, so that the service can be found even if all
     /// configured replicas have moved.
-    pub(super) async fn discover_from(&self, link: &Link) {
+    pub(super) async fn discover_replicas_from(&self, link: &Link) {
         let Ok(connection) = link.connection().await else {
             return;
         };
@@ -66,7 +66,7 @@ impl Metadata {
                 .await
             };
         let Some(VersionedMembers {
-            membership_log_id: since,
+            membership_log_id,
             members,
         }) = response
         else {
@@ -76,7 +76,7 @@ impl Metadata {
             .into_iter()
             .filter_map(|(id, address)| Some((id, address.parse().ok()?)));
         let reported_replicas = Replicas {
-            membership_log_id: since,
+            membership_log_id,
             addresses: addresses.collect(),
         };
         self.shared
@@ -85,10 +85,10 @@ impl Metadata {
         for address in reported_replicas.addresses.values() {
             self.shared.router.add_address(address);
         }
-        self.shared.replicas.send_if_modified(|current| {
-            let is_newer = current.membership_log_id < reported_replicas.membership_log_id;
+        self.shared.replicas.send_if_modified(|current_replicas| {
+            let is_newer = current_replicas.membership_log_id < reported_replicas.membership_log_id;
             if is_newer {
-                *current = reported_replicas;
+                *current_replicas = reported_replicas;
             }
             is_newer
         });

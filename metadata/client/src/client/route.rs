@@ -1,8 +1,8 @@
 //! Finds each group's leader, and routes requests to it.
 //!
 //! The replica that last responded for a group is tried first. A follower redirects to the leader,
-//! and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. All attempts of a command carry
-//! the same bytes, so it is applied once.
+//! and a replica that is silent for [`ATTEMPT_TIMEOUT`] is skipped. Every retry of a command sends
+//! the same bytes, so that the service can recognize duplicates and apply the command only once.
 
 use crate::client::{MetadataConfig, MetadataError};
 use crate::net::{
@@ -18,44 +18,49 @@ use tenfour_types::backoff::Backoff;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
-/// Attempt timeout for commands of group 0, which wait for their fences.
+/// Attempt timeout for commands of group 0, which may wait until every other group has committed
+/// the change as a fence.
 const CLUSTER_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Attempt timeout for membership changes, which wait for the new replica to catch up.
 const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Short enough to try other replicas within the same heartbeat if the leader vanishes. Otherwise
-/// the new leader might mark the node down before hearing from it.
+/// Attempt timeout for heartbeats. It leaves time to try other replicas within the same heartbeat
+/// if the leader fails. Otherwise the new leader might mark the node down before hearing from it.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
-/// Bounds of the backoff between rounds over the replicas while there is no leader. It doubles,
-/// with jitter, since all clients wait for the same leader.
+/// Minimum and maximum delay between passes over the replicas while there is no leader. The delay
+/// doubles after each pass, and has jitter because all clients wait for the same leader.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
-/// Default limit on the addresses remembered beyond the configured ones.
+/// Default limit on the number of learned addresses. A learned address was reported by a replica
+/// rather than configured.
 const LEARNED_ADDRESSES_MAX: usize = 16;
-/// Limit on learned addresses while all of them are connected, since each may lead a group.
+/// Higher limit that applies while every learned address is connected, since any of those replicas
+/// may lead a group.
 const CONNECTED_ADDRESSES_MAX: usize = 128;
 /// Number of groups whose leaders are cached.
-const GROUPS_MAX: usize = 128;
+const CACHED_LEADERS_MAX: usize = 128;
 
 pub(super) struct Router {
     identity: Identity,
     timeout: Duration,
     links: RwLock<Vec<Arc<Link>>>,
-    configured_count: usize,
+    configured_address_count: usize,
     /// Current limit on learned addresses.
-    learned_max: AtomicUsize,
-    /// The next learned address to evict unless it is connected; approximately the oldest.
+    learned_addresses_max: AtomicUsize,
+    /// Index of the learned address that is considered first for eviction; approximately the
+    /// oldest.
     eviction_cursor: AtomicUsize,
     /// Position in `links` of each group's likely leader.
     leader_positions: Vec<AtomicUsize>,
 }
 
 /// The result of sending a request to one replica.
-enum Attempt {
+enum AttemptOutcome {
     Response(Frame),
-    /// The request had no effect. Holds the likely leader's position, if known, and the reason.
+    /// The request had no effect. Holds the likely leader's position in `links`, if known, and the
+    /// reason for the failure.
     Redirect(Option<usize>, String),
     /// The request may have been applied.
     OutcomeUnknown,
-    /// The peer has another cluster id or key.
+    /// The peer has a different cluster id or cluster key.
     WrongPeer(String),
 }
 
@@ -74,15 +79,17 @@ impl Router {
         Self {
             identity,
             timeout: config.timeout.scaled(),
-            configured_count: links.len(),
+            configured_address_count: links.len(),
             links: RwLock::new(links),
-            learned_max: AtomicUsize::new(LEARNED_ADDRESSES_MAX),
+            learned_addresses_max: AtomicUsize::new(LEARNED_ADDRESSES_MAX),
             eviction_cursor: AtomicUsize::new(0),
-            leader_positions: (0..GROUPS_MAX).map(|_| AtomicUsize::new(0)).collect(),
+            leader_positions: (0..CACHED_LEADERS_MAX)
+                .map(|_| AtomicUsize::new(0))
+                .collect(),
         }
     }
 
-    /// Retransmits a command until it is decided or the deadline passes.
+    /// Retransmits a command until it is applied or rejected, or the timeout expires.
     pub(super) async fn command<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -99,22 +106,25 @@ impl Router {
         .await
     }
 
-    /// Retries a read until it succeeds or the deadline passes.
+    /// Retries a read until it succeeds or is rejected, or the timeout expires.
     pub(super) async fn read<T: DeserializeOwned>(
         &self,
         kind: Kind,
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        let timeout_error =
-            MetadataError::Unavailable("timed out waiting for a response".to_owned());
+        let timeout_error = MetadataError::Unavailable(
+            "timed out waiting for a response from a metadata replica".to_owned(),
+        );
         self.request(kind, group, request, self.timeout, timeout_error)
             .await
     }
 
-    /// Sends a request to the group's leader, retrying until `timeout`. Returns `timeout_error` if
-    /// a replica may have received the request without responding. If that error is
-    /// [`MetadataError::OutcomeUnknown`], no later error is reported as a definite failure.
+    /// Sends a request to the group's leader, retrying until `timeout`. On timeout, returns
+    /// `timeout_error` if a replica may have received the request.
+    ///
+    /// Commands pass [`MetadataError::OutcomeUnknown`] as `timeout_error`. Once a command may have
+    /// been received, any later error is also reported as an unknown outcome.
     pub(super) async fn request<T: DeserializeOwned>(
         &self,
         kind: Kind,
@@ -124,7 +134,7 @@ impl Router {
         timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
         let deadline = Instant::now() + timeout;
-        let (mut may_have_been_sent, mut backoff, mut reason) = (
+        let (mut may_have_been_sent, mut backoff, mut failure_reason) = (
             false,
             Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1),
             String::new(),
@@ -135,7 +145,8 @@ impl Router {
             position = rand::random_range(0..self.replica_count());
         }
         let first_position = position;
-        // Replicas that have failed in this round; redirects to them are ignored.
+        // Replicas that have failed in the current pass over all replicas. Redirects to them are
+        // ignored.
         let mut failed_replicas = Vec::new();
         let mut wrong_peer_count = 0;
         loop {
@@ -144,14 +155,14 @@ impl Router {
                 return Err(if may_have_been_sent {
                     timeout_error
                 } else {
-                    MetadataError::Unavailable(reason)
+                    MetadataError::Unavailable(failure_reason)
                 });
             }
             match self
                 .attempt(&self.link(position), kind, group, request, remaining)
                 .await
             {
-                Ok(Attempt::Response(frame)) => {
+                Ok(AttemptOutcome::Response(frame)) => {
                     self.set_leader_position(group, position);
                     // A command that got a reply was applied, even if the reply cannot be decoded.
                     return frame.decode_extensible().ok_or(if is_command {
@@ -160,7 +171,8 @@ impl Router {
                         super::invalid_response()
                     });
                 }
-                // A rejection says nothing about an earlier attempt that was lost.
+                // Even if this attempt was rejected, an earlier attempt whose response was lost may
+                // have been applied.
                 Err(error) => {
                     return Err(if may_have_been_sent && is_command {
                         timeout_error
@@ -168,22 +180,24 @@ impl Router {
                         error
                     });
                 }
-                Ok(Attempt::Redirect(hint, message)) => {
+                Ok(AttemptOutcome::Redirect(leader_hint, message)) => {
                     failed_replicas.push(position);
-                    reason = message;
-                    if let Some(leader) = hint.filter(|leader| !failed_replicas.contains(leader)) {
-                        position = leader;
+                    failure_reason = message;
+                    if let Some(leader_position) =
+                        leader_hint.filter(|leader| !failed_replicas.contains(leader))
+                    {
+                        position = leader_position;
                         continue;
                     }
                 }
-                Ok(Attempt::OutcomeUnknown) => {
+                Ok(AttemptOutcome::OutcomeUnknown) => {
                     failed_replicas.push(position);
                     may_have_been_sent = true;
                 }
-                Ok(Attempt::WrongPeer(message)) => {
+                Ok(AttemptOutcome::WrongPeer(message)) => {
                     failed_replicas.push(position);
                     wrong_peer_count += 1;
-                    reason = message;
+                    failure_reason = message;
                 }
             }
             attempt_count += 1;
@@ -191,7 +205,7 @@ impl Router {
             position = (first_position + attempt_count) % replica_count;
             if attempt_count % replica_count == 0 {
                 if wrong_peer_count >= replica_count && !may_have_been_sent {
-                    return Err(MetadataError::ClusterMismatch(reason));
+                    return Err(MetadataError::ClusterMismatch(failure_reason));
                 }
                 wrong_peer_count = 0;
                 failed_replicas.clear();
@@ -200,7 +214,7 @@ impl Router {
         }
     }
 
-    /// Sends the request to one replica. An error is final.
+    /// Sends the request to one replica. `Err` means that the request must not be retried.
     async fn attempt(
         &self,
         link: &Link,
@@ -208,7 +222,7 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
         remaining: Duration,
-    ) -> Result<Attempt, MetadataError> {
+    ) -> Result<AttemptOutcome, MetadataError> {
         let attempt_timeout = remaining.min(match kind {
             Kind::ClusterCommand => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
             Kind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
@@ -218,41 +232,50 @@ impl Router {
         let connection = match tokio::time::timeout(attempt_timeout, link.connection()).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(error @ LinkError::WrongPeer(..))) => {
-                return Ok(Attempt::WrongPeer(error.to_string()));
+                return Ok(AttemptOutcome::WrongPeer(error.to_string()));
             }
-            Ok(Err(error)) => return Ok(Attempt::Redirect(None, error.to_string())),
-            Err(_) => return Ok(Attempt::Redirect(None, "timed out connecting".to_owned())),
+            Ok(Err(error)) => return Ok(AttemptOutcome::Redirect(None, error.to_string())),
+            Err(_) => {
+                return Ok(AttemptOutcome::Redirect(
+                    None,
+                    "timed out connecting to a metadata replica".to_owned(),
+                ));
+            }
         };
-        let encode = |out: &mut Vec<u8>| {
+        let encode_request = |out: &mut Vec<u8>| {
             postcard::to_io(request, out)
                 .map(drop)
                 .map_err(|_| std::io::ErrorKind::InvalidInput.into())
         };
         let frame = match connection
-            .request_with_timeout(attempt_timeout, kind, group.0, encode)
+            .request_with_timeout(attempt_timeout, kind, group.0, encode_request)
             .await
         {
             Ok(frame) => frame,
             Err(LinkError::NotSent) => {
                 return Err(MetadataError::Rejected(LinkError::NotSent.to_string()));
             }
-            Err(LinkError::ConnectionLost) => return Ok(Attempt::OutcomeUnknown),
-            Err(error) => return Ok(Attempt::Redirect(None, error.to_string())),
+            Err(LinkError::ConnectionLost) => return Ok(AttemptOutcome::OutcomeUnknown),
+            Err(error) => return Ok(AttemptOutcome::Redirect(None, error.to_string())),
         };
         Ok(match frame.kind {
-            Kind::Done => Attempt::Response(frame),
+            Kind::Done => AttemptOutcome::Response(frame),
             Kind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
                 let position = leader.and_then(|(id, address)| self.replica_position(id, &address));
-                Attempt::Redirect(position, "the group has no leader".to_owned())
+                AttemptOutcome::Redirect(position, "the group has no leader".to_owned())
             }
-            Kind::OutcomeUnknown => Attempt::OutcomeUnknown,
-            Kind::Busy => Attempt::Redirect(None, "too many requests are queued".to_owned()),
+            Kind::OutcomeUnknown => AttemptOutcome::OutcomeUnknown,
+            Kind::Busy => AttemptOutcome::Redirect(
+                None,
+                "too many requests are queued on the metadata replica".to_owned(),
+            ),
             _ => return Err(MetadataError::Rejected(frame.decode().unwrap_or_default())),
         })
     }
 
-    /// Returns a replica's position, by its id if it is connected, or else by learning its address.
+    /// Returns the position in `links` of the connected replica with this id. If there is none,
+    /// adds `address` and returns its position.
     fn replica_position(&self, id: u64, address: &str) -> Option<usize> {
         let links = self.links.read();
         let position_by_id = links.iter().position(|link| {
@@ -268,12 +291,12 @@ impl Router {
 
     /// Raises the limit on learned addresses to fit this many replicas.
     pub(super) fn reserve_addresses(&self, replica_count: usize) {
-        self.learned_max
+        self.learned_addresses_max
             .fetch_max(2 * replica_count, Ordering::Relaxed);
     }
 
-    /// Remembers an address, and returns its position. At the limit, evicts the oldest one that is
-    /// not connected.
+    /// Remembers an address, and returns its position in `links`. At the limit, evicts the oldest
+    /// learned address that is not connected, or the oldest one if all are connected.
     pub(super) fn add_address(&self, address: &HostPort) -> usize {
         let position_in =
             |links: &[Arc<Link>]| links.iter().position(|link| link.address() == address);
@@ -286,30 +309,35 @@ impl Router {
             return position;
         }
         let new_link = Arc::new(self.link_to(address));
-        let learned_links = links.get_mut(self.configured_count..).unwrap_or_default();
-        let (count, is_idle) = (learned_links.len(), |link: &Arc<Link>| {
+        let learned_links = links
+            .get_mut(self.configured_address_count..)
+            .unwrap_or_default();
+        let (learned_count, is_disconnected) = (learned_links.len(), |link: &Arc<Link>| {
             link.current_connection().is_none()
         });
-        let has_space = count < self.learned_max.load(Ordering::Relaxed);
-        if has_space || (count < CONNECTED_ADDRESSES_MAX && !learned_links.iter().any(is_idle)) {
+        let has_space = learned_count < self.learned_addresses_max.load(Ordering::Relaxed);
+        if has_space
+            || (learned_count < CONNECTED_ADDRESSES_MAX
+                && !learned_links.iter().any(is_disconnected))
+        {
             links.push(new_link);
             return links.len() - 1;
         }
-        let oldest_position = self.eviction_cursor.load(Ordering::Relaxed) % count;
-        let mut positions_by_age =
-            (oldest_position..oldest_position + count).map(|position| position % count);
+        let oldest_position = self.eviction_cursor.load(Ordering::Relaxed) % learned_count;
+        let mut positions_by_age = (oldest_position..oldest_position + learned_count)
+            .map(|position| position % learned_count);
         let position = positions_by_age
-            .find(|position| learned_links.get(*position).is_some_and(is_idle))
+            .find(|position| learned_links.get(*position).is_some_and(is_disconnected))
             .unwrap_or(oldest_position);
         if let Some(link) = learned_links.get_mut(position) {
             *link = new_link;
         }
         self.eviction_cursor
-            .store((position + 1) % count, Ordering::Relaxed);
-        self.configured_count + position
+            .store((position + 1) % learned_count, Ordering::Relaxed);
+        self.configured_address_count + position
     }
 
-    /// Creates a separate link to whichever replica is at `address`.
+    /// Creates a new link, not shared with the router, to the replica at `address`.
     pub(super) fn link_to(&self, address: &HostPort) -> Link {
         Link::new(
             address.clone(),
@@ -346,15 +374,15 @@ impl Router {
     fn leader_position(&self, group: MetaGroupId) -> usize {
         self.leader_positions
             .get(usize::from(group.0))
-            .map_or(0, |leader| leader.load(Ordering::Relaxed))
+            .map_or(0, |cached_position| cached_position.load(Ordering::Relaxed))
     }
 
     fn set_leader_position(&self, group: MetaGroupId, position: usize) {
         let position = position % self.replica_count();
-        if let Some(leader) = self.leader_positions.get(usize::from(group.0))
-            && leader.load(Ordering::Relaxed) != position
+        if let Some(cached_position) = self.leader_positions.get(usize::from(group.0))
+            && cached_position.load(Ordering::Relaxed) != position
         {
-            leader.store(position, Ordering::Relaxed);
+            cached_position.store(position, Ordering::Relaxed);
         }
     }
 }
@@ -382,8 +410,11 @@ mod tests {
                 handshake::accept(&mut stream, &key, &hello.to_bytes())
                     .await
                     .unwrap();
-                let (read, write) = stream.into_split();
-                let (mut frames, outbox) = (FrameReader::new(read, None), Outbox::new(write, None));
+                let (read_half, write_half) = stream.into_split();
+                let (mut frames, outbox) = (
+                    FrameReader::new(read_half, None),
+                    Outbox::new(write_half, None),
+                );
                 while let Ok(Some(frame)) = frames.next().await {
                     let Some(kind) = response else { break };
                     outbox.enqueue(|out| Frame::write(out, frame.id, kind, frame.group, &"no"));
@@ -442,7 +473,7 @@ mod tests {
         );
     }
 
-    async fn request_error(
+    async fn error_for_responses(
         responses: [Option<Kind>; 2],
         timeout_error: MetadataError,
     ) -> MetadataError {
@@ -467,28 +498,28 @@ mod tests {
         let outcome_unknown = || MetadataError::OutcomeUnknown;
         let rejected_error = MetadataError::Rejected("no".to_owned());
         assert_eq!(
-            request_error([None, Some(Kind::Rejected)], outcome_unknown()).await,
+            error_for_responses([None, Some(Kind::Rejected)], outcome_unknown()).await,
             outcome_unknown()
         );
         assert_eq!(
-            request_error([Some(Kind::Rejected), None], outcome_unknown()).await,
+            error_for_responses([Some(Kind::Rejected), None], outcome_unknown()).await,
             rejected_error
         );
         // A reply means that the command was applied, although it cannot be decoded as a `bool`.
         assert_eq!(
-            request_error([Some(Kind::NotLeader), Some(Kind::Done)], outcome_unknown()).await,
+            error_for_responses([Some(Kind::NotLeader), Some(Kind::Done)], outcome_unknown()).await,
             outcome_unknown()
         );
         // A read never has an unknown outcome.
         let timeout_error = MetadataError::Unavailable("late".to_owned());
         assert_eq!(
-            request_error([None, Some(Kind::Rejected)], timeout_error).await,
+            error_for_responses([None, Some(Kind::Rejected)], timeout_error).await,
             rejected_error
         );
     }
 
     #[tokio::test]
-    async fn learning_addresses_keeps_newest_and_connected_replicas() {
+    async fn address_eviction_keeps_newest_and_connected_replicas() {
         let connected_address = spawn_mock_replica(1, Some(Kind::Done)).await;
         let config = MetadataConfig::new(
             CLUSTER,

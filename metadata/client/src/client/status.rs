@@ -69,7 +69,7 @@ impl MetadataStatus {
         groups.into_iter().filter_map(|group| self.group(group))
     }
 
-    /// For each group that has a leader: the index that the leader has applied, and the voters.
+    /// Returns the leader's applied index and the voters of each group that has a leader.
     pub(super) fn leader_progress(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
         let groups_with_leader = self
             .groups()
@@ -101,8 +101,8 @@ impl MetadataStatus {
         })
     }
 
-    /// Returns how many more replicas can fail before some group loses its majority, or `None` if
-    /// one already has.
+    /// Returns how many more replicas can fail before some group loses its majority, or `None` if a
+    /// group has already lost it.
     pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups()
             .map(|group_status| {
@@ -113,19 +113,20 @@ impl MetadataStatus {
             .min()?
     }
 
-    /// Returns how many of a group's voters are up to date, and how many respond but lag.
+    /// Returns two counts: the group's voters that are up to date, and those that respond but lag.
     ///
-    /// A voter lags if it lacks any entry that the leader had applied;
-    /// [`Metadata::status`](crate::Metadata::status) has already given it a second to catch up.
+    /// A voter lags if it lacks any entry that the leader had applied.
+    /// [`Metadata::status`](crate::Metadata::status) has already given each voter a second to catch
+    /// up.
     pub fn count_voters(&self, leader_status: &GroupStatus) -> (usize, usize) {
-        // Without a leader, replicas do not learn the commit index, so small differences are
-        // meaningless.
+        // Without a leader, replicas do not learn the commit index, so small differences between
+        // their applied indexes do not indicate lag.
         let required_index = if self.leader(leader_status.group).is_some() {
             leader_status.applied_index
         } else {
             0
         };
-        // A replica with several addresses appears several times; use the first.
+        // A replica with several addresses is listed once per address; use its first entry.
         let applied_index_of = |voter: &u64| {
             let (_, replica) = self
                 .replicas
@@ -135,20 +136,20 @@ impl MetadataStatus {
                 .groups
                 .iter()
                 .find(|group_status| group_status.group == leader_status.group)?;
-            // A replica that knows no voters has lost its store.
+            // An empty voter list means that the replica has lost its store.
             (!group_status.voters.is_empty()).then_some(group_status.applied_index)
         };
         // A replica behind the leader's purged index needs a full snapshot.
-        let is_caught_up = |applied: &u64| {
-            applied + LAG_ENTRIES_MAX >= leader_status.last_log_index
-                && *applied >= leader_status.purged_index.max(required_index)
+        let is_caught_up = |applied_index: &u64| {
+            applied_index + LAG_ENTRIES_MAX >= leader_status.last_log_index
+                && *applied_index >= leader_status.purged_index.max(required_index)
         };
-        let (caught_up, lagging): (Vec<u64>, Vec<u64>) = leader_status
+        let (caught_up_indexes, lagging_indexes): (Vec<u64>, Vec<u64>) = leader_status
             .voters
             .iter()
             .filter_map(applied_index_of)
             .partition(is_caught_up);
-        (caught_up.len(), lagging.len())
+        (caught_up_indexes.len(), lagging_indexes.len())
     }
 }
 
@@ -168,26 +169,26 @@ mod tests {
             applied_index,
             purged_index: 0,
         };
-        let status_with = |applied: [u64; 3]| {
-            let replica = |(applied, replica)| {
+        let status_with_indexes = |applied_indexes: [u64; 3]| {
+            let make_replica_entry = |(applied_index, replica)| {
                 (
                     ([127, 0, 0, 1], 1).into(),
                     ReplicaStatus {
                         replica,
-                        groups: vec![group_status(applied)],
+                        groups: vec![group_status(applied_index)],
                     },
                 )
             };
             // The first replica has two addresses.
-            let replicas = [(applied[0], 1)]
+            let replicas = [(applied_indexes[0], 1)]
                 .into_iter()
-                .chain(applied.into_iter().zip(1..));
+                .chain(applied_indexes.into_iter().zip(1..));
             MetadataStatus {
-                replicas: replicas.map(replica).collect(),
+                replicas: replicas.map(make_replica_entry).collect(),
                 unreachable: Vec::new(),
             }
         };
-        let caught_up_status = status_with([90_000, 90_002, 90_000]);
+        let caught_up_status = status_with_indexes([90_000, 90_002, 90_000]);
         assert_eq!(
             (
                 caught_up_status.count_voters(&group_status(90_000)),
@@ -195,7 +196,7 @@ mod tests {
             ),
             ((3, 0), Some(1))
         );
-        let lagging_status = status_with([90_000, 90_000, 89_999]);
+        let lagging_status = status_with_indexes([90_000, 90_000, 89_999]);
         assert_eq!(
             (
                 lagging_status.count_voters(&group_status(90_000)),
@@ -207,7 +208,7 @@ mod tests {
             purged_index: 89_500,
             ..group_status(90_000)
         };
-        let mut leaderless_status = status_with([90_000, 89_000, 89_999]);
+        let mut leaderless_status = status_with_indexes([90_000, 89_000, 89_999]);
         leaderless_status
             .replicas
             .iter_mut()
@@ -221,9 +222,9 @@ mod tests {
             (2, 1),
             "one replica needs a snapshot"
         );
-        let mut lost_store_status = status_with([9, 9, 9]);
-        let (_, third) = lost_store_status.replicas.last_mut().unwrap();
-        third.groups = vec![GroupStatus {
+        let mut lost_store_status = status_with_indexes([9, 9, 9]);
+        let (_, third_replica) = lost_store_status.replicas.last_mut().unwrap();
+        third_replica.groups = vec![GroupStatus {
             term: 0,
             voters: Vec::new(),
             ..group_status(0)

@@ -1,27 +1,29 @@
-//! Brings the cluster time up to date on demand. Without a request it lags real time by up to half
-//! a minute.
+//! Updates the cluster time (the clock that is committed through Raft) on demand. Without such an
+//! update, the cluster time lags real time by up to 30 s.
 
 use crate::api::{ClusterQuery, IndexQuery, IndexResponse};
 use crate::client::Metadata;
 use std::time::Duration;
-use tenfour_types::level::CLUSTER_QUERIES;
+use tenfour_types::level::CLUSTER_QUERY_COUNTS;
 use tenfour_types::{MetaGroupId, Scaled as _};
 use tokio::time::{sleep, timeout};
 
-const WAIT_MAX: Duration = Duration::from_secs(1);
+const TIME_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Metadata {
-    /// Requests that the cluster time be committed soon. Returns false if the request failed or the
-    /// cluster feature level does not support it.
+    /// Asks the metadata service to commit the current time soon. Returns false if the request
+    /// failed or the cluster feature level does not support it.
     pub async fn refresh_time(&self) -> bool {
         let query = ClusterQuery::RefreshTime;
-        CLUSTER_QUERIES.level_of(&query) <= self.level() && self.cluster_query(query).await.is_ok()
+        CLUSTER_QUERY_COUNTS.level_of(&query) <= self.level()
+            && self.cluster_query(query).await.is_ok()
     }
 
-    /// Waits up to a second for the time in `group` to reach `time_ms`. Returns whether it did.
+    /// Waits up to a second for `group`'s committed time to reach `time_ms`. Returns false if it
+    /// does not.
     pub async fn wait_for_time(&self, group: MetaGroupId, time_ms: u64) -> bool {
-        let wait = async {
+        let poll_until_reached = async {
             loop {
                 match self
                     .query(group, IndexQuery::Time)
@@ -34,6 +36,8 @@ impl Metadata {
                 }
             }
         };
-        timeout(WAIT_MAX.scaled(), wait).await.unwrap_or(false)
+        timeout(TIME_WAIT_TIMEOUT.scaled(), poll_until_reached)
+            .await
+            .unwrap_or(false)
     }
 }

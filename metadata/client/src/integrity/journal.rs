@@ -1,10 +1,12 @@
 //! Truncates fjall's newest journal after its last intact batch.
 //!
 //! Commits since the last checkpoint were never synced, so a power cut may leave any of their pages
-//! unwritten. fjall drops an incomplete last batch, but refuses to open if a complete batch has a
-//! wrong checksum, as after a zeroed page within a value. The Raft log replays everything after the
-//! last intact batch anyway. Older journals are not truncated: they were synced when sealed, so
-//! damage to them is not from a power cut.
+//! unwritten. fjall drops an incomplete last batch. However, it refuses to open if a complete batch
+//! has a wrong checksum, which happens if a page inside a value was lost. Truncating is safe,
+//! because the Raft log replays everything after the last intact batch.
+//!
+//! Older journals are not truncated: they were synced when sealed, so a power cut cannot have
+//! damaged them.
 //!
 //! The format is that of fjall 3 (`journal/entry.rs`); numbers are little-endian:
 //! ```text
@@ -20,18 +22,18 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::Xxh3;
 
-const START: u8 = 1;
-const ITEM: u8 = 2;
-const END: u8 = 3;
-const CLEAR: u8 = 4;
+const TAG_START: u8 = 1;
+const TAG_ITEM: u8 = 2;
+const TAG_END: u8 = 3;
+const TAG_CLEAR: u8 = 4;
 const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
 /// Maximum plausible length of a stored value; far above any row.
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
-/// Truncates the database's newest journal. Returns the number of bytes removed, including trailing
-/// zeros.
-pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
-    let Some(path) = newest_journal(database)? else {
+/// Truncates the database's newest journal after its last intact batch. Returns the number of bytes
+/// removed, including trailing zeros.
+pub fn truncate_torn_tail(database_dir: &Path) -> io::Result<u64> {
+    let Some(path) = newest_journal(database_dir)? else {
         return Ok(0);
     };
     let intact_len = intact_prefix_bytes(BufReader::new(File::open(&path)?))?;
@@ -44,22 +46,22 @@ pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
     Ok(torn_bytes)
 }
 
-fn newest_journal(database: &Path) -> io::Result<Option<PathBuf>> {
-    let mut newest = None;
-    for entry in fs::read_dir(database)? {
+fn newest_journal(database_dir: &Path) -> io::Result<Option<PathBuf>> {
+    let mut newest_number_and_path = None;
+    for entry in fs::read_dir(database_dir)? {
         let path = entry?.path();
         let number = path
             .file_name()
             .and_then(|name| name.to_str()?.strip_suffix(".jnl")?.parse::<u64>().ok());
-        newest = newest.max(number.map(|number| (number, path)));
+        newest_number_and_path = newest_number_and_path.max(number.map(|number| (number, path)));
     }
-    Ok(newest.map(|(_, path)| path))
+    Ok(newest_number_and_path.map(|(_, path)| path))
 }
 
-/// Returns the first sequence number that is missing from the newest journal, or `None` if the
+/// Returns the sequence number at which the newest journal's intact batches end, or `None` if the
 /// journal is new and has no batches.
-pub fn first_missing_sequence(database: &Path) -> io::Result<Option<u64>> {
-    let Some(path) = newest_journal(database)? else {
+pub fn first_missing_sequence(database_dir: &Path) -> io::Result<Option<u64>> {
+    let Some(path) = newest_journal(database_dir)? else {
         return Ok(None);
     };
     let (mut reader, mut next_sequence) = (
@@ -88,26 +90,26 @@ pub fn intact_prefix_bytes(input: impl Read) -> io::Result<u64> {
     Ok(intact_len)
 }
 
-/// Reads one batch, or returns `None` if it is not intact. Sets `sequence` to its sequence number,
-/// if that could be read.
+/// Reads one batch, or returns `None` if it is not intact. Sets `sequence` to the batch's sequence
+/// number, if that could be read.
 fn read_batch(
     reader: &mut CountingReader<impl Read>,
     sequence: &mut Option<u64>,
 ) -> io::Result<Option<()>> {
-    let Some([START]) = reader.read_array()? else {
+    let Some([TAG_START]) = reader.read_array()? else {
         return Ok(None);
     };
-    let Some(count) = reader.read_array::<4>()?.map(u32::from_le_bytes) else {
+    let Some(item_count) = reader.read_array::<4>()?.map(u32::from_le_bytes) else {
         return Ok(None);
     };
     *sequence = reader.read_array::<8>()?.map(u64::from_le_bytes);
     let mut hasher = Xxh3::new();
-    for _ in 0..count {
+    for _ in 0..item_count {
         if read_item(reader, &mut hasher)?.is_none() {
             return Ok(None);
         }
     }
-    let Some([END]) = reader.read_array()? else {
+    let Some([TAG_END]) = reader.read_array()? else {
         return Ok(None);
     };
     let (Some(checksum), Some(magic)) = (reader.read_array::<8>()?, reader.read_array::<4>()?)
@@ -123,14 +125,14 @@ fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::R
         return Ok(None);
     };
     hasher.update(&[tag]);
-    if tag == CLEAR {
+    if tag == TAG_CLEAR {
         let Some(keyspace) = reader.read_array::<8>()? else {
             return Ok(None);
         };
         hasher.update(&keyspace);
         return Ok(Some(()));
     }
-    let header = if tag == ITEM {
+    let header = if tag == TAG_ITEM {
         reader.read_array::<20>()?
     } else {
         None

@@ -1,8 +1,8 @@
-//! Checks a fjall database's files before opening it, since fjall 3 does not verify these checksums
-//! itself.
+//! Verifies checksums in a fjall database's files that fjall 3 does not verify itself. Runs before
+//! the database is opened.
 //!
-//! Each table and each table list has a checksum over its own metadata. fjall trusts a damaged
-//! list, and silently omits tables. It also allocates as much memory as a damaged length field
+//! Each table and each table list has a checksum over its own metadata. If a list is damaged, fjall
+//! silently omits tables. If a length field is damaged, fjall allocates as much memory as the field
 //! specifies, which crashes the process at every start.
 //!
 //! ```text
@@ -28,22 +28,22 @@ const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
 /// Verifies the checksums of the table lists, and of each listed table's table of contents.
-/// Unlisted tables are ignored: a power cut leaves them half written, and fjall removes them.
-/// Blocking.
-pub fn check_tables(database: &Path) -> io::Result<()> {
-    for keyspace in list_dir(&database.join("keyspaces"))? {
-        let table_ids = check_table_list(&keyspace)?;
-        let is_listed = |table: &&PathBuf| {
-            let number = table
+/// Unlisted tables are ignored: they are half-written leftovers of a power cut, and fjall removes
+/// them. Blocking.
+pub fn check_tables(database_dir: &Path) -> io::Result<()> {
+    for keyspace_dir in list_dir(&database_dir.join("keyspaces"))? {
+        let table_ids = check_table_list(&keyspace_dir)?;
+        let is_listed = |table_path: &&PathBuf| {
+            let table_id = table_path
                 .file_name()
                 .and_then(|name| name.to_str()?.parse().ok());
-            number.is_some_and(|number| table_ids.contains(&number))
+            table_id.is_some_and(|table_id| table_ids.contains(&table_id))
         };
-        let tables = list_dir(&keyspace.join("tables"))?;
-        tables
+        let table_paths = list_dir(&keyspace_dir.join("tables"))?;
+        table_paths
             .iter()
             .filter(is_listed)
-            .try_for_each(|table| check_table_of_contents(table))?;
+            .try_for_each(|table_path| check_table_of_contents(table_path))?;
     }
     Ok(())
 }
@@ -57,58 +57,60 @@ fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Verifies a keyspace's table list, and returns the table ids in it.
-fn check_table_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
-    let current = match fs::read(keyspace.join("current")) {
+fn check_table_list(keyspace_dir: &Path) -> io::Result<BTreeSet<u64>> {
+    let current_file_bytes = match fs::read(keyspace_dir.join("current")) {
         // The keyspace was still being created.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
-        current => current?,
+        read_result => read_result?,
     };
-    let Some((number, checksum)) = current.split_first_chunk() else {
-        return Err(corruption_error(keyspace));
+    let Some((list_number, rest)) = current_file_bytes.split_first_chunk() else {
+        return Err(corruption_error(keyspace_dir));
     };
-    let Some((checksum, [0])) = checksum.split_first_chunk() else {
-        return Err(corruption_error(keyspace));
+    let Some((checksum, [0])) = rest.split_first_chunk() else {
+        return Err(corruption_error(keyspace_dir));
     };
-    let list = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
-    let bytes = fs::read(&list)?;
-    let is_intact = xxh3_128(&bytes) == u128::from_le_bytes(*checksum);
+    let list_path = keyspace_dir.join(format!("v{}", u64::from_le_bytes(*list_number)));
+    let list_bytes = fs::read(&list_path)?;
+    let is_intact = xxh3_128(&list_bytes) == u128::from_le_bytes(*checksum);
     is_intact
-        .then(|| parse_table_ids(&bytes))
+        .then(|| parse_table_ids(&list_bytes))
         .flatten()
-        .ok_or_else(|| corruption_error(&list))
+        .ok_or_else(|| corruption_error(&list_path))
 }
 
 /// Returns the table ids in a list.
-fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
-    let trailer = list.get(list.len().checked_sub(TRAILER_BYTES as usize)?..)?;
-    let start = trailer
+fn parse_table_ids(list_bytes: &[u8]) -> Option<BTreeSet<u64>> {
+    let trailer = list_bytes.get(list_bytes.len().checked_sub(TRAILER_BYTES as usize)?..)?;
+    let contents_offset = trailer
         .strip_prefix(TRAILER_MAGIC)?
         .get(16..)?
         .first_chunk()?;
-    let mut sections = list
-        .get(u64::from_le_bytes(*start) as usize..)?
+    let mut sections = list_bytes
+        .get(u64::from_le_bytes(*contents_offset) as usize..)?
         .strip_prefix(b"TOC!")?;
-    let mut tables: &[u8] = &[];
+    let mut tables_section: &[u8] = &[];
     for _ in 0..u32::from_le_bytes(take_array(&mut sections)?) {
-        let (start, length) = (
+        let (section_offset, section_len) = (
             u64::from_le_bytes(take_array(&mut sections)?),
             u64::from_le_bytes(take_array(&mut sections)?),
         );
-        let name_bytes = u16::from_le_bytes(take_array(&mut sections)?);
-        let (name, rest) = sections.split_at_checked(name_bytes.into())?;
+        let name_len = u16::from_le_bytes(take_array(&mut sections)?);
+        let (name, rest) = sections.split_at_checked(name_len.into())?;
         if name == b"tables" {
-            tables = list.get(start as usize..)?.get(..length as usize)?;
+            tables_section = list_bytes
+                .get(section_offset as usize..)?
+                .get(..section_len as usize)?;
         }
         sections = rest;
     }
     let mut table_ids = BTreeSet::new();
-    let [level_count] = take_array(&mut tables)?;
+    let [level_count] = take_array(&mut tables_section)?;
     for _ in 0..level_count {
-        let [run_count] = take_array(&mut tables)?;
+        let [run_count] = take_array(&mut tables_section)?;
         for _ in 0..run_count {
-            for _ in 0..u32::from_le_bytes(take_array(&mut tables)?) {
-                table_ids.insert(u64::from_le_bytes(take_array(&mut tables)?));
-                take_array::<25>(&mut tables)?;
+            for _ in 0..u32::from_le_bytes(take_array(&mut tables_section)?) {
+                table_ids.insert(u64::from_le_bytes(take_array(&mut tables_section)?));
+                take_array::<25>(&mut tables_section)?;
             }
         }
     }
@@ -116,45 +118,45 @@ fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
 }
 
 fn take_array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
-    let (first, rest) = bytes.split_first_chunk()?;
+    let (array, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
-    Some(*first)
+    Some(*array)
 }
 
-fn check_table_of_contents(table: &Path) -> io::Result<()> {
-    let file = File::open(table)?;
-    let Some(end) = file.metadata()?.len().checked_sub(TRAILER_BYTES) else {
+fn check_table_of_contents(table_path: &Path) -> io::Result<()> {
+    let file = File::open(table_path)?;
+    let Some(trailer_offset) = file.metadata()?.len().checked_sub(TRAILER_BYTES) else {
         return Ok(());
     };
     let mut trailer = [0; TRAILER_BYTES as usize];
-    file.read_exact_at(&mut trailer, end)?;
-    // Without the magic number, the table is either unfinished and unlisted, or fjall reports the
-    // error itself.
+    file.read_exact_at(&mut trailer, trailer_offset)?;
+    // A missing magic number needs no error here: an unfinished table is not listed, and for a
+    // listed table fjall reports the error itself.
     let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else {
         return Ok(());
     };
     let Some((checksum, fields)) = fields.split_first_chunk() else {
         return Ok(());
     };
-    let Some((start, _)) = fields.split_first_chunk() else {
+    let Some((offset_bytes, _)) = fields.split_first_chunk() else {
         return Ok(());
     };
-    let start = u64::from_le_bytes(*start);
-    let length = end
-        .checked_sub(start)
+    let contents_offset = u64::from_le_bytes(*offset_bytes);
+    let length = trailer_offset
+        .checked_sub(contents_offset)
         .filter(|length| *length <= CONTENTS_BYTES_MAX);
-    let mut contents = vec![0; length.ok_or_else(|| corruption_error(table))? as usize];
-    file.read_exact_at(&mut contents, start)?;
+    let mut contents = vec![0; length.ok_or_else(|| corruption_error(table_path))? as usize];
+    file.read_exact_at(&mut contents, contents_offset)?;
     match xxh3_128(&contents) == u128::from_le_bytes(*checksum) {
         true => Ok(()),
-        false => Err(corruption_error(table)),
+        false => Err(corruption_error(table_path)),
     }
 }
 
 fn corruption_error(path: &Path) -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
-        format!("{} is damaged", path.display()),
+        format!("the database file {} is damaged", path.display()),
     )
 }
 
@@ -181,11 +183,11 @@ mod tests {
             drop((keyspace, database));
             check_tables(dir.path()).unwrap();
         }
-        let keyspace = dir.path().join("keyspaces/1");
-        let current = fs::read(keyspace.join("current")).unwrap();
-        let list = keyspace.join(format!("v{}", current[0]));
-        let table = list_dir(&keyspace.join("tables")).unwrap().remove(0);
-        for (path, tail_bytes) in [(&list, 0), (&table, 60)] {
+        let keyspace_dir = dir.path().join("keyspaces/1");
+        let current_file_bytes = fs::read(keyspace_dir.join("current")).unwrap();
+        let list_path = keyspace_dir.join(format!("v{}", current_file_bytes[0]));
+        let table_path = list_dir(&keyspace_dir.join("tables")).unwrap().remove(0);
+        for (path, tail_bytes) in [(&list_path, 0), (&table_path, 60)] {
             let original_bytes = fs::read(path).unwrap();
             let first_offset = if tail_bytes == 0 {
                 0
@@ -195,9 +197,9 @@ mod tests {
             for offset in (first_offset..original_bytes.len()).filter(|offset| {
                 tail_bytes == 0 || !is_unchecked_trailer_byte(original_bytes.len() - offset)
             }) {
-                let mut flipped = original_bytes.clone();
-                flipped[offset] ^= 1;
-                fs::write(path, flipped).unwrap();
+                let mut corrupted_bytes = original_bytes.clone();
+                corrupted_bytes[offset] ^= 1;
+                fs::write(path, corrupted_bytes).unwrap();
                 assert!(
                     check_tables(dir.path()).is_err(),
                     "{} at {offset}",
@@ -206,16 +208,17 @@ mod tests {
             }
             fs::write(path, original_bytes).unwrap();
         }
-        let mut half_written = fs::read(&table).unwrap();
-        let contents_offset = half_written.len() - 60;
-        half_written[contents_offset..contents_offset + 8].fill(0);
-        fs::write(table.with_file_name("77"), half_written).unwrap();
+        let mut half_written_table = fs::read(&table_path).unwrap();
+        let contents_offset = half_written_table.len() - 60;
+        half_written_table[contents_offset..contents_offset + 8].fill(0);
+        fs::write(table_path.with_file_name("77"), half_written_table).unwrap();
         check_tables(dir.path()).expect("unlisted tables are ignored");
     }
 
-    /// Whether this offset from the end is in a trailer field that fjall checks itself or nothing
-    /// uses: the magic number, versions and contents length.
-    fn is_unchecked_trailer_byte(from_end: usize) -> bool {
-        from_end <= 8 || (33..=38).contains(&from_end)
+    /// Whether the byte at this distance from the end of a table is in a trailer field that
+    /// `check_tables` skips: the magic number, versions or contents length. fjall either checks
+    /// these fields itself or does not use them.
+    fn is_unchecked_trailer_byte(offset_from_end: usize) -> bool {
+        offset_from_end <= 8 || (33..=38).contains(&offset_from_end)
     }
 }

@@ -1,9 +1,9 @@
 //! The frame format: length of the rest (4 bytes), request id (8), kind (1), metadata group (2),
 //! body. Numbers are little-endian.
 //!
-//! The body is postcard, or raw bytes where it is only forwarded. The parser never panics, and
-//! never allocates for a length above `MESSAGE_BYTES_MAX`, or above `RESPONSE_BYTES_MAX` when
-//! reading responses.
+//! The body is encoded with postcard, or is raw bytes if it is only being forwarded. The parser
+//! never panics. It rejects a length above `MESSAGE_BYTES_MAX` (`RESPONSE_BYTES_MAX` for responses)
+//! before allocating memory.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -25,23 +25,25 @@ const READ_BUFFER_BYTES: usize = 32 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum Kind {
-    /// Peer: entries or a heartbeat of a group's leader.
+    /// Between replicas: log entries or a heartbeat from a group's leader.
     Append = 1,
-    /// Peer: a candidate's vote request.
+    /// Between replicas: a candidate's vote request.
     Vote = 2,
-    /// Peer: starts a snapshot transfer.
+    /// Between replicas: starts a snapshot transfer.
     SnapshotBegin = 3,
-    /// Peer: the next chunk of a snapshot.
+    /// Between replicas: the next chunk of a snapshot.
     SnapshotChunk = 4,
-    /// Peer: ends a snapshot transfer.
+    /// Between replicas: ends a snapshot transfer.
     SnapshotEnd = 5,
-    /// Peer: initialises a group of a new cluster.
+    /// Between replicas: initialises a group of a new cluster.
     Initialise = 6,
-    /// Peer: queries how much of an interrupted snapshot has arrived. Requires feature level 3.
+    /// Between replicas: queries how much of an interrupted snapshot has arrived. Requires feature
+    /// level 3.
     SnapshotResume = 7,
-    /// Peer: one heartbeat for all groups that the sender leads. Requires feature level 3.
+    /// Between replicas: one heartbeat for all groups that the sender leads. Requires feature level
+    /// 3.
     GroupHeartbeats = 8,
-    /// Peer: a leader confirms its leadership of a group. Requires feature level 3.
+    /// Between replicas: a leader checks that it still leads a group. Requires feature level 3.
     ConfirmLeader = 9,
     /// A command for one of metadata groups 1..n.
     Commit = 16,
@@ -63,9 +65,9 @@ pub enum Kind {
     Members = 24,
     /// Requests the digest of a group's tables on this replica.
     Digest = 25,
-    /// Freezes a group for a backup, or reads the next chunk of a frozen one.
+    /// Takes a snapshot of a group for a backup, or reads the next chunk of that snapshot.
     Export = 26,
-    /// A join request from a machine that has a token but no key.
+    /// A request from a machine that has a join token but no cluster key yet.
     Join = 27,
     /// Requests a group's members, as confirmed by a majority. Requires feature level 3.
     ConfirmMembers = 28,
@@ -136,8 +138,8 @@ impl Frame {
         Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// Like `write`, for a response that grows with the cluster. The reader must accept it
-    /// ([`FrameReader::for_responses`]).
+    /// Like `write`, but with the higher size limit for responses that grow with the cluster. The
+    /// receiver must use [`FrameReader::for_responses`].
     pub fn write_large<T: Serialize>(
         out: &mut Vec<u8>,
         id: u64,
@@ -169,27 +171,27 @@ impl Frame {
         (id, kind, group): (u64, Kind, u16),
         write_body: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let start = out.len();
+        let frame_start = out.len();
         out.extend_from_slice(&[0; LENGTH_BYTES]);
         out.extend_from_slice(&id.to_le_bytes());
         out.push(kind as u8);
         out.extend_from_slice(&group.to_le_bytes());
         let result = write_body(out).and_then(|()| {
-            let frame_len = out.len() - start - LENGTH_BYTES;
+            let frame_len = out.len() - frame_start - LENGTH_BYTES;
             u32::try_from(frame_len)
                 .ok()
                 .filter(|_| frame_len <= max_bytes)
-                .ok_or_else(frame_too_large)
+                .ok_or_else(frame_too_large_error)
         });
         match result {
             Ok(frame_len) => {
-                if let Some(length_field) = out.get_mut(start..start + LENGTH_BYTES) {
+                if let Some(length_field) = out.get_mut(frame_start..frame_start + LENGTH_BYTES) {
                     length_field.copy_from_slice(&frame_len.to_le_bytes());
                 }
                 Ok(())
             }
             Err(error) => {
-                out.truncate(start);
+                out.truncate(frame_start);
                 Err(error)
             }
         }
@@ -203,16 +205,16 @@ impl Frame {
         }
     }
 
-    /// Like `decode`, for a type that has more or fewer trailing fields in the sender's version.
-    /// Missing fields decode as zero, empty or `None`, and unknown fields are ignored.
+    /// Like `decode`, but tolerates a sender whose version of the type has more or fewer trailing
+    /// fields. Missing fields decode as zero, empty or `None`, and unknown fields are ignored.
     pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
-        let decoded = postcard::take_from_bytes(&self.body)
+        let decoded_value = postcard::take_from_bytes(&self.body)
             .ok()
             .map(|(value, _)| value);
-        decoded.or_else(|| {
-            let mut padded = self.body.to_vec();
-            padded.resize(padded.len() + EXTENSION_BYTES_MAX, 0);
-            postcard::take_from_bytes(&padded)
+        decoded_value.or_else(|| {
+            let mut padded_body = self.body.to_vec();
+            padded_body.resize(padded_body.len() + EXTENSION_BYTES_MAX, 0);
+            postcard::take_from_bytes(&padded_body)
                 .ok()
                 .map(|(value, _)| value)
         })
@@ -227,17 +229,17 @@ fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io:
     }
 }
 
-fn frame_too_large() -> io::Error {
+fn frame_too_large_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        "message exceeds the maximum frame size",
+        "the metadata message exceeds the maximum frame size",
     )
 }
 
 /// Reads frames from a connection.
 pub struct FrameReader {
     read_half: OwnedReadHalf,
-    /// Set if the connection is encrypted.
+    /// Decrypts the received data; `None` if the connection is not encrypted.
     opener: Option<Opener>,
     buffer: BytesMut,
     /// Maximum accepted frame size.
@@ -292,12 +294,12 @@ impl FrameReader {
             return read_half.read_buf(buffer).await;
         };
         loop {
-            let append = |plaintext: &[u8]| {
+            let append_plaintext = |plaintext: &[u8]| {
                 buffer.extend_from_slice(plaintext);
                 plaintext.len()
             };
-            match opener.read_with(|records| read_half.try_read(records), append) {
-                Ok(bytes) => return Ok(bytes),
+            match opener.read_with(|records| read_half.try_read(records), append_plaintext) {
+                Ok(appended_len) => return Ok(appended_len),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     read_half.readable().await?;
                 }
@@ -309,12 +311,12 @@ impl FrameReader {
 
 /// Takes the next frame from `buffer` if it is complete. Fails if it exceeds `max_bytes`.
 pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Frame>> {
-    let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
+    let Some((length_field, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else {
         return Ok(None);
     };
-    let frame_len = u32::from_le_bytes(*length) as usize;
+    let frame_len = u32::from_le_bytes(*length_field) as usize;
     if !(HEADER_BYTES..=max_bytes).contains(&frame_len) {
-        return Err(frame_too_large());
+        return Err(frame_too_large_error());
     }
     if buffer.len() < LENGTH_BYTES + frame_len {
         buffer.reserve(LENGTH_BYTES + frame_len - buffer.len());
@@ -323,8 +325,12 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     let mut frame = buffer.split_to(LENGTH_BYTES + frame_len).freeze();
     frame.advance(LENGTH_BYTES);
     let (id, kind, group) = (frame.get_u64_le(), frame.get_u8(), frame.get_u16_le());
-    let kind = Kind::from_byte(kind)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown message kind"))?;
+    let kind = Kind::from_byte(kind).ok_or_else(|| {
+        io::Error::new(
+            io::ErrorKind::InvalidData,
+            "received a metadata message of an unknown kind",
+        )
+    })?;
     Ok(Some(Frame {
         id,
         kind,

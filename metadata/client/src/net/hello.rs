@@ -13,12 +13,12 @@ pub struct Hello {
     pub protocol: u16,
     pub cluster: ClusterId,
     pub role: Role,
-    /// The highest cluster feature level that the sender supports. Appended after the other fields,
-    /// where older versions ignore it.
+    /// The highest cluster feature level that the sender supports. `to_bytes` appends it after the
+    /// other fields, so that older versions ignore it.
     #[serde(skip)]
     pub max_feature_level: Level,
-    /// The sender's encryption offer for this connection. Appended after the feature level, where
-    /// older versions ignore it.
+    /// The sender's encryption offer for this connection. `to_bytes` appends it after the feature
+    /// level, so that older versions ignore it.
     #[serde(skip)]
     pub encryption: EncryptionOffer,
 }
@@ -35,7 +35,7 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// The hello cannot be decoded.
-    #[error("failed to decode the peer's hello")]
+    #[error("failed to decode the peer's handshake message")]
     Malformed,
     /// The protocol versions differ.
     #[error("the peer uses protocol version {peer}, but this process uses version {local}")]
@@ -57,12 +57,12 @@ pub enum HelloError {
 
 impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
-        let (max_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
+        let (max_feature_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
         Self {
             protocol: PROTOCOL_VERSION,
             cluster,
             role,
-            max_feature_level: max_level,
+            max_feature_level,
             encryption,
         }
     }
@@ -76,7 +76,8 @@ impl Hello {
 
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = postcard::to_stdvec(&(self, self.max_feature_level)).unwrap_or_default();
-        // Omit a plaintext offer, as versions without encryption do.
+        // Omit the offer if it is plaintext only, to match the encoding of versions without
+        // encryption.
         if self.encryption != EncryptionOffer::PlainText {
             bytes.push(self.encryption.code());
         }
@@ -84,9 +85,9 @@ impl Hello {
     }
 
     /// Decodes the peer's hello, and checks that its cluster and protocol match ours.
-    pub fn check(&self, encoded: &[u8]) -> Result<Self, HelloError> {
+    pub fn check(&self, encoded_hello: &[u8]) -> Result<Self, HelloError> {
         let (mut peer_hello, rest): (Self, _) =
-            postcard::take_from_bytes(encoded).map_err(|_| HelloError::Malformed)?;
+            postcard::take_from_bytes(encoded_hello).map_err(|_| HelloError::Malformed)?;
         let (max_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
         let encryption = rest
             .first()
@@ -113,7 +114,7 @@ impl Hello {
 mod tests {
     use super::*;
 
-    /// Decodes a hello as release d270f17 does.
+    /// Decodes a hello as versions without encryption do (such as commit d270f17).
     fn decode_as_old_release(hello: &[u8]) -> Option<(Hello, Level)> {
         let (peer_hello, rest) = postcard::take_from_bytes(hello).ok()?;
         Some((peer_hello, postcard::from_bytes(rest).unwrap_or_default()))

@@ -11,7 +11,7 @@ pub struct ConnectionKeys(Option<(Sealer, Opener)>);
 
 /// Why the encryption of a connection cannot be set up.
 #[derive(Debug, thiserror::Error)]
-pub enum KeysError {
+pub enum EncryptionSetupError {
     /// One end requires encryption, and the other does not offer it.
     #[error(transparent)]
     Mismatch(#[from] PlainTextRejected),
@@ -20,7 +20,7 @@ pub enum KeysError {
     Handshake(#[from] HandshakeError),
 }
 
-impl KeysError {
+impl EncryptionSetupError {
     /// Whether another attempt can succeed.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Handshake(error) if error.is_retryable())
@@ -34,7 +34,7 @@ impl ConnectionKeys {
         stream: &mut TcpStream,
         local_hello: &Hello,
         peer_hello: &Hello,
-    ) -> Result<Self, KeysError> {
+    ) -> Result<Self, EncryptionSetupError> {
         match local_hello.encryption.negotiate(peer_hello.encryption)? {
             true => Self::always_encrypted(session, stream).await,
             false => Ok(Self(None)),
@@ -45,14 +45,17 @@ impl ConnectionKeys {
     pub async fn always_encrypted(
         session: Session,
         stream: &mut TcpStream,
-    ) -> Result<Self, KeysError> {
+    ) -> Result<Self, EncryptionSetupError> {
         Ok(Self(Some(session.encrypt(stream).await?)))
     }
 
     /// Splits the stream into its sending and receiving sides.
     pub fn split(self, stream: TcpStream) -> (Outbox, FrameReader) {
-        let ((read, write), (sealer, opener)) = (stream.into_split(), self.0.unzip());
-        (Outbox::new(write, sealer), FrameReader::new(read, opener))
+        let ((read_half, write_half), (sealer, opener)) = (stream.into_split(), self.0.unzip());
+        (
+            Outbox::new(write_half, sealer),
+            FrameReader::new(read_half, opener),
+        )
     }
 }
 
@@ -66,13 +69,13 @@ mod tests {
     use tenfour_types::WireEncryption::{self, Always, Auto, Never};
     use tokio::net::TcpListener;
 
-    type ConnectionEnd = Result<(Outbox, FrameReader), KeysError>;
+    type ConnectionEnd = Result<(Outbox, FrameReader), EncryptionSetupError>;
 
-    /// Connects two ends as links and listeners do. Also returns whether the connection is
-    /// encrypted.
+    /// Sets up both ends of a connection, as the client and the listener do. Also returns whether
+    /// the connection is encrypted.
     async fn connect_pair(
-        initiator: WireEncryption,
-        acceptor: WireEncryption,
+        initiator_setting: WireEncryption,
+        acceptor_setting: WireEncryption,
     ) -> (ConnectionEnd, ConnectionEnd, bool) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap())
@@ -83,14 +86,16 @@ mod tests {
             ClusterKey::generate(),
             Hello::new(ClusterId([1; 16]), Role::Client),
         );
-        let hellos = [(&client, initiator), (&server, acceptor)].map(|(stream, encryption)| {
-            hello.with_encryption(EncryptionOffer::for_stream(stream, encryption).unwrap())
-        });
-        let encoded = hellos.each_ref().map(Hello::to_bytes);
+        let hellos = [(&client, initiator_setting), (&server, acceptor_setting)].map(
+            |(stream, encryption)| {
+                hello.with_encryption(EncryptionOffer::for_stream(stream, encryption).unwrap())
+            },
+        );
+        let encoded_hellos = hellos.each_ref().map(Hello::to_bytes);
         let (mut client, mut server) = (client, server);
         let (client_session, server_session) = tokio::join!(
-            handshake::initiate_session(&mut client, &key, &encoded[0]),
-            handshake::accept_session(&mut server, &key, &encoded[1]),
+            handshake::initiate_session(&mut client, &key, &encoded_hellos[0]),
+            handshake::accept_session(&mut server, &key, &encoded_hellos[1]),
         );
         let negotiate = async |session: Session, stream: &mut TcpStream, local_hello: &Hello| {
             let peer_hello = local_hello.check(session.peer_hello()).unwrap();
@@ -110,21 +115,25 @@ mod tests {
 
     #[tokio::test]
     async fn frames_arrive_with_any_negotiated_encryption() {
-        for (initiator, acceptor, expects_encryption) in [
+        for (initiator_setting, acceptor_setting, expects_encryption) in [
             (Always, Auto, true),
             (Auto, Always, true),
             (Auto, Auto, false),
             (Never, Auto, false),
         ] {
-            let (client, server, is_encrypted) = connect_pair(initiator, acceptor).await;
-            assert_eq!(is_encrypted, expects_encryption, "{initiator}, {acceptor}");
+            let (client, server, is_encrypted) =
+                connect_pair(initiator_setting, acceptor_setting).await;
+            assert_eq!(
+                is_encrypted, expects_encryption,
+                "{initiator_setting}, {acceptor_setting}"
+            );
             let ((client_outbox, mut client_reader), (server_outbox, mut server_reader)) =
                 (client.unwrap(), server.unwrap());
             let outboxes = [client_outbox, server_outbox].map(Arc::new);
             for outbox in &outboxes {
                 let writer = Arc::clone(outbox);
                 tokio::spawn(async move { writer.run().await });
-                // Overflow the socket buffer, so that records are written in parts.
+                // Fill the socket buffer, so that encrypted records are split across writes.
                 for id in 0..20u64 {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
                     assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Done, 3, &body)));
@@ -135,9 +144,9 @@ mod tests {
                     }
                 }
             }
-            for frames in [&mut server_reader, &mut client_reader] {
+            for frame_reader in [&mut server_reader, &mut client_reader] {
                 for id in 0..20u64 {
-                    let frame = frames.next().await.unwrap().expect("a frame");
+                    let frame = frame_reader.next().await.unwrap().expect("a frame");
                     let body: Vec<u8> = frame.decode().expect("a body");
                     assert!(frame.id == id && body == vec![id as u8; 1 + id as usize * 50_000]);
                 }
@@ -148,8 +157,8 @@ mod tests {
 
     #[tokio::test]
     async fn both_ends_report_encryption_mismatch() {
-        for (initiator, acceptor) in [(Always, Never), (Never, Always)] {
-            let (client, server, _) = connect_pair(initiator, acceptor).await;
+        for (initiator_setting, acceptor_setting) in [(Always, Never), (Never, Always)] {
+            let (client, server, _) = connect_pair(initiator_setting, acceptor_setting).await;
             for error in [client.err(), server.err()] {
                 assert!(
                     error.is_some_and(|error| error

@@ -1,9 +1,10 @@
 //! The client side of a pipelined connection to one replica, opened on demand and reopened after it
 //! breaks.
 //!
-//! Many requests can be in flight. Responses arrive in any order and are matched by id, and callers
-//! enforce their own deadlines. A connection is closed if several requests are abandoned while
-//! nothing is received, so that a peer that vanished silently does not block later requests.
+//! Many requests can be in flight. Responses arrive in any order and are matched by id. Each caller
+//! enforces its own timeout, and abandons its request when the timeout expires. If several requests
+//! are abandoned while nothing is received, the connection is closed. A peer that vanished silently
+//! therefore does not block later requests.
 
 use crate::net::{ConnectionKeys, Frame, FrameReader, Hello, Kind, Outbox, Role};
 use parking_lot::Mutex;
@@ -23,8 +24,8 @@ use tokio::task::JoinHandle;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// Minimum delay after a failed connection attempt.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// Upper bound of the exponential backoff after reaching the wrong peer, which only an operator can
-/// fix.
+/// Upper bound of the exponential backoff after a [`LinkError::WrongPeer`]. Only an operator can
+/// fix that error, so frequent retries are pointless.
 const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The connection is closed after this many consecutive abandoned requests, if nothing was received
 /// for [`SILENCE_TIMEOUT`].
@@ -32,7 +33,7 @@ const ABANDONED_REQUESTS_MAX: u64 = 4;
 /// See [`ABANDONED_REQUESTS_MAX`].
 const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Maximum number of requests in flight per connection. Further ones fail with `NotSent`.
-const PENDING_MAX: usize = 16 << 10;
+const PENDING_REQUESTS_MAX: usize = 16 << 10;
 
 /// Why a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -44,23 +45,26 @@ pub enum LinkError {
     #[error("{0} rejected the connection or is not the expected peer: {1}")]
     WrongPeer(HostPort, String),
     /// Not sent: the request is too large, or too many are in flight.
-    #[error("the request is too large, or too many requests are in flight")]
+    #[error(
+        "the metadata request was not sent: it is too large, or too many requests are in flight"
+    )]
     NotSent,
     /// Possibly sent: the connection broke before the response arrived.
-    #[error("connection lost")]
+    #[error("connection lost before the metadata replica responded")]
     ConnectionLost,
 }
 
-/// Process-wide, since each new connection would otherwise repeat the message.
+/// Rate-limits the logging of link errors. It is process-wide, since each new connection would
+/// otherwise log the same error again.
 static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
     /// Logs the error at most once a minute.
     pub fn log(&self, now: Instant) {
-        if let Some(suppressed) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
+        if let Some(suppressed_count) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
             tracing::warn!(
                 error = %self,
-                left_out = suppressed,
+                left_out = suppressed_count,
                 "failed to communicate with a replica of the metadata service"
             );
         }
@@ -113,7 +117,7 @@ struct ConnectFailures {
 }
 
 impl ConnectFailures {
-    /// Returns the last error if its backoff has not elapsed.
+    /// Returns the last error if the backoff period after it has not ended yet.
     fn error_in_backoff(&self, now: Instant) -> Option<LinkError> {
         let (failed_at, error) = self.last_failure.as_ref()?;
         (now.saturating_duration_since(*failed_at) < self.backoff()).then(|| error.clone())
@@ -125,8 +129,8 @@ impl ConnectFailures {
         backoff.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
-    /// Records a failure. A wrong peer is logged only from the second consecutive failure: the
-    /// first error is returned to the caller, which may not retry.
+    /// Records a failure. A wrong-peer error is logged only if it repeats. The first one is only
+    /// returned, because the caller may report it and give up.
     fn record(&mut self, error: LinkError, now: Instant) {
         self.wrong_peer_count = if matches!(error, LinkError::WrongPeer(..)) {
             self.wrong_peer_count + 1
@@ -181,7 +185,7 @@ impl Link {
         if let Some(error) = failures.error_in_backoff(Instant::now()) {
             return Err(error);
         }
-        match self.dedicated_connection().await {
+        match self.open_dedicated_connection().await {
             Ok(connection) => {
                 *failures = ConnectFailures::default();
                 *self.current.lock() = Some(Arc::clone(&connection));
@@ -194,9 +198,9 @@ impl Link {
         }
     }
 
-    /// Opens an unshared connection that the caller must keep alive. Other callers' abandoned
-    /// requests cannot close it.
-    pub async fn dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
+    /// Opens a connection that is not shared, so that other callers' abandoned requests cannot
+    /// cause it to close. It closes when the caller drops it.
+    pub async fn open_dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect())
             .await
             .unwrap_or_else(|_| {
@@ -243,13 +247,15 @@ impl Link {
             ));
         };
         match self.expected_peer {
-            ExpectedPeer::Replica { id: expected, .. } if expected != id => Err(wrong_peer_error(
-                format!("found replica {id} at the address of replica {expected}"),
-            )),
             ExpectedPeer::Replica {
-                incarnation: expected,
+                id: expected_id, ..
+            } if expected_id != id => Err(wrong_peer_error(format!(
+                "found replica {id} at the address of replica {expected_id}"
+            ))),
+            ExpectedPeer::Replica {
+                incarnation: expected_incarnation,
                 ..
-            } if expected != incarnation => Err(wrong_peer_error(format!(
+            } if expected_incarnation != incarnation => Err(wrong_peer_error(format!(
                 "replica {id} lost its store and created a new one; it must not rejoin under its \
                  old id"
             ))),
@@ -284,7 +290,7 @@ pub struct Connection {
 }
 
 struct Shared {
-    /// `None` once the connection is closed.
+    /// Requests that await a response, by id. `None` once the connection is closed.
     pending: Mutex<Option<HashMap<u64, ResponseSender>>>,
     next_id: AtomicU64,
     started: Instant,
@@ -299,10 +305,10 @@ impl Connection {
         stream: TcpStream,
         keys: ConnectionKeys,
         (replica, incarnation): (u64, u128),
-        max_level: Level,
+        max_feature_level: Level,
     ) -> Arc<Self> {
-        let (outbox, frames) = keys.split(stream);
-        let frames = frames.for_responses();
+        let (outbox, frame_reader) = keys.split(stream);
+        let frame_reader = frame_reader.for_responses();
         let outbox = Arc::new(outbox);
         let shared = Arc::new(Shared {
             pending: Mutex::new(Some(HashMap::new())),
@@ -311,17 +317,17 @@ impl Connection {
             last_received_ms: AtomicU64::new(0),
             abandoned_requests: AtomicU64::new(0),
         });
-        let writer = tokio::spawn({
+        let writer_task = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
                 outbox.run().await;
                 shared.shut_down();
             }
         });
-        let reader = tokio::spawn({
+        let reader_task = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
-                shared.read_responses(frames).await;
+                shared.read_responses(frame_reader).await;
                 shared.shut_down();
                 outbox.close();
             }
@@ -329,10 +335,10 @@ impl Connection {
         Arc::new(Self {
             replica,
             incarnation,
-            max_feature_level: max_level,
+            max_feature_level,
             outbox,
             shared,
-            tasks: Mutex::new(vec![writer, reader]),
+            tasks: Mutex::new(vec![writer_task, reader_task]),
         })
     }
 
@@ -363,7 +369,7 @@ impl Connection {
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         match self.shared.pending.lock().as_mut() {
-            Some(pending) if pending.len() < PENDING_MAX => pending.insert(id, sender),
+            Some(pending) if pending.len() < PENDING_REQUESTS_MAX => pending.insert(id, sender),
             Some(_) => return Err(LinkError::NotSent),
             None => return Err(LinkError::ConnectionLost),
         };
@@ -436,16 +442,16 @@ impl Drop for PendingRequest {
 }
 
 impl Shared {
-    async fn read_responses(&self, mut frames: FrameReader) {
-        while let Ok(Some(frame)) = frames.next().await {
+    async fn read_responses(&self, mut frame_reader: FrameReader) {
+        while let Ok(Some(frame)) = frame_reader.next().await {
             self.last_received_ms
                 .store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             self.abandoned_requests.store(0, Ordering::Relaxed);
-            let waiter = match self.pending.lock().as_mut() {
+            let response_sender = match self.pending.lock().as_mut() {
                 Some(pending) => pending.remove(&frame.id),
                 None => return,
             };
-            if let Some(sender) = waiter {
+            if let Some(sender) = response_sender {
                 let _ = sender.send(frame);
             }
         }
@@ -472,11 +478,11 @@ mod tests {
     #[tokio::test]
     async fn wrong_key_causes_increasing_backoff() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, attempts) = (
+        let (address, attempt_count) = (
             listener.local_addr().unwrap(),
             Arc::<AtomicUsize>::default(),
         );
-        let server_attempts = Arc::clone(&attempts);
+        let server_attempt_count = Arc::clone(&attempt_count);
         tokio::spawn(async move {
             let hello = Hello::new(
                 ClusterId([3; 16]),
@@ -486,7 +492,7 @@ mod tests {
                 },
             );
             while let Ok((mut stream, _)) = listener.accept().await {
-                server_attempts.fetch_add(1, Ordering::Relaxed);
+                server_attempt_count.fetch_add(1, Ordering::Relaxed);
                 let key = ClusterKey::from_bytes([7; 32]);
                 let _ = handshake::accept(&mut stream, &key, &hello.to_bytes()).await;
             }
@@ -504,8 +510,8 @@ mod tests {
         }
         // Attempts are made no earlier than at 0, 100, 300, 700 and 1,500 ms.
         assert!(
-            (1..=5).contains(&attempts.load(Ordering::Relaxed)),
-            "{attempts:?}"
+            (1..=5).contains(&attempt_count.load(Ordering::Relaxed)),
+            "{attempt_count:?}"
         );
     }
 
@@ -513,19 +519,19 @@ mod tests {
     fn backoff_is_short_for_unreachable_peer_and_bounded_for_wrong_peer() {
         let (mut failures, now) = (ConnectFailures::default(), Instant::now());
         let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
-        let mut backoffs = |make_error: fn(HostPort) -> LinkError| {
+        let mut backoffs_ms_for = |make_error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {
                 failures.record(make_error(address.clone()), now);
                 failures.backoff().as_millis()
             })
         };
-        let wrong_peer = |address| LinkError::WrongPeer(address, String::new());
+        let wrong_peer_error = |address| LinkError::WrongPeer(address, String::new());
         assert_eq!(
-            backoffs(wrong_peer),
+            backoffs_ms_for(wrong_peer_error),
             [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]
         );
         assert_eq!(
-            backoffs(|at| LinkError::Unreachable(at, String::new())),
+            backoffs_ms_for(|at| LinkError::Unreachable(at, String::new())),
             [100; 9]
         );
     }

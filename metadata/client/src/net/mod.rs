@@ -3,9 +3,11 @@
 //!
 //! The transport is independent of Raft and of the state machines: a frame has a kind, a group and
 //! a body. One listener serves clients and peers, and a process keeps one connection to each
-//! replica, shared by all groups. Both ends prove possession of the cluster key and send their
-//! cluster id. A replica also sends its store's incarnation, so that neither another cluster nor a
-//! replica that lost its store is mistaken for a member. Traffic is encrypted if both ends agree.
+//! replica, shared by all groups.
+//!
+//! Both ends prove possession of the cluster key and send their cluster id, so that another
+//! cluster's process is rejected. A replica also sends its store's incarnation, so that a replica
+//! that lost its store is not mistaken for a member. Traffic is encrypted if both ends agree.
 
 pub mod frame;
 mod hello;
@@ -17,12 +19,12 @@ mod token;
 
 pub use frame::{Frame, FrameReader, Kind};
 pub use hello::{Hello, HelloError, Role};
-pub use keys::{ConnectionKeys, KeysError};
+pub use keys::{ConnectionKeys, EncryptionSetupError};
 pub use link::{Connection, ExpectedPeer, Identity, Link, LinkError};
 pub use outbox::Outbox;
 pub use requests::{
-    ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS, METRICS_REQUEST, Members,
-    MembersRequest, RESUMABLE_SNAPSHOTS, VersionedMembers,
+    ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS_LEVEL, METRICS_REQUEST, Members,
+    MembersRequest, RESUMABLE_SNAPSHOTS_LEVEL, VersionedMembers,
 };
 pub use token::{JoinToken, TokenError};
 

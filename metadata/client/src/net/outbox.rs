@@ -1,10 +1,11 @@
 //! The sending side of a connection, which batches frames from many producers into few system
 //! calls.
 //!
-//! Frames are encoded directly into one buffer under a short lock. A producer either leaves the
-//! write to the connection's task, which first yields to other producers, or flushes a complete
-//! batch itself without blocking. On an encrypted connection the writer seals the data outside the
-//! lock. Invariant: bytes are sent in the order in which they were queued, by one writer at a time.
+//! Frames are encoded directly into one buffer under a short lock. A producer then has two options.
+//! `schedule_flush` leaves the write to the connection's task, which first lets other producers add
+//! frames. `try_flush` writes immediately, without blocking. Encryption happens outside the lock.
+//!
+//! Invariant: bytes are sent in the order in which they were queued, by one writer at a time.
 
 use parking_lot::Mutex;
 use std::io;
@@ -12,25 +13,25 @@ use tenfour_rdma::Sealer;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-/// Backpressure threshold in bytes: while more than this is unsent, the connection is not read
-/// from.
-const QUEUED_BYTES_HIGH: usize = 8 << 20;
+/// Backpressure threshold: while more bytes than this are unsent, no further requests are read from
+/// the connection.
+const BACKPRESSURE_BYTES: usize = 8 << 20;
 
 pub struct Outbox {
     write_half: OwnedWriteHalf,
-    /// Set on encrypted connections, and used by the current writer.
+    /// Encrypts outgoing data; `None` on a plaintext connection. Only the current writer uses it.
     sealer: Option<Mutex<Sealer>>,
     state: Mutex<State>,
     /// Notified when there is data to write, or the connection is closed.
     writer_wakeup: Notify,
     /// Notified after each write.
-    drained: Notify,
+    write_finished: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    queued: Vec<u8>,
-    /// Encrypted bytes that are not sent yet. They go out before `queued`.
+    queued_bytes: Vec<u8>,
+    /// Encrypted bytes that are not sent yet. They go out before `queued_bytes`.
     sealed: Vec<u8>,
     /// Whether a write is in progress outside the lock.
     is_writing: bool,
@@ -45,7 +46,7 @@ impl Outbox {
             sealer,
             state,
             writer_wakeup: Notify::new(),
-            drained: Notify::new(),
+            write_finished: Notify::new(),
         }
     }
 
@@ -53,7 +54,7 @@ impl Outbox {
     /// or encoding fails.
     pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
-        !state.is_closed && encode(&mut state.queued).is_ok()
+        !state.is_closed && encode(&mut state.queued_bytes).is_ok()
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -74,7 +75,7 @@ impl Outbox {
         while sent_bytes < bytes.len() {
             match self.write_half.try_write(&bytes[sent_bytes..]) {
                 Ok(0) => break,
-                Ok(count) => sent_bytes += count,
+                Ok(written_len) => sent_bytes += written_len,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => break,
             }
@@ -86,17 +87,19 @@ impl Outbox {
         }
     }
 
-    /// Waits until the unsent bytes are at most `QUEUED_BYTES_HIGH`, or the connection is closed.
+    /// Waits until at most `BACKPRESSURE_BYTES` are unsent, or the connection is closed.
     pub async fn wait_for_capacity(&self) {
         loop {
-            let drained = self.drained.notified();
+            let write_finished = self.write_finished.notified();
             {
                 let state = self.state.lock();
-                if state.is_closed || state.queued.len() + state.sealed.len() <= QUEUED_BYTES_HIGH {
+                if state.is_closed
+                    || state.queued_bytes.len() + state.sealed.len() <= BACKPRESSURE_BYTES
+                {
                     return;
                 }
             }
-            drained.await;
+            write_finished.await;
         }
     }
 
@@ -104,10 +107,10 @@ impl Outbox {
     pub fn close(&self) {
         let mut state = self.state.lock();
         state.is_closed = true;
-        (state.queued, state.sealed) = (Vec::new(), Vec::new());
+        (state.queued_bytes, state.sealed) = (Vec::new(), Vec::new());
         drop(state);
         self.writer_wakeup.notify_one();
-        self.drained.notify_waiters();
+        self.write_finished.notify_waiters();
     }
 
     /// The connection's writer task. Runs until the outbox is closed or the socket fails.
@@ -118,7 +121,7 @@ impl Outbox {
             tokio::task::yield_now().await;
             while let Some(bytes) = self.begin_write() {
                 match self.write_some(&bytes).await {
-                    Ok(sent) => self.finish_write(bytes, sent),
+                    Ok(sent_bytes) => self.finish_write(bytes, sent_bytes),
                     Err(_) => return self.close(),
                 }
             }
@@ -132,7 +135,7 @@ impl Outbox {
         loop {
             match self.write_half.try_write(bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(count) => return Ok(count),
+                Ok(written_len) => return Ok(written_len),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.write_half.writable().await?;
                 }
@@ -146,7 +149,7 @@ impl Outbox {
         let mut state = self.state.lock();
         if state.is_writing
             || state.is_closed
-            || (state.queued.is_empty() && state.sealed.is_empty())
+            || (state.queued_bytes.is_empty() && state.sealed.is_empty())
         {
             return None;
         }
@@ -154,17 +157,19 @@ impl Outbox {
         if !state.sealed.is_empty() {
             return Some(std::mem::take(&mut state.sealed));
         }
-        let queued = std::mem::take(&mut state.queued);
+        let queued_bytes = std::mem::take(&mut state.queued_bytes);
         drop(state);
         let Some(sealer) = &self.sealer else {
-            return Some(queued);
+            return Some(queued_bytes);
         };
-        let mut sealed = Vec::with_capacity(queued.len() + queued.len() / 512 + 64);
-        sealer.lock().seal([&queued[..]], usize::MAX, &mut sealed);
-        Some(sealed)
+        let mut ciphertext = Vec::with_capacity(queued_bytes.len() + queued_bytes.len() / 512 + 64);
+        sealer
+            .lock()
+            .seal([&queued_bytes[..]], usize::MAX, &mut ciphertext);
+        Some(ciphertext)
     }
 
-    /// Requeues unsent bytes ahead of those queued during the write.
+    /// Ends a write. Requeues any unsent bytes ahead of those queued during the write.
     fn finish_write(&self, mut bytes: Vec<u8>, sent_bytes: usize) {
         let mut state = self.state.lock();
         state.is_writing = false;
@@ -174,17 +179,17 @@ impl Outbox {
                 if self.sealer.is_some() {
                     state.sealed = bytes;
                 } else {
-                    bytes.append(&mut state.queued);
-                    state.queued = bytes;
+                    bytes.append(&mut state.queued_bytes);
+                    state.queued_bytes = bytes;
                 }
-            } else if !state.queued.is_empty() {
+            } else if !state.queued_bytes.is_empty() {
                 self.writer_wakeup.notify_one();
-            } else if bytes.capacity() <= QUEUED_BYTES_HIGH / 8 {
+            } else if bytes.capacity() <= BACKPRESSURE_BYTES / 8 {
                 bytes.clear();
-                state.queued = bytes;
+                state.queued_bytes = bytes;
             }
         }
         drop(state);
-        self.drained.notify_waiters();
+        self.write_finished.notify_waiters();
     }
 }

@@ -7,10 +7,10 @@ use tenfour_types::{HostPort, Level};
 
 /// From this cluster feature level on, replicas report how much of an interrupted snapshot they
 /// have received.
-pub const RESUMABLE_SNAPSHOTS: Level = Level(3);
+pub const RESUMABLE_SNAPSHOTS_LEVEL: Level = Level(3);
 /// From this cluster feature level on, replicas combine the heartbeats of all groups in one
 /// message.
-pub const GROUP_HEARTBEATS: Level = Level(3);
+pub const GROUP_HEARTBEATS_LEVEL: Level = Level(3);
 
 /// Body of a status request that asks for the replica's latency metrics instead of its status.
 /// Older versions respond with a status anyway.
@@ -26,20 +26,20 @@ pub enum MembersRequest {
     /// Lets a replica that lost its store rejoin under this new id, replacing the old member at the
     /// same address.
     Rejoin { id: u64 },
-    /// Lists the members and their addresses, as known to any replica.
+    /// Lists the members and their addresses. Any replica may respond, so the list may be stale.
     List,
     /// Promotes a learner and removes another member in one change. Other members are unaffected.
     ChangeVoters {
         added: Option<u64>,
         removed: Option<u64>,
     },
-    /// Like `AddLearner`, but the address may be a host name. Requires level 3.
+    /// Like `AddLearner`, but the address may be a host name. Requires feature level 3.
     AddLearnerByName { id: u64, address: HostPort },
-    /// Like `List`, with the membership's log entry, so that the newer of two lists can be chosen.
-    /// Requires level 3.
+    /// Like `List`, but also returns the log id of the membership entry, so that the client can
+    /// tell which of two lists is newer. Requires feature level 3.
     ListVersioned,
     /// Like `ChangeVoters`, but only if the membership has not changed since `membership_index`, so
-    /// that a delayed or duplicate request has no effect. Requires level 3.
+    /// that a delayed or duplicate request has no effect. Requires feature level 3.
     ChangeVotersIfUnchanged {
         membership_index: u64,
         added: Option<u64>,
@@ -74,15 +74,16 @@ impl Members {
 /// A request to export a group's state for a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ExportRequest {
-    /// Freezes a view of the group and starts an export.
+    /// Takes a snapshot of the group and starts exporting it.
     Begin,
-    /// Returns the next chunk of this export, which is empty at the end.
+    /// Returns the next chunk of the export with this id. An empty chunk marks the end.
     Next(u64),
-    /// Cancels the rest of this export.
+    /// Cancels the rest of the export with this id.
     End(u64),
-    /// Like `Begin`, but on any replica of one of groups 1..n. Requires level 3.
+    /// Like `Begin`, but followers can serve it too. Only for groups 1..n. Requires feature level
+    /// 3.
     BeginWithOptions(ExportOptions),
-    /// Discards the change log up to this log index. Requires level 3.
+    /// Discards the change log up to this log index. Requires feature level 3.
     TrimChangeLog(u64),
 }
 
@@ -90,9 +91,9 @@ pub enum ExportRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExportOptions {
     /// The export must include at least this log index.
-    pub min_applied: u64,
-    /// Export only the changes after this log index. If they are not known, the response is
-    /// [`ExportStarted::CHANGES_UNKNOWN`].
+    pub min_applied_index: u64,
+    /// Export only the changes after this log index. If the replica's change log does not cover
+    /// them all, the response is [`ExportStarted::CHANGES_UNKNOWN`].
     pub since: Option<u64>,
     /// Whether the group's leader may serve the export.
     pub allow_leader: bool,
@@ -104,12 +105,14 @@ pub struct ExportStarted {
     pub export_id: u64,
     /// The last log index applied to the exported state.
     pub applied: u64,
-    /// The last fence that the group committed or, for group 0, issued.
+    /// Number of the last fence (a group 0 change that every group commits) in the exported state.
+    /// For group 0 itself, this is the last fence that it issued.
     pub last_fence: u64,
 }
 
 impl ExportStarted {
-    /// No export was started, because this replica does not know all of the requested changes.
+    /// No export was started, because this replica's change log does not cover all of the requested
+    /// changes.
     pub const CHANGES_UNKNOWN: Self = Self {
         export_id: 0,
         applied: 0,

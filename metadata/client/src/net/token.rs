@@ -10,18 +10,18 @@ use std::str::FromStr;
 use tenfour_rdma::ClusterKey;
 use thiserror::Error;
 
-/// Prefix of a joining machine's hello. A member's hello starts with the protocol version, which is
-/// a small number.
+/// Prefix of a joining machine's hello. It cannot be confused with a member's hello, which starts
+/// with the protocol version, a small number.
 const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
 const TOKEN_CONTEXT: &str = "tenfour token to join v1";
 const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
-const ID_DIGITS: usize = 16;
-const TOKEN_DIGITS: usize = ID_DIGITS + 32;
+const ID_HEX_DIGITS: usize = 16;
+const TOKEN_HEX_DIGITS: usize = ID_HEX_DIGITS + 32;
 
 /// A malformed token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "invalid token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`"
+    "invalid join token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`"
 )]
 pub struct TokenError;
 
@@ -71,8 +71,8 @@ impl JoinToken {
 
     /// Returns the token id in a joining machine's hello, or `None` for a member's hello.
     pub fn id_from_hello(hello: &[u8]) -> Option<u64> {
-        let id = hello.strip_prefix(JOIN_HELLO_PREFIX)?;
-        id.try_into().ok().map(u64::from_le_bytes)
+        let id_bytes = hello.strip_prefix(JOIN_HELLO_PREFIX)?;
+        id_bytes.try_into().ok().map(u64::from_le_bytes)
     }
 }
 
@@ -81,12 +81,12 @@ impl FromStr for JoinToken {
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
-        if text.len() != TOKEN_DIGITS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        if text.len() != TOKEN_HEX_DIGITS || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(TokenError);
         }
-        let (id, secret) = text.split_at(ID_DIGITS);
-        let id = u64::from_str_radix(id, 16).map_err(|_| TokenError)?;
-        let secret = u128::from_str_radix(secret, 16).map_err(|_| TokenError)?;
+        let (id_hex, secret_hex) = text.split_at(ID_HEX_DIGITS);
+        let id = u64::from_str_radix(id_hex, 16).map_err(|_| TokenError)?;
+        let secret = u128::from_str_radix(secret_hex, 16).map_err(|_| TokenError)?;
         Ok(Self { id, secret })
     }
 }
@@ -116,8 +116,12 @@ mod tests {
             token.key().expose()
         );
         assert!(!format!("{token:?}").contains(&text[16..]));
-        for invalid in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {
-            assert_eq!(invalid.parse::<JoinToken>(), Err(TokenError), "{invalid}");
+        for invalid_text in ["", &text[1..], &text.replace('a', "g"), &format!("{text}0")] {
+            assert_eq!(
+                invalid_text.parse::<JoinToken>(),
+                Err(TokenError),
+                "{invalid_text}"
+            );
         }
     }
 

@@ -1,15 +1,19 @@
 //! Sends log entries over links of any speed.
 //!
-//! openraft gives every `AppendEntries` one heartbeat interval, whatever its size, and then sends
-//! it again. On a slow link the copies queue up behind each other and none is ever acknowledged in
-//! time. Therefore:
-//! - a request outlives openraft's timeout, and the retry waits for its response instead of sending
-//!   a copy;
-//! - requests are cut to what the link has recently delivered within that timeout ([`SizeLimit`]);
-//! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue
-//!   behind them.
+//! openraft allows every `AppendEntries` one heartbeat interval, whatever its size, and then sends
+//! it again. On a slow link the duplicates queue up behind each other, and none is ever
+//! acknowledged in time. This module avoids that in three ways.
+//!
+//! First, a request keeps running after openraft's timeout. openraft's retry then waits for that
+//! request's response instead of sending a duplicate.
+//!
+//! Second, a request is limited to the size that the link has recently delivered within that
+//! timeout ([`SizeLimit`]).
+//!
+//! Third, large requests use a separate connection, so that heartbeats, votes and reads do not
+//! queue behind them.
 
-use super::{CallError, Client, Peer, TimeoutLogger, decode_response, encode};
+use super::{CallError, Client, PeerConnections, TimeoutLogger, decode_response, encode};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
@@ -25,7 +29,8 @@ const SIZE_LIMIT_MIN: usize = 32 << 10;
 const SIZE_LIMIT_MAX: usize = 2 << 20;
 /// Requests larger than this many bytes use the bulk connection.
 const BULK_THRESHOLD_BYTES: usize = 16 << 10;
-/// A request times out after this, plus the time that its bytes take at [`BYTES_PER_SECOND_MIN`].
+/// A request's timeout is this duration, plus the time to send its bytes at
+/// [`BYTES_PER_SECOND_MIN`].
 const BASE_TIMEOUT: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: f64 = 16_384.0;
 
@@ -46,30 +51,32 @@ impl Default for SizeLimit {
 }
 
 impl SizeLimit {
-    /// Drops the entries beyond the limit, but never the first. Returns the size of those kept.
+    /// Drops the entries beyond the limit, but always keeps the first entry. Returns the size in
+    /// bytes of the remaining entries.
     fn truncate(&self, entries: &mut Vec<Entry>) -> usize {
-        let (limit, mut bytes, mut count) = (self.0.load(Ordering::Relaxed), 0, 0);
+        let (limit, mut total_bytes, mut entry_count) = (self.0.load(Ordering::Relaxed), 0, 0);
         for size in entries.iter().map(entry_bytes) {
-            if count > 0 && bytes + size > limit {
+            if entry_count > 0 && total_bytes + size > limit {
                 break;
             }
-            (bytes, count) = (bytes + size, count + 1);
+            (total_bytes, entry_count) = (total_bytes + size, entry_count + 1);
         }
-        entries.truncate(count);
-        bytes
+        entries.truncate(entry_count);
+        total_bytes
     }
 
     /// Moves the limit towards the size that could be sent within `target_latency`. The limit grows
-    /// only after it has truncated a request, and at most doubles.
+    /// only after it has truncated a request, and then by at most a factor of two.
     fn adapt(
         &self,
-        bytes: usize,
+        request_bytes: usize,
         was_truncated: bool,
         elapsed: Duration,
         target_latency: Duration,
     ) {
         let limit = self.0.load(Ordering::Relaxed);
-        let target_bytes = (bytes as f64 * target_latency.div_duration_f64(elapsed)) as usize;
+        let target_bytes =
+            (request_bytes as f64 * target_latency.div_duration_f64(elapsed)) as usize;
         let new_limit = if elapsed > target_latency {
             target_bytes.min(limit)
         } else if was_truncated {
@@ -98,22 +105,22 @@ pub(super) struct InFlightAppend {
 
 impl InFlightAppend {
     fn start(
-        peer: Arc<Peer>,
+        peer: Arc<PeerConnections>,
         group: u16,
         mut rpc: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Self {
         let requested_count = rpc.entries.len();
-        let bytes = peer.size_limit.truncate(&mut rpc.entries);
+        let request_bytes = peer.size_limit.truncate(&mut rpc.entries);
         let was_truncated = rpc.entries.len() < requested_count;
-        let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
+        let (vote, prev_log_id, last_sent_log_id) = (rpc.vote, rpc.prev_log_id, last_log_id(&rpc));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started = Instant::now();
-            let outcome = send(&peer, group, &rpc, bytes, timeout).await;
+            let outcome = send(&peer, group, &rpc, request_bytes, timeout).await;
             match &outcome {
                 Ok(_) => peer.size_limit.adapt(
-                    bytes,
+                    request_bytes,
                     was_truncated,
                     started.elapsed(),
                     timeout.mul_f64(0.75),
@@ -124,14 +131,14 @@ impl InFlightAppend {
         });
         Self {
             vote,
-            prev_log_id: prev,
-            last_log_id: last,
+            prev_log_id,
+            last_log_id: last_sent_log_id,
             task,
         }
     }
 
-    /// Whether this request carries the first entries of `rpc`. A leader never changes its own log,
-    /// so comparing positions is enough.
+    /// Whether this request carries the first entries of `rpc`. A leader never overwrites its own
+    /// log entries, so comparing log ids is enough.
     fn is_prefix_of(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         (self.vote, self.prev_log_id) == (rpc.vote, rpc.prev_log_id)
             && self.last_log_id <= last_log_id(rpc)
@@ -143,7 +150,7 @@ fn last_log_id(rpc: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
 }
 
 async fn send(
-    peer: &Peer,
+    peer: &PeerConnections,
     group: u16,
     rpc: &AppendEntriesRequest<TypeConfig>,
     bytes: usize,
@@ -167,8 +174,8 @@ async fn send(
     outcome
 }
 
-/// Sends heartbeats, which openraft suspends while entries are in flight. Returns when the
-/// connection closes, as it does if heartbeats get no response.
+/// Sends heartbeats while entries are in flight, because openraft sends none during that time.
+/// Returns when the connection closes, which happens if heartbeats get no response.
 async fn keep_alive(control_connection: &Connection, group: u16, vote: Vote, interval: Duration) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
@@ -189,14 +196,15 @@ async fn keep_alive(control_connection: &Connection, group: u16, vote: Vote, int
 }
 
 impl Client {
-    /// Sends a prefix of the entries in `rpc`, which must not be empty, unless it is already in
-    /// flight. openraft drops this future after `timeout`.
+    /// Sends a prefix of the entries in `rpc`, which must have at least one. If such a prefix is
+    /// already in flight, waits for its response instead. openraft drops this future after
+    /// `timeout`.
     pub(super) async fn replicate(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let (peer, group, requested_last) = (
+        let (peer, group, last_requested_log_id) = (
             Arc::clone(self.connections()?),
             self.shared.group,
             last_log_id(&rpc),
@@ -207,15 +215,16 @@ impl Client {
         let in_flight = self
             .in_flight
             .get_or_insert_with(|| InFlightAppend::start(peer, group, rpc, timeout));
-        let (last_sent, join_result) = (in_flight.last_log_id, in_flight.task.join_next().await);
+        let (last_sent_log_id, join_result) =
+            (in_flight.last_log_id, in_flight.task.join_next().await);
         self.in_flight = None;
         drop(timeout_logger);
         let frame = join_result
             .and_then(Result::ok)
             .unwrap_or(Err(LinkError::ConnectionLost))?;
         Ok(match decode_response(&frame)? {
-            AppendEntriesResponse::Success if last_sent < requested_last => {
-                AppendEntriesResponse::PartialSuccess(last_sent)
+            AppendEntriesResponse::Success if last_sent_log_id < last_requested_log_id => {
+                AppendEntriesResponse::PartialSuccess(last_sent_log_id)
             }
             other => other,
         })
@@ -228,7 +237,7 @@ mod tests {
 
     const TARGET_LATENCY: Duration = Duration::from_millis(200);
 
-    /// The limit after twenty full requests over a link of this speed.
+    /// Returns the limit after twenty maximum-size requests over a link of this speed.
     fn converged_limit(limit: &SizeLimit, bytes_per_second: f64) -> usize {
         for _ in 0..20 {
             let bytes = limit.0.load(Ordering::Relaxed);
@@ -252,7 +261,7 @@ mod tests {
         assert_eq!(
             limit.0.load(Ordering::Relaxed),
             SIZE_LIMIT_MIN,
-            "small requests say nothing about bandwidth"
+            "a small request must not raise the limit"
         );
     }
 }

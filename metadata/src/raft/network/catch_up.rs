@@ -1,19 +1,19 @@
 //! Catches up a replica that needs entries which the Raft log no longer has.
 //!
 //! openraft treats this as a snapshot transfer, after which it assumes that the replica's log
-//! matches up to the snapshot's last entry. There are three methods:
-//! - from the log archive, if that reaches back far enough. The replica gets the same messages as
-//!   any follower;
-//! - by resuming an interrupted copy of the tables, and then sending the later entries from the
-//!   archive;
-//! - by a new copy of the tables.
+//! matches up to the snapshot's last entry. Three methods are tried in order:
 //!
-//! The replica's reported position is never trusted on its own: after either of the first two
-//! methods, it must pass Raft's consistency check for the snapshot's last entry. Two logs that
-//! share an entry are identical up to that entry.
+//! 1. Send the missing entries from the log archive, if it reaches back far enough. The replica
+//!    gets the same messages as any follower.
+//! 2. Resume an interrupted copy of the tables, then send the later entries from the archive.
+//! 3. Send a new copy of the tables.
 //!
-//! Each step is followed by a pause as long as the step took, so the transfer uses at most half the
-//! capacity of the link, the disks and the other replica.
+//! The replica's reported position is never trusted on its own. After either of the first two
+//! methods, the replica must pass Raft's consistency check for the snapshot's last entry. That is
+//! sufficient, because two logs that share an entry are identical up to that entry.
+//!
+//! After each step, the sender pauses for as long as the step took. The transfer therefore uses at
+//! most half the capacity of the link, the disks and the other replica.
 
 use super::append::transfer_timeout;
 use super::transfers::TableCopy;
@@ -27,7 +27,7 @@ use std::io;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::client::ReplicaStatus;
-use tenfour_metadata_client::net::{Connection, Kind, Link, RESUMABLE_SNAPSHOTS};
+use tenfour_metadata_client::net::{Connection, Kind, Link, RESUMABLE_SNAPSHOTS_LEVEL};
 use tenfour_types::{Level, Scaled};
 use thiserror::Error;
 use tokio::sync::SemaphorePermit;
@@ -37,15 +37,15 @@ use tokio::time::{sleep, timeout};
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between heartbeats to a replica that is catching up.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// Timeout for installing a snapshot of any size. It can be long, because losing the peer closes
-/// the connection.
+/// Timeout for installing a snapshot of any size. It can be long, because a failed peer is detected
+/// earlier, when its connection closes.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum pause after a step.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Bytes of entries per message. The last entry may exceed the limit.
-const MESSAGE_BYTES: usize = 2 << 20;
-/// After this many messages, wait for the replica to apply them, since openraft keeps unapplied
-/// entries in memory.
+/// Target size of the entries in one message. The last entry may exceed it.
+const MESSAGE_TARGET_BYTES: usize = 2 << 20;
+/// Number of messages after which the sender waits for the replica to apply them. The wait bounds
+/// memory use, since openraft keeps unapplied entries in memory.
 const UNAPPLIED_MESSAGES_MAX: usize = 8;
 /// The transfer fails if the replica applies nothing for this long.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,23 +58,24 @@ enum TransferError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The tables or the log are unreadable, which is fatal for this replica.
-    #[error("read failed: {0}")]
+    #[error("failed to read the tables or log for a lagging replica: {0}")]
     Read(#[from] io::Error),
     /// The peer follows a newer leader.
-    #[error("deposed by a newer leader with vote {0}")]
+    #[error("this replica was replaced by a newer leader (vote {0})")]
     Deposed(Vote),
 }
 
 impl Client {
-    /// Returns the vote that the peer follows. If the transfer fails or is dropped, `copy` holds
-    /// the unfinished table copy.
+    /// Brings the peer up to the snapshot's last entry, and returns the vote of the leader that the
+    /// peer follows. If the transfer fails or is cancelled, `unfinished_copy` holds the table copy
+    /// that was in progress.
     pub(super) async fn catch_up_peer(
         &self,
         vote: Vote,
         snapshot: Snapshot<TypeConfig>,
-        copy: &mut Option<TableCopy>,
+        unfinished_copy: &mut Option<TableCopy>,
     ) -> Result<Vote, StreamingError<TypeConfig, Fatal<u64>>> {
-        match self.transfer(vote, snapshot, copy).await {
+        match self.transfer(vote, snapshot, unfinished_copy).await {
             Ok(()) => Ok(vote),
             Err(TransferError::Deposed(newer_vote)) => Ok(newer_vote),
             Err(TransferError::Call(error)) => {
@@ -92,46 +93,51 @@ impl Client {
         &self,
         vote: Vote,
         snapshot: Snapshot<TypeConfig>,
-        copy: &mut Option<TableCopy>,
+        unfinished_copy: &mut Option<TableCopy>,
     ) -> Result<(), TransferError> {
         let link = self.link()?;
         // Connect first, so that an unreachable peer takes no permit.
         link.connection().await.map_err(CallError::from)?;
         let _permit = self.acquire_permit(link, vote).await?;
-        // A replica that is installing a snapshot ignores that group's heartbeats, which repeatedly
-        // closes the shared connection.
-        let connection = &*link.dedicated_connection().await.map_err(CallError::from)?;
+        // Use a dedicated connection. A replica that is installing a snapshot ignores that group's
+        // heartbeats, and their timeouts repeatedly close the shared connection.
+        let connection = &*link
+            .open_dedicated_connection()
+            .await
+            .map_err(CallError::from)?;
         let last_log_id = snapshot.meta.last_log_id;
         if self.send_log(connection, vote, last_log_id).await? {
             return Ok(());
         }
-        *copy = self
-            .shared
-            .links
-            .transfers
-            .take_interrupted(self.shared.group, self.peer, vote);
-        if let Some(table_copy) = copy
+        *unfinished_copy =
+            self.shared
+                .links
+                .transfers
+                .take_interrupted(self.shared.group, self.peer, vote);
+        if let Some(table_copy) = unfinished_copy
             && self.resume(connection, table_copy).await?
         {
-            let index = table_copy.meta.last_log_id.map_or(0, |id| id.index);
+            let snapshot_index = table_copy.meta.last_log_id.map_or(0, |id| id.index);
             self.send_tables(connection, table_copy).await?;
-            *copy = None;
-            // The peer's status may lag behind its response, and acting on it could start another
-            // full copy.
-            self.wait_until_applied(connection, vote, index).await?;
+            *unfinished_copy = None;
+            // The peer's status may not show the installed snapshot yet. Wait until it does, or
+            // `send_log` could fail and trigger another full copy.
+            self.wait_until_applied(connection, vote, snapshot_index)
+                .await?;
             if self.send_log(connection, vote, last_log_id).await? {
                 return Ok(());
             }
         }
-        *copy = None;
-        let table_copy = copy.insert(self.start_copy(connection, vote, snapshot).await?);
+        *unfinished_copy = None;
+        let table_copy =
+            unfinished_copy.insert(self.start_table_copy(connection, vote, snapshot).await?);
         self.send_tables(connection, table_copy).await?;
-        *copy = None;
+        *unfinished_copy = None;
         Ok(())
     }
 
-    /// Waits for a transfer permit. Sends heartbeats meanwhile, since openraft does not and the
-    /// peer would start an election.
+    /// Waits for a transfer permit. Sends heartbeats meanwhile, because openraft sends none during
+    /// a transfer and the peer would otherwise start an election.
     async fn acquire_permit(
         &self,
         link: &Link,
@@ -157,16 +163,16 @@ impl Client {
         vote: Vote,
         last_log_id: Option<LogId>,
     ) -> Result<bool, TransferError> {
-        // Start from the applied index: applied entries are committed and so match ours, but later
-        // ones may not.
+        // Start from the peer's applied index. Applied entries are committed and so match this
+        // replica's log, but later ones may not.
         let (Some(last_log_id), Some(peer_applied_index)) =
             (last_log_id, self.peer_applied_index(connection).await?)
         else {
             return Ok(false);
         };
         if peer_applied_index < last_log_id.index {
-            let (mut source, started) = (LogSource::new(self), Instant::now());
-            let Some(mut prev) = source
+            let (mut log_source, started) = (LogSource::new(self), Instant::now());
+            let Some(mut prev_log_id) = log_source
                 .read(peer_applied_index, peer_applied_index + 1)
                 .await?
                 .pop()
@@ -175,28 +181,34 @@ impl Client {
                 return Ok(false);
             };
             let mut message_count = 0;
-            while prev.index < last_log_id.index {
+            while prev_log_id.index < last_log_id.index {
                 let step_started = Instant::now();
-                let entries = source.read(prev.index + 1, last_log_id.index + 1).await?;
+                let entries = log_source
+                    .read(prev_log_id.index + 1, last_log_id.index + 1)
+                    .await?;
                 let Some(batch_last_log_id) = entries.last().map(|entry| entry.log_id) else {
                     return Ok(false);
                 };
-                if !self.append(connection, vote, Some(prev), entries).await? {
+                if !self
+                    .append(connection, vote, Some(prev_log_id), entries)
+                    .await?
+                {
                     return Ok(false);
                 }
-                prev = batch_last_log_id;
+                prev_log_id = batch_last_log_id;
                 message_count += 1;
                 if message_count % UNAPPLIED_MESSAGES_MAX == 0 {
-                    self.wait_until_applied(connection, vote, prev.index)
+                    self.wait_until_applied(connection, vote, prev_log_id.index)
                         .await?;
                 }
                 throttle(step_started).await;
             }
-            let (entries, elapsed) = (last_log_id.index - peer_applied_index, started.elapsed());
+            let (entry_count, elapsed) =
+                (last_log_id.index - peer_applied_index, started.elapsed());
             tracing::info!(
                 group = self.shared.group,
                 peer = self.peer,
-                entries,
+                entries = entry_count,
                 took = ?elapsed,
                 "a lagging replica caught up from the log"
             );
@@ -207,16 +219,18 @@ impl Client {
 
     /// Returns the peer's applied index, or `None` if its tables are empty.
     async fn peer_applied_index(&self, connection: &Connection) -> Result<Option<u64>, CallError> {
-        let status_request =
-            self.call_on::<ReplicaStatus>(connection, STEP_TIMEOUT.scaled(), Kind::Status, |_| {
-                Ok(())
-            });
+        let status_request = self.call_on_connection::<ReplicaStatus>(
+            connection,
+            STEP_TIMEOUT.scaled(),
+            Kind::Status,
+            |_| Ok(()),
+        );
         let groups = status_request.await?.groups;
-        let applied = groups
+        let applied_index = groups
             .iter()
             .find(|group_status| group_status.group.0 == self.shared.group)
             .map(|group_status| group_status.applied_index);
-        Ok(applied.filter(|index| *index > 0))
+        Ok(applied_index.filter(|index| *index > 0))
     }
 
     async fn wait_until_applied(
@@ -227,15 +241,16 @@ impl Client {
     ) -> Result<(), TransferError> {
         let mut last_progress = (0, Instant::now());
         loop {
-            let applied = self.peer_applied_index(connection).await?.unwrap_or(0);
-            if applied >= index {
+            let applied_index = self.peer_applied_index(connection).await?.unwrap_or(0);
+            if applied_index >= index {
                 return Ok(());
             }
-            if applied > last_progress.0 {
-                last_progress = (applied, Instant::now());
+            if applied_index > last_progress.0 {
+                last_progress = (applied_index, Instant::now());
             } else if last_progress.1.elapsed() > APPLY_TIMEOUT.scaled() {
                 return Err(CallError::Rejected(
-                    "the replica is not applying the entries sent to it".to_owned(),
+                    "the lagging replica has stopped applying the log entries sent to it"
+                        .to_owned(),
                 )
                 .into());
             }
@@ -244,26 +259,26 @@ impl Client {
         }
     }
 
-    /// Appends committed entries after `prev`, and returns whether the peer's log matched. Without
-    /// `prev` and entries, this is a heartbeat.
+    /// Appends committed entries after `prev_log_id`, and returns whether the peer's log matched.
+    /// With no `prev_log_id` and no entries, this is a heartbeat.
     async fn append(
         &self,
         connection: &Connection,
         vote: Vote,
-        prev: Option<LogId>,
+        prev_log_id: Option<LogId>,
         entries: Vec<Entry>,
     ) -> Result<bool, TransferError> {
         self.ensure_leader(vote)?;
-        let leader_commit = entries.last().map(|entry| entry.log_id).or(prev);
+        let leader_commit = entries.last().map(|entry| entry.log_id).or(prev_log_id);
         let timeout = transfer_timeout(entries.iter().map(entry_bytes).sum());
         let rpc = AppendEntriesRequest::<TypeConfig> {
             vote,
-            prev_log_id: prev,
+            prev_log_id,
             entries,
             leader_commit,
         };
         match self
-            .call_on(connection, timeout, Kind::Append, encode(&rpc))
+            .call_on_connection(connection, timeout, Kind::Append, encode(&rpc))
             .await?
         {
             AppendEntriesResponse::Success => Ok(true),
@@ -275,7 +290,7 @@ impl Client {
     }
 
     /// Starts a copy of the tables.
-    async fn start_copy(
+    async fn start_table_copy(
         &self,
         connection: &Connection,
         vote: Vote,
@@ -287,7 +302,7 @@ impl Client {
             meta: meta.clone(),
         };
         let session = self
-            .call_on(
+            .call_on_connection(
                 connection,
                 STEP_TIMEOUT.scaled(),
                 Kind::SnapshotBegin,
@@ -306,22 +321,22 @@ impl Client {
         Ok(copy)
     }
 
-    /// Tries to resume an interrupted copy, and returns whether that is possible.
+    /// Tries to resume an interrupted copy. Returns `false` if it cannot be resumed.
     async fn resume(
         &self,
         connection: &Connection,
         copy: &mut TableCopy,
     ) -> Result<bool, TransferError> {
-        if connection.max_feature_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS {
+        if connection.max_feature_level.min(Level::process_max()) < RESUMABLE_SNAPSHOTS_LEVEL {
             return Ok(false);
         }
-        let response = self.call_on(
+        let response_future = self.call_on_connection(
             connection,
             STEP_TIMEOUT.scaled(),
             Kind::SnapshotResume,
             encode(&copy.session),
         );
-        match response.await {
+        match response_future.await {
             Ok((session, received_bytes)) => {
                 copy.session = session;
                 Ok(copy.resume(received_bytes))
@@ -348,8 +363,8 @@ impl Client {
             let Some(chunk) = copy.pending_chunk.clone() else {
                 break;
             };
-            // openraft sends no heartbeats meanwhile, so in an idle group the peer would start an
-            // election.
+            // openraft sends no heartbeats during a transfer. Send them here, or the peer of an
+            // idle group would start an election.
             if last_heartbeat.elapsed() > HEARTBEAT_INTERVAL.scaled() {
                 self.append(connection, copy.vote, None, Vec::new()).await?;
                 last_heartbeat = Instant::now();
@@ -361,7 +376,7 @@ impl Client {
             };
             let step_started = Instant::now();
             let () = self
-                .call_on(
+                .call_on_connection(
                     connection,
                     transfer_timeout(chunk.len()),
                     Kind::SnapshotChunk,
@@ -373,7 +388,7 @@ impl Client {
             throttle(step_started).await;
         }
         copy.is_fully_sent = true;
-        let install_request = self.call_on(
+        let install_request = self.call_on_connection(
             connection,
             INSTALL_TIMEOUT.scaled(),
             Kind::SnapshotEnd,
@@ -407,12 +422,19 @@ impl LogSource {
         }
     }
 
-    /// Reads as many entries of `from..to` as fit in a message. Returns an empty list if the first
-    /// entry is unavailable.
-    async fn read(&mut self, from: u64, to: u64) -> Result<Vec<Entry>, TransferError> {
+    /// Reads as many entries of `start_index..end_index` as fit in a message. Returns an empty list
+    /// if the first entry is unavailable.
+    async fn read(
+        &mut self,
+        start_index: u64,
+        end_index: u64,
+    ) -> Result<Vec<Entry>, TransferError> {
         if let Some(mut archive) = self.archive.take() {
             let read_task = tokio::task::spawn_blocking(move || {
-                (archive.read(from, to, MESSAGE_BYTES), archive)
+                (
+                    archive.read(start_index, end_index, MESSAGE_TARGET_BYTES),
+                    archive,
+                )
             });
             let (entries, archive) = read_task.await.map_err(io::Error::other)?;
             self.archive = Some(archive);
@@ -420,7 +442,10 @@ impl LogSource {
                 return Ok(entries);
             }
         }
-        let entries = self.log.limited_get_log_entries(from, to).await;
+        let entries = self
+            .log
+            .limited_get_log_entries(start_index, end_index)
+            .await;
         Ok(entries.map_err(io::Error::other)?)
     }
 }

@@ -1,38 +1,43 @@
-//! Combined heartbeats: one message per peer for all groups that this process leads and the peer is
-//! a member of.
+//! Combined heartbeats: this process sends each peer one message that covers all groups that it
+//! leads and that include the peer.
 //!
-//! openraft sends an empty `AppendEntries` per group and follower several times a second, which
+//! openraft sends an empty `AppendEntries` per group and follower several times a second. That
 //! costs an idle group about 2 ms of CPU per second across its three replicas. Instead, the
-//! leader's process sends each peer the vote and last applied index of its groups, and the peer
-//! replies with the groups that need a real `AppendEntries`. openraft's heartbeats and ticks are
-//! off while a group is quiet (its leader has applied all entries, and its membership is not
-//! changing). The functions of an empty `AppendEntries` are replaced as follows:
+//! leader's process sends each peer the vote and last applied index of its groups. The peer replies
+//! with the groups that need a real `AppendEntries`.
+//!
+//! A group is *quiet* if its leader has applied all entries and its membership is not changing.
+//! openraft's heartbeats and timer ticks are off while a group is quiet. Each purpose of an empty
+//! `AppendEntries` is served as follows:
 //!
 //! - *Renewing the leader's lease*, during which a follower neither campaigns nor votes for others.
-//!   [`GroupLiveness`] records when the leader was last heard, `election` applies openraft's
-//!   timeouts to that, and [`GroupLiveness::lease_rejection`] rejects candidates as openraft would.
-//!   Reads never rely on the lease: they are confirmed by their own round of messages
+//!   [`GroupLiveness`] records when the leader was last heard. `election` applies openraft's
+//!   timeouts to that time, and [`GroupLiveness::lease_rejection`] rejects candidates as openraft
+//!   would. Reads never rely on the lease: they are confirmed by their own round of messages
 //!   ([`read_index`]), sent after the read arrived.
 //! - *Announcing a new vote to followers, or to a deposed leader.* A follower accepts the heartbeat
 //!   only if its persisted vote matches. Otherwise the leader sends a real `AppendEntries`, and
 //!   openraft resolves the difference.
-//! - *Propagating the commit index* after a lost message. A follower that has applied less than its
-//!   leader requests a real `AppendEntries`.
-//! - *Resending entries that a follower did not receive.* A leader with unapplied entries, which a
-//!   majority may lack, is not quiet.
-//! - *Detecting a follower that lost log entries.* A follower that was rolled back has applied less
-//!   than its leader or has just started, and requests a real `AppendEntries`.
-//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] counts responses by the send
-//!   time of their requests. A new vote that is not persisted yet does not matter, since the
-//!   follower could equally have responded just before voting.
-//! - *Showing that the leader's core is alive.* The core waits for each log flush, so a leader with
-//!   a hung disk goes silent and is replaced. Likewise, no heartbeat is sent for a group whose core
-//!   has been stalled for longer than a heartbeat interval, or that has lost a task.
-//! - *Keeping a removed leader running* until the others know of the change. That is done on ticks,
-//!   and a leader whose membership is changing is not quiet.
+//! - *Propagating the commit index* after a lost message. A follower that has applied fewer entries
+//!   than its leader requests a real `AppendEntries`.
+//! - *Resending entries that a follower did not receive.* If a majority may lack some entries, the
+//!   leader has not applied them. The group is then not quiet, so openraft's heartbeats run.
+//! - *Detecting a follower that lost log entries.* A follower that was rolled back has either
+//!   applied fewer entries than its leader or just started. In both cases it requests a real
+//!   `AppendEntries`.
+//! - *Confirming the leader's quorum.* [`GroupLiveness::has_quorum`] dates each acknowledgement by
+//!   the time that its heartbeat was sent. A follower may acknowledge while a newer vote is still
+//!   being persisted. That is harmless, since the follower could equally have responded just before
+//!   voting.
+//! - *Showing that the leader's openraft core is alive.* The core waits for each log flush, so a
+//!   leader with a hung disk goes silent and is replaced. To preserve this, no combined heartbeat
+//!   is sent for a group whose core has stalled for longer than a heartbeat interval, or in which a
+//!   task has failed.
+//! - *Keeping a removed leader running* until the other members know of its removal. openraft does
+//!   that on timer ticks, which stay on because a group is not quiet during a membership change.
 //!
-//! Peers below level 3 do not support this message. A group with such a member uses openraft's
-//! heartbeats for all members.
+//! Peers below feature level 3 do not support this message. A group with such a member uses
+//! openraft's heartbeats for all members.
 
 mod read_index;
 
@@ -47,7 +52,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Frame, GROUP_HEARTBEATS, Kind, Link};
+use tenfour_metadata_client::net::{Frame, GROUP_HEARTBEATS_LEVEL, Kind, Link};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
@@ -63,11 +68,11 @@ pub(crate) struct GroupHeartbeat {
     applied: u64,
 }
 
-/// A member's reaction to a heartbeat.
+/// A member's state, compared with the leader's heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum HeartbeatReply {
+enum FollowerStatus {
     UpToDate,
-    /// The member follows this leader, but has applied less.
+    /// The member follows this leader, but has applied fewer entries.
     Behind,
     /// The member follows another leader, or none yet.
     NotFollowing,
@@ -93,8 +98,8 @@ pub(crate) struct GroupLiveness {
     heartbeat_interval: Duration,
     /// How long the leader's lease lasts after each heartbeat.
     lease_duration: Duration,
-    /// Delay after the lease expires, randomized per replica so that they do not all campaign at
-    /// once.
+    /// Delay between the expiry of the lease and an election. It is random, so that the replicas do
+    /// not all campaign at once.
     election_delay: Duration,
     /// When this follower last heard from its leader.
     last_heartbeat_at: Mutex<Option<Instant>>,
@@ -118,7 +123,7 @@ impl GroupLiveness {
     pub(in crate::raft) fn start(
         raft: Raft,
         network: Arc<GroupNetwork>,
-        applied: watch::Receiver<u64>,
+        applied_index: watch::Receiver<u64>,
         timing: RaftTiming,
     ) -> Arc<Self> {
         let (heartbeat_interval, lease_duration) = (
@@ -131,7 +136,7 @@ impl GroupLiveness {
         let liveness = Arc::new(Self {
             raft,
             network,
-            applied,
+            applied: applied_index,
             heartbeat_interval,
             lease_duration,
             election_delay,
@@ -142,7 +147,7 @@ impl GroupLiveness {
         liveness
             .network
             .links
-            .liveness
+            .liveness_registry
             .0
             .lock()
             .insert(group, Arc::downgrade(&liveness));
@@ -170,7 +175,7 @@ impl GroupLiveness {
         self.raft.runtime_config().tick(true);
     }
 
-    /// Returns the rejection for a candidate while the leader's lease is valid.
+    /// Returns a response that rejects a candidate, or `None` if no leader lease is valid.
     pub(crate) fn lease_rejection(&self) -> Option<VoteResponse<u64>> {
         self.leader_silence()
             .filter(|leader_silence| *leader_silence <= self.lease_duration)?;
@@ -210,17 +215,17 @@ impl GroupLiveness {
     }
 
     /// Handles a leader's heartbeat.
-    fn on_heartbeat(&self, sender_id: u64, heartbeat: &GroupHeartbeat) -> HeartbeatReply {
+    fn on_heartbeat(&self, sender_id: u64, heartbeat: &GroupHeartbeat) -> FollowerStatus {
         if heartbeat.vote.leader_id.voted_for() != Some(sender_id) || !self.follows(heartbeat.vote)
         {
-            return HeartbeatReply::NotFollowing;
+            return FollowerStatus::NotFollowing;
         }
         *self.last_heartbeat_at.lock() = Some(Instant::now());
         self.raft.runtime_config().tick(false);
         if *self.applied.borrow() < heartbeat.applied {
-            HeartbeatReply::Behind
+            FollowerStatus::Behind
         } else {
-            HeartbeatReply::UpToDate
+            FollowerStatus::UpToDate
         }
     }
 
@@ -231,7 +236,7 @@ impl GroupLiveness {
             .network
             .supervisor
             .failure()
-            .filter(|_| !is_planted(Bug::DeadCoreIgnored));
+            .filter(|_| !is_planted(Bug::DeadRaftCoreIgnored));
         let core_error = || {
             self.raft
                 .metrics()
@@ -244,19 +249,19 @@ impl GroupLiveness {
         task_failure.map(str::to_owned).or_else(core_error)
     }
 
-    /// Whether openraft is making no progress, because its log write is stuck or it has failed. It
-    /// still reports itself as leader then.
+    /// Whether openraft is making no progress, because its log write is stuck or it has failed. A
+    /// stalled openraft still reports itself as leader.
     fn is_stalled(&self) -> bool {
         self.network.log.stall_duration() > self.heartbeat_interval || self.failure().is_some()
     }
 
-    /// Returns the heartbeat and its recipients, if this replica leads and all connected members
-    /// support combined heartbeats. Enables openraft's own heartbeats and ticks when they are
-    /// needed.
+    /// Returns the heartbeat and its recipients, if this replica is the leader and all connected
+    /// members support combined heartbeats. Also enables openraft's own heartbeats and ticks when
+    /// they are needed.
     fn next_heartbeat(&self) -> Option<(GroupHeartbeat, PeerLinkList)> {
         if self.failure().is_some() {
-            // The core may have outlived the failed task. Without ticks it sends no heartbeats and
-            // starts no election.
+            // openraft's core may still be running although a task has failed. Disable its ticks,
+            // so that it sends no heartbeats and starts no election.
             self.raft.runtime_config().tick(false);
         }
         if self.is_stalled() {
@@ -267,7 +272,8 @@ impl GroupLiveness {
         let peers = is_leading.then(|| self.peers(&metrics)).flatten();
         let mut leadership = self.leadership.lock();
         let Some(peers) = peers else {
-            // A new leader may have had its ticks disabled as a follower.
+            // Fall back to openraft's own timers. A new leader's ticks may still be disabled from
+            // when it was a follower.
             if leadership.take().is_some() || is_leading {
                 self.raft.runtime_config().heartbeat(true);
                 self.raft.runtime_config().tick(true);
@@ -284,14 +290,14 @@ impl GroupLiveness {
                 acknowledged_at: BTreeMap::new(),
             });
         }
-        let applied = *self.applied.borrow();
+        let applied_index = *self.applied.borrow();
         let last_index = self
             .raft
             .data_metrics()
             .borrow()
             .last_log
-            .map_or(0, |last| last.index);
-        let is_quiet = last_index <= applied
+            .map_or(0, |log_id| log_id.index);
+        let is_quiet = last_index <= applied_index
             && has_stable_membership(metrics.membership_config.membership(), metrics.id);
         self.raft.runtime_config().heartbeat(!is_quiet);
         self.raft.runtime_config().tick(!is_quiet);
@@ -299,7 +305,7 @@ impl GroupLiveness {
             GroupHeartbeat {
                 group: self.network.group,
                 vote: metrics.vote,
-                applied,
+                applied: applied_index,
             },
             peers,
         ))
@@ -317,19 +323,19 @@ impl GroupLiveness {
         let links: PeerLinkList = links.collect();
         let lacks_group_heartbeats = |link: &Link| {
             link.current_connection()
-                .is_some_and(|connection| connection.max_feature_level < GROUP_HEARTBEATS)
+                .is_some_and(|connection| connection.max_feature_level < GROUP_HEARTBEATS_LEVEL)
         };
         (!links.iter().any(|(_, link)| lacks_group_heartbeats(link))).then_some(links)
     }
 
-    fn record_ack(&self, peer: u64, vote: Vote, sent_at: Instant) {
+    fn record_ack(&self, peer_id: u64, vote: Vote, sent_at: Instant) {
         if let Some(leadership) = self
             .leadership
             .lock()
             .as_mut()
             .filter(|leadership| leadership.vote == vote)
         {
-            leadership.acknowledged_at.insert(peer, sent_at);
+            leadership.acknowledged_at.insert(peer_id, sent_at);
         }
     }
 }
@@ -344,9 +350,13 @@ fn has_stable_membership(membership: &Membership<u64, Replica>, leader: u64) -> 
 }
 
 /// During a joint configuration, requires a majority of each voter set.
-fn has_majority(membership: &Membership<u64, Replica>, is_present: impl Fn(&u64) -> bool) -> bool {
+fn has_majority(
+    membership: &Membership<u64, Replica>,
+    has_acknowledged: impl Fn(&u64) -> bool,
+) -> bool {
     let mut voter_sets = membership.get_joint_config().iter();
-    voter_sets.all(|voters| voters.iter().filter(|id| is_present(id)).count() > voters.len() / 2)
+    voter_sets
+        .all(|voters| voters.iter().filter(|id| has_acknowledged(id)).count() > voters.len() / 2)
 }
 
 impl PeerLinks {
@@ -356,25 +366,28 @@ impl PeerLinks {
         sender_id: u64,
         heartbeats: &[GroupHeartbeat],
     ) -> FallbackGroups {
-        let fallbacks = heartbeats.iter().filter_map(|heartbeat| {
-            let reply = self
+        let fallback_groups = heartbeats.iter().filter_map(|heartbeat| {
+            let follower_status = self
                 .liveness(heartbeat.group)
                 .map(|liveness| liveness.on_heartbeat(sender_id, heartbeat));
-            let is_up_to_date = reply == Some(HeartbeatReply::UpToDate);
-            (!is_up_to_date).then_some((heartbeat.group, reply == Some(HeartbeatReply::Behind)))
+            let is_up_to_date = follower_status == Some(FollowerStatus::UpToDate);
+            (!is_up_to_date).then_some((
+                heartbeat.group,
+                follower_status == Some(FollowerStatus::Behind),
+            ))
         });
-        fallbacks.collect()
+        fallback_groups.collect()
     }
 
     fn liveness(&self, group: u16) -> Option<Arc<GroupLiveness>> {
-        self.liveness.0.lock().get(&group)?.upgrade()
+        self.liveness_registry.0.lock().get(&group)?.upgrade()
     }
 
-    /// Groups the heartbeats by peer and address, since groups may temporarily disagree on a
-    /// member's address.
+    /// Collects the heartbeats by peer id and address. The address is part of the key because
+    /// metadata groups may temporarily disagree on a member's address.
     fn heartbeats_by_peer(&self) -> BTreeMap<(u64, HostPort), (Arc<Link>, Vec<GroupHeartbeat>)> {
         let groups: Vec<Arc<GroupLiveness>> = self
-            .liveness
+            .liveness_registry
             .0
             .lock()
             .values()
@@ -385,8 +398,8 @@ impl PeerLinks {
             .iter()
             .filter_map(|liveness| liveness.next_heartbeat())
         {
-            for (peer, link) in peers {
-                let destination = (peer, link.address().clone());
+            for (peer_id, link) in peers {
+                let destination = (peer_id, link.address().clone());
                 messages
                     .entry(destination)
                     .or_insert_with(|| (link, Vec::new()))
@@ -399,13 +412,13 @@ impl PeerLinks {
 
     async fn send_to_peer(
         &self,
-        peer: u64,
+        peer_id: u64,
         link: &Link,
         heartbeats: &[GroupHeartbeat],
         timeout: Duration,
     ) {
         let connection = match link.connection().await {
-            Ok(connection) if connection.max_feature_level >= GROUP_HEARTBEATS => connection,
+            Ok(connection) if connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL => connection,
             Ok(_) => return,
             Err(error) => return error.log(Instant::now()),
         };
@@ -415,7 +428,7 @@ impl PeerLinks {
             .request_with_timeout(timeout, Kind::GroupHeartbeats, 0, encode(&heartbeats))
             .await;
         drop(timeout_logger);
-        let Some(fallbacks) = response.ok().as_ref().and_then(fallback_groups) else {
+        let Some(fallbacks) = response.ok().as_ref().and_then(decode_fallback_groups) else {
             return;
         };
         for heartbeat in heartbeats {
@@ -424,7 +437,7 @@ impl PeerLinks {
             };
             let fallback = fallbacks.get(&heartbeat.group);
             if fallback.is_none_or(|is_following| *is_following) {
-                liveness.record_ack(peer, heartbeat.vote, sent_at);
+                liveness.record_ack(peer_id, heartbeat.vote, sent_at);
             }
             if fallback.is_some() {
                 let _ = liveness.raft.trigger().heartbeat().await;
@@ -433,7 +446,7 @@ impl PeerLinks {
     }
 }
 
-fn fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
+fn decode_fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
     let groups = (response.kind == Kind::Done)
         .then(|| response.decode::<FallbackGroups>())
         .flatten()?;
@@ -443,22 +456,24 @@ fn fallback_groups(response: &Frame) -> Option<BTreeMap<u16, bool>> {
 /// Sends heartbeats for the lifetime of the process. Each peer has its own task, so an unresponsive
 /// one delays no others.
 pub(crate) async fn send_heartbeats(links: Arc<PeerLinks>, timing: RaftTiming) {
-    if Level::process_max() < GROUP_HEARTBEATS {
+    if Level::process_max() < GROUP_HEARTBEATS_LEVEL {
         return std::future::pending().await;
     }
     let timeout = timing.heartbeat_interval.scaled();
-    let mut in_flight: BTreeMap<(u64, HostPort), JoinHandle<()>> = BTreeMap::new();
+    let mut send_tasks: BTreeMap<(u64, HostPort), JoinHandle<()>> = BTreeMap::new();
     let mut ticks = tokio::time::interval(timeout);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        in_flight.retain(|_, task| !task.is_finished());
+        send_tasks.retain(|_, task| !task.is_finished());
         for (destination, (link, heartbeats)) in links.heartbeats_by_peer() {
-            let (peer, links) = (destination.0, Arc::clone(&links));
-            in_flight.entry(destination).or_insert_with(|| {
-                tokio::spawn(
-                    async move { links.send_to_peer(peer, &link, &heartbeats, timeout).await },
-                )
+            let (peer_id, links) = (destination.0, Arc::clone(&links));
+            send_tasks.entry(destination).or_insert_with(|| {
+                tokio::spawn(async move {
+                    links
+                        .send_to_peer(peer_id, &link, &heartbeats, timeout)
+                        .await;
+                })
             });
         }
     }
@@ -472,7 +487,7 @@ mod tests {
     fn membership(voter_sets: &[&[u64]]) -> Membership<u64, Replica> {
         let voter_sets: Vec<BTreeSet<u64>> = voter_sets
             .iter()
-            .map(|set| set.iter().copied().collect())
+            .map(|voter_ids| voter_ids.iter().copied().collect())
             .collect();
         let member_ids: BTreeSet<u64> = voter_sets.iter().flatten().copied().collect();
         let nodes: BTreeMap<u64, Replica> = member_ids

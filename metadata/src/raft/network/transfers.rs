@@ -1,5 +1,5 @@
-//! Table copies being sent to other replicas, across all groups of the process. Limits their
-//! concurrency, and keeps interrupted copies for resumption.
+//! Tracks the table copies that this process sends to other replicas, across all groups. Limits
+//! their concurrency, and keeps interrupted copies so that they can be resumed.
 
 use crate::raft::RESUME_TIMEOUT;
 use crate::raft_types::{SnapshotMeta, SnapshotStream, Vote};
@@ -12,9 +12,9 @@ use tenfour_types::Scaled;
 use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent catch-up transfers.
-const CONCURRENCY_MAX: usize = 4;
+const CONCURRENT_TRANSFERS_MAX: usize = 4;
 /// Maximum number of interrupted copies kept. Each holds a table view and a blocked thread.
-const INTERRUPTED_MAX: usize = 8;
+const INTERRUPTED_COPIES_MAX: usize = 8;
 
 /// An outgoing copy of a group's tables.
 pub(super) struct TableCopy {
@@ -32,13 +32,13 @@ pub(super) struct TableCopy {
 }
 
 impl TableCopy {
-    /// Resumes at the offset that the replica reports. Returns `false` if that offset is not
-    /// usable.
+    /// Resumes at the offset that the replica reports. Returns `false` unless that offset is the
+    /// start or end of the pending chunk.
     pub(super) fn resume(&mut self, received_bytes: u64) -> bool {
         let pending_bytes = self
             .pending_chunk
             .as_ref()
-            .map_or(0, |pending| pending.len() as u64);
+            .map_or(0, |chunk| chunk.len() as u64);
         if received_bytes == self.acknowledged_bytes + pending_bytes {
             (self.acknowledged_bytes, self.pending_chunk) = (received_bytes, None);
         }
@@ -53,56 +53,65 @@ type InterruptedCopies = BTreeMap<(u16, u64), (Instant, TableCopy)>;
 pub(super) struct Transfers {
     pub(super) permits: Semaphore,
     /// `None` after `close`.
-    interrupted: Mutex<Option<InterruptedCopies>>,
+    interrupted_copies: Mutex<Option<InterruptedCopies>>,
 }
 
 impl Default for Transfers {
     fn default() -> Self {
         Self {
-            permits: Semaphore::new(CONCURRENCY_MAX),
-            interrupted: Mutex::new(Some(BTreeMap::new())),
+            permits: Semaphore::new(CONCURRENT_TRANSFERS_MAX),
+            interrupted_copies: Mutex::new(Some(BTreeMap::new())),
         }
     }
 }
 
 impl Transfers {
     /// Keeps an interrupted copy for up to `RESUME_TIMEOUT`.
-    pub(super) fn suspend(self: &Arc<Self>, group: u16, peer: u64, copy: TableCopy) {
-        let mut interrupted = self.interrupted.lock();
-        let Some(copies) = &mut *interrupted else {
+    pub(super) fn suspend(self: &Arc<Self>, group: u16, peer_id: u64, table_copy: TableCopy) {
+        let mut interrupted_copies = self.interrupted_copies.lock();
+        let Some(copies) = &mut *interrupted_copies else {
             return;
         };
-        copies.insert((group, peer), (Instant::now(), copy));
-        if copies.len() > INTERRUPTED_MAX
-            && let Some(oldest) = copies
+        copies.insert((group, peer_id), (Instant::now(), table_copy));
+        if copies.len() > INTERRUPTED_COPIES_MAX
+            && let Some(oldest_key) = copies
                 .iter()
                 .min_by_key(|(_, (suspended_at, _))| *suspended_at)
                 .map(|(key, _)| *key)
         {
-            copies.remove(&oldest);
+            copies.remove(&oldest_key);
         }
-        let this = Arc::downgrade(self);
+        let weak_transfers = Arc::downgrade(self);
         tokio::spawn(async move {
             tokio::time::sleep(RESUME_TIMEOUT.scaled()).await;
-            if let Some(this) = this.upgrade() {
-                this.expire(Instant::now());
+            if let Some(transfers) = weak_transfers.upgrade() {
+                transfers.drop_expired_copies(Instant::now());
             }
         });
     }
 
     /// Takes the interrupted copy for a peer, if it was started under the same vote.
-    pub(super) fn take_interrupted(&self, group: u16, peer: u64, vote: Vote) -> Option<TableCopy> {
-        let (_, copy) = self.interrupted.lock().as_mut()?.remove(&(group, peer))?;
+    pub(super) fn take_interrupted(
+        &self,
+        group: u16,
+        peer_id: u64,
+        vote: Vote,
+    ) -> Option<TableCopy> {
+        let (_, copy) = self
+            .interrupted_copies
+            .lock()
+            .as_mut()?
+            .remove(&(group, peer_id))?;
         (copy.vote == vote).then_some(copy)
     }
 
     /// Drops all interrupted copies to release their tables, and accepts no more.
     pub(super) fn close(&self) {
-        drop(self.interrupted.lock().take());
+        drop(self.interrupted_copies.lock().take());
     }
 
-    fn expire(&self, now: Instant) {
-        if let Some(copies) = &mut *self.interrupted.lock() {
+    fn drop_expired_copies(&self, now: Instant) {
+        if let Some(copies) = &mut *self.interrupted_copies.lock() {
             copies.retain(|_, (suspended_at, _)| {
                 now.saturating_duration_since(*suspended_at) < RESUME_TIMEOUT.scaled()
             });
@@ -115,11 +124,11 @@ mod tests {
     use super::*;
 
     fn table_copy(session: u64) -> TableCopy {
-        let (_, chunks) = tokio::sync::mpsc::channel(1);
+        let (_, chunk_receiver) = tokio::sync::mpsc::channel(1);
         TableCopy {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
-            stream: SnapshotStream::from_chunks(chunks),
+            stream: SnapshotStream::from_chunks(chunk_receiver),
             session,
             acknowledged_bytes: 100,
             pending_chunk: Some(Bytes::from_static(b"next")),
@@ -141,7 +150,7 @@ mod tests {
     #[tokio::test]
     async fn interrupted_copies_are_bounded_and_expire() {
         let transfers = Arc::<Transfers>::default();
-        let peer_count = INTERRUPTED_MAX as u64 + 1;
+        let peer_count = INTERRUPTED_COPIES_MAX as u64 + 1;
         (1..=peer_count).for_each(|peer| transfers.suspend(1, peer, table_copy(peer)));
         assert!(
             transfers.take_interrupted(1, 1, Vote::new(1, 1)).is_none(),
@@ -157,7 +166,7 @@ mod tests {
                 .map(|copy| copy.session),
             Some(3)
         );
-        transfers.expire(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
+        transfers.drop_expired_copies(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
         assert!(transfers.take_interrupted(1, 4, Vote::new(1, 1)).is_none());
         transfers.close();
         transfers.suspend(1, 5, table_copy(5));

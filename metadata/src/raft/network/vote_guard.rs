@@ -1,13 +1,15 @@
-//! Keeps a replica whose directory was rolled back (restored from a volume snapshot, say) from
-//! electing a leader that lacks committed entries.
+//! Prevents a replica whose directory was rolled back (for example, restored from a volume
+//! snapshot) from electing a leader that lacks committed entries.
 //!
 //! Raft's election rule compares a candidate's log with the voter's own, and so relies on voters
-//! never losing entries. A replica cannot detect its own rollback, so every replica also requires
-//! the log of any candidate, including itself, to reach:
-//! - the leader's commit position, once the replica has heard from a leader. A candidate that lacks
-//!   this position could not win a correct election;
-//! - until then, the end of the most recent log among the voters that respond. That voter may be
-//!   unable to win, so this rule applies only for a while after startup.
+//! never losing entries. A replica cannot detect its own rollback. Every replica therefore applies
+//! an extra rule to all candidates, including itself:
+//!
+//! - Once the replica has heard from a leader, the candidate's log must reach that leader's commit
+//!   position. A candidate without it could not win a correct election anyway.
+//! - Until then, the candidate's log must be as recent as that of every voter that responds. The
+//!   voter with the most recent log may be unable to win, so this rule applies only for a limited
+//!   time after startup.
 //!
 //! Neither rule helps if the only replicas that still have the entries are down when the
 //! rolled-back replica starts.
@@ -23,40 +25,40 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 
-/// Number of election timeouts after startup during which a replica defers to peers with more
-/// recent logs.
-const DEFER_ELECTION_TIMEOUTS: u32 = 10;
+/// Length of the period after startup during which a replica defers to peers with more recent logs,
+/// as a number of election timeouts.
+const DEFERRAL_PERIOD_ELECTION_TIMEOUTS: u32 = 10;
 
-/// What one group of this replica knows about the logs of its peers.
+/// What this replica knows about its peers' logs in one group.
 #[derive(Default)]
 pub(in crate::raft) struct VoteGuard(Mutex<PeerLogs>);
 
 #[derive(Default)]
 struct PeerLogs {
     /// The highest commit position that a leader has sent since startup.
-    committed: Option<LogId>,
-    /// The highest last log id that polling the other voters (`survey_peer_logs`) has found.
+    committed_log_id: Option<LogId>,
+    /// The highest last log id found by polling the other voters (`poll_peer_logs`).
     newest_peer_log_id: Option<LogId>,
-    has_surveyed: bool,
+    has_polled_peers: bool,
 }
 
 impl VoteGuard {
-    pub(in crate::raft) fn record_commit(&self, committed: Option<LogId>) {
+    pub(in crate::raft) fn record_commit(&self, committed_log_id: Option<LogId>) {
         let mut logs = self.0.lock();
-        logs.committed = logs.committed.max(committed);
+        logs.committed_log_id = logs.committed_log_id.max(committed_log_id);
     }
 
-    /// Rejects a candidate whose log is known to be too old, and any candidate until the other
-    /// voters have been polled once. `None` leaves the decision to openraft. `vote` is this
-    /// replica's current vote.
+    /// Returns a rejection if the candidate's log is known to be too old. Rejects every candidate
+    /// until this replica has polled the other voters or heard from a leader. `None` leaves the
+    /// decision to openraft. `vote` is this replica's current vote.
     pub(in crate::raft) fn rejection(
         &self,
         request: &VoteRequest<u64>,
         vote: Vote,
     ) -> Option<VoteResponse<u64>> {
         let logs = self.0.lock();
-        let required_log_id = logs.committed.or(logs.newest_peer_log_id);
-        let knows_peer_logs = logs.has_surveyed || logs.committed.is_some();
+        let required_log_id = logs.committed_log_id.or(logs.newest_peer_log_id);
+        let knows_peer_logs = logs.has_polled_peers || logs.committed_log_id.is_some();
         (!knows_peer_logs || request.last_log_id < required_log_id).then_some(VoteResponse {
             vote,
             vote_granted: false,
@@ -65,25 +67,27 @@ impl VoteGuard {
     }
 }
 
-/// Polls the other voters for the ends of their logs, from startup until the group has a leader or
-/// the deferral period ends. Never returns.
-pub(in crate::raft) async fn survey_peer_logs(
+/// Polls the other voters for their last log ids, from startup until the group has a leader or the
+/// deferral period ends. Then waits forever, since a task that exits counts as a failure of the
+/// group.
+pub(in crate::raft) async fn poll_peer_logs(
     raft: Raft,
     network: Arc<GroupNetwork>,
-    id: u64,
+    own_id: u64,
     timing: RaftTiming,
 ) {
     let (guard, interval) = (&network.vote_guard, timing.heartbeat_interval.scaled());
-    let deadline = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
+    let deadline =
+        Instant::now() + DEFERRAL_PERIOD_ELECTION_TIMEOUTS * timing.election_max.scaled();
     while Instant::now() < deadline
-        && guard.0.lock().committed.is_none()
-        && network.log.committed().is_none()
+        && guard.0.lock().committed_log_id.is_none()
+        && network.log.last_committed().is_none()
     {
         let members = raft
             .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
             .await;
         let Ok(members) = members else { break };
-        let other_voters = members.voter_ids().filter(|voter| *voter != id);
+        let other_voters = members.voter_ids().filter(|voter| *voter != own_id);
         let other_voters: Vec<(u64, Replica)> = other_voters
             .filter_map(|voter| Some((voter, members.get_node(&voter)?.clone())))
             .collect();
@@ -93,28 +97,29 @@ pub(in crate::raft) async fn survey_peer_logs(
         let newest_log_id = join_all(probes).await.into_iter().max().flatten();
         {
             let mut logs = guard.0.lock();
-            (logs.newest_peer_log_id, logs.has_surveyed) =
+            (logs.newest_peer_log_id, logs.has_polled_peers) =
                 (logs.newest_peer_log_id.max(newest_log_id), true);
         }
         tokio::time::sleep(interval).await;
     }
     {
         let mut logs = guard.0.lock();
-        (logs.newest_peer_log_id, logs.has_surveyed) = (None, true);
+        (logs.newest_peer_log_id, logs.has_polled_peers) = (None, true);
     }
     std::future::pending::<()>().await;
 }
 
-/// Returns the last log id of a peer. A vote request with the lowest possible vote changes nothing,
-/// and replicas at every feature level reject it with their last log id.
+/// Returns the last log id of a peer, by sending it a vote request with the lowest possible vote.
+/// Such a request changes nothing, and replicas at every feature level include their last log id in
+/// the rejection.
 async fn fetch_last_log_id(
     network: &GroupNetwork,
-    id: u64,
+    peer_id: u64,
     replica: &Replica,
     timeout: Duration,
 ) -> Option<LogId> {
     let probe = async {
-        let link = network.links.link(id, replica).ok()?;
+        let link = network.links.link(peer_id, replica).ok()?;
         let (connection, request) = (
             link.connection().await.ok()?,
             VoteRequest::new(Vote::default(), None),

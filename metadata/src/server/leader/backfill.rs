@@ -1,18 +1,19 @@
 //! One-time backfill of each metadata group's derived data, which tables from older versions lack.
 //!
 //! The derived data are the stripe table's secondary index and the bucket usage counters. The
-//! group's leader commits one command per batch of rows until all are done; a new leader resumes
-//! from the cursor in the table. In a new cluster, this takes a few commands on an empty table.
+//! group's leader commits one command per batch of rows until all rows are processed. A new leader
+//! resumes from the cursor in the table. In a new cluster, this takes a few commands on an empty
+//! table.
 
 use crate::raft::Group;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::state::{is_stripe_index_complete, is_usage_counted};
 use crate::table::{Table, TableError};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{Envelope, IndexCommand};
-use tenfour_types::level::INDEX_COMMANDS;
+use tenfour_types::level::INDEX_COMMAND_COUNTS;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
 use tokio::task::JoinSet;
 
@@ -45,7 +46,7 @@ const BACKFILLS: [(&str, Backfill); 2] = [
     ),
 ];
 
-pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
+pub(in crate::server) fn spawn(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
     for group in core.index_groups() {
         for (name, backfill) in BACKFILLS {
             let task = backfill.run(Arc::clone(core), group.0);
@@ -55,16 +56,16 @@ pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
 }
 
 impl Backfill {
-    async fn run(self, core: Arc<Core>, group_id: u16) {
-        let required_level = INDEX_COMMANDS.level_of(&(self.make_command)(0));
+    async fn run(self, core: Arc<ReplicaCore>, group_id: u16) {
+        let required_level = INDEX_COMMAND_COUNTS.level_of(&(self.make_command)(0));
         loop {
-            // Older replicas cannot decode the command.
+            // Wait for the feature level, since older replicas cannot decode the command.
             let is_supported = || {
                 core.cluster
                     .local_view()
                     .is_ok_and(|view| view.overview.level >= required_level)
             };
-            // The group may have moved to other replicas, and may move back.
+            // Look the group up each time, since it may move to other replicas and back.
             let Some(group) = core
                 .group(group_id)
                 .filter(|_| core.is_leader(group_id) && is_supported())
@@ -72,14 +73,15 @@ impl Backfill {
                 tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                 continue;
             };
-            match self.is_done_in(&group).await {
+            match self.is_done_in_group(&group).await {
                 Some(true) => return,
                 Some(false) => {
                     let started = Instant::now();
                     if !self.commit_batch(&group).await {
                         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
                     }
-                    // Leave two thirds of the time to clients.
+                    // Pause for twice as long as the batch took, to leave two thirds of the time to
+                    // clients.
                     tokio::time::sleep(started.elapsed() * 2).await;
                 }
                 None => tokio::time::sleep(POLL_INTERVAL.scaled()).await,
@@ -87,12 +89,12 @@ impl Backfill {
         }
     }
 
-    /// Returns whether the backfill is complete according to the local table, which may lag; a
-    /// redundant command is harmless. Returns `None` if the table cannot be read.
-    async fn is_done_in(self, group: &Group) -> Option<bool> {
-        let machine = group.state_machine.clone();
-        let read = move || machine.read(|table, _| (self.is_done)(table));
-        tokio::task::spawn_blocking(read).await.ok()?.ok()
+    /// Returns whether the backfill is complete, or `None` if the table cannot be read. The local
+    /// table may lag, but a redundant backfill command is harmless.
+    async fn is_done_in_group(self, group: &Group) -> Option<bool> {
+        let state_machine = group.state_machine.clone();
+        let read_is_done = move || state_machine.read(|table, _| (self.is_done)(table));
+        tokio::task::spawn_blocking(read_is_done).await.ok()?.ok()
     }
 
     async fn commit_batch(self, group: &Group) -> bool {

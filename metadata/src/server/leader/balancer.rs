@@ -1,13 +1,15 @@
 //! The balancer, run by the leader of the cluster configuration group (group 0). It moves placement
 //! group slots to their desired disks, a few at a time.
 //!
-//! `tenfour_placement::next_moves` chooses the moves. The balancer keeps no state that must
-//! survive: a new leader continues from the map. Each step names the epoch that it was planned for,
-//! so two leaders or a concurrent change cannot move a slot twice. Before each step, the balancer
-//! waits until the fences of the last change are committed, and until half of the moving slots are
-//! complete. Only disks with few incoming moves are exempt from the second condition.
+//! `tenfour_placement::next_moves` chooses the moves. The balancer has no persistent state: a new
+//! leader continues from the map. Each step names the map epoch that it was planned for, so that
+//! two leaders or a concurrent change cannot move a slot twice.
+//!
+//! Before each step, the balancer waits until all metadata groups have committed the last map
+//! change. It also waits until at most half of the allowed slot moves are still in progress. Moves
+//! to disks that have few incoming moves are exempt from the second wait.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::repair_rate::RepairRate;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -19,10 +21,11 @@ use tenfour_placement::{ClusterMap, extra_moves, next_moves};
 use tenfour_types::{Level, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Caps the operator's setting, so that one step fits in a log entry.
+/// Upper limit on the configured number of concurrent slot moves, so that one step fits in a log
+/// entry.
 const SLOTS_PER_STEP_MAX: usize = 32 << 10;
 
-pub(in crate::server) async fn run(core: Arc<Core>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let mut last_balanced_state = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -54,9 +57,10 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         {
             continue;
         }
-        let (map, rate) = (Arc::clone(&view.map), view.rebalance_rate);
-        // Planning a large table takes a while.
-        let Ok(command) = tokio::task::spawn_blocking(move || plan_step(&map, rate)).await else {
+        let (map, rate_limits) = (Arc::clone(&view.map), view.rebalance_rate);
+        // Plan on a blocking thread, since a large map takes a while.
+        let Ok(command) = tokio::task::spawn_blocking(move || plan_step(&map, rate_limits)).await
+        else {
             continue;
         };
         let Some(command) = command else {
@@ -73,21 +77,21 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
     }
 }
 
-/// Plans the next moves, if any. While most earlier moves are incomplete, only a few extra ones are
-/// allowed.
-fn plan_step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
-    let concurrency = rate.slots.map_or_else(
+/// Plans the next moves, if any. While more than half of the allowed moves are in progress, plans
+/// only a few extra ones.
+fn plan_step(map: &ClusterMap, rate_limits: RebalanceRate) -> Option<ClusterCommand> {
+    let max_concurrent_moves = rate_limits.slots.map_or_else(
         || map.max_concurrent_moves(),
         |slots| (slots as usize).min(SLOTS_PER_STEP_MAX),
     );
-    if concurrency == 0 || map.groups.is_empty() {
+    if max_concurrent_moves == 0 || map.groups.is_empty() {
         return None;
     }
-    let is_busy = map.slots_moving() > concurrency / 2;
+    let is_busy = map.slots_moving() > max_concurrent_moves / 2;
     let plan = if is_busy {
-        extra_moves(map, concurrency)
+        extra_moves(map, max_concurrent_moves)
     } else {
-        next_moves(map, concurrency)
+        next_moves(map, max_concurrent_moves)
     };
     let moves: Vec<SlotMove> = plan
         .next
@@ -106,7 +110,7 @@ fn plan_step(map: &ClusterMap, rate: RebalanceRate) -> Option<ClusterCommand> {
         slots = moves.len(),
         left = plan.remaining,
         epoch = %map.epoch,
-        "started moving slots"
+        "rebalancing: started moving placement group slots to other disks"
     );
     Some(ClusterCommand::MoveSlots {
         epoch: map.epoch,
@@ -123,12 +127,12 @@ mod tests {
 
     #[test]
     fn step_fits_log_entry_at_any_rate() {
-        let node = |state| Node {
+        let make_node = |state| Node {
             endpoints: Vec::new(),
             rack: "r".to_owned(),
             state,
         };
-        let disk = |id: u32, state| {
+        let make_disk = |id: u32, state| {
             (
                 DiskId(id),
                 Disk {
@@ -138,10 +142,10 @@ mod tests {
                 },
             )
         };
-        let draining_disks = (1..=14).map(|index| disk(u32::MAX - index, DiskState::Draining));
-        let new_disks = (1..=14).map(|index| disk(u32::MAX / 2 - index, DiskState::Up));
+        let draining_disks = (1..=14).map(|index| make_disk(u32::MAX - index, DiskState::Draining));
+        let new_disks = (1..=14).map(|index| make_disk(u32::MAX / 2 - index, DiskState::Up));
         let disks: std::collections::BTreeMap<_, _> = draining_disks.chain(new_disks).collect();
-        let slot = |index: usize| Slot {
+        let make_slot = |index: usize| Slot {
             disk: DiskId(u32::MAX - 1 - index as u32),
             sources: Vec::new(),
         };
@@ -149,12 +153,12 @@ mod tests {
             epoch: Epoch(u64::MAX),
             nodes: disks
                 .values()
-                .map(|disk| (disk.node, node(NodeState::Up)))
+                .map(|disk| (disk.node, make_node(NodeState::Up)))
                 .collect(),
             disks,
             groups: vec![
                 PlacementGroup {
-                    slots: std::array::from_fn(slot)
+                    slots: std::array::from_fn(make_slot)
                 };
                 8192
             ],

@@ -1,28 +1,29 @@
-//! The failure detector. The leader of the cluster configuration group (group 0) marks silent nodes
-//! down and later out, marks responding nodes up, takes poisoned (failed) disks out of service, and
-//! ends the leases of silent gateways.
+//! The failure detector, run by the leader of the cluster configuration group (group 0). It marks
+//! silent nodes down and later out, and marks responding nodes up. It also takes poisoned (failed)
+//! disks out of service, and ends the leases of silent gateways.
 //!
-//! Heartbeats are kept in memory; only state changes are written to the log. A new leader has no
-//! heartbeats, so it restarts all timeouts from its election, and doubles the down timeout because
-//! nodes must first discover the new leader. The states are placement hints: safety never depends
-//! on them.
+//! Heartbeats are kept in memory; only state changes are written to the log. A new leader has
+//! received no heartbeats, so all timeouts restart at its election. A node's down timeout is
+//! doubled until its first heartbeat arrives, because the node must first discover the new leader.
+//! Node states are only placement hints: safety never depends on them.
 //!
-//! A node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps its
-//! shards), then *out* (its shards are rebuilt elsewhere). A node is marked out only if every
-//! placement group keeps ten shards in service without it: with fewer, nothing can be rebuilt, and
-//! moving slots away from the shards would only hide them. Only an operator can bring back a node
-//! that is out.
+//! A silent node becomes *suspect* (for display only), then *down* (it gets no requests, but keeps
+//! its shards), then *out* (its shards are rebuilt elsewhere). A node is marked out only if every
+//! placement group still has ten shards in service without it. With fewer, nothing can be rebuilt,
+//! and reassigning the node's slots would only make its shards harder to find. Only an operator can
+//! bring back a node that is out.
 //!
-//! A node's heartbeat reports when none of its disks is open yet; opening large disks can take a
-//! long time. Meanwhile the node is down but never out, because it monitors its own disks and
-//! reports an unresponsive disk as poisoned. Nodes of earlier versions do not monitor their disks,
-//! and are marked out after six times the normal timeout.
+//! Opening large disks can take a long time, so a node reports in its heartbeat that none of its
+//! disks is open yet. Such a node is marked down but never out, because it monitors its own disks
+//! and reports an unresponsive one as poisoned. Nodes that run an older release do not monitor
+//! their disks, and are marked out after six times the normal timeout.
 //!
-//! A gateway's lease delays garbage collection of everything deleted since the gateway's last
-//! heartbeat. A lease that expires while its gateway is suspended is fenced like any other: later
-//! commits under that lease are rejected, and the gateway acquires a new lease.
+//! A silent gateway's lease must be ended, because the lease delays garbage collection of
+//! everything deleted since the gateway's last heartbeat. Ending it is safe even if the gateway was
+//! only suspended: later commits under that lease are rejected, and the gateway acquires a new
+//! lease.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
 use bytes::Bytes;
 use std::cell::LazyCell;
@@ -36,8 +37,8 @@ use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{DiskId, LeaseId, Level, NodeId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Multiplies the out timeout for a node that is opening its disks and reports no per-disk status:
-/// one of its disks may hang.
+/// Multiplies the out timeout for a node that is opening its disks and reports no per-disk status.
+/// Such a node must still be marked out eventually, since one of its disks may be hung.
 const OPENING_TIMEOUT_FACTOR: u32 = 6;
 /// Multiplies the down timeout for a node that has not yet sent a heartbeat to this leader.
 const NO_HEARTBEAT_TIMEOUT_FACTOR: u32 = 2;
@@ -46,47 +47,47 @@ const NO_HEARTBEAT_TIMEOUT_FACTOR: u32 = 2;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) struct HeartbeatTimeouts {
     /// Silence after which a node is marked down.
-    pub(in crate::server) down_after: Duration,
+    pub(in crate::server) down_timeout: Duration,
     /// Silence after which a node is marked out; `None` disables this.
     pub(in crate::server) out_after: Option<Duration>,
     /// Silence after which a gateway's lease is ended; `None` disables this.
-    pub(in crate::server) gateway_out_after: Option<Duration>,
+    pub(in crate::server) lease_timeout: Option<Duration>,
 }
 
-pub(in crate::server) async fn run(core: Arc<Core>) {
-    let mut leading_since: Option<Instant> = None;
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
+    let mut elected_at: Option<Instant> = None;
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         if !core.is_leader(0) {
-            leading_since = None;
+            elected_at = None;
             core.cluster.heartbeats.lock().clear();
             core.cluster.lease_heartbeats.lock().clear();
             continue;
         }
-        let leader_since = *leading_since.get_or_insert_with(Instant::now);
+        let leadership_started_at = *elected_at.get_or_insert_with(Instant::now);
         let Ok(view) = core.cluster.local_view() else {
             continue;
         };
         let mut commands = {
             let heartbeats = core.cluster.heartbeats.lock();
-            node_commands(
+            plan_node_and_disk_changes(
                 &view.map,
                 &Observations {
                     heartbeats: &heartbeats,
-                    leader_since,
+                    leadership_started_at,
                     now: Instant::now(),
                 },
                 core.heartbeat_timeouts,
             )
         };
-        // At the first cluster feature level, gateways send no heartbeats.
+        // At the first feature level, gateways send no heartbeats, so leases must not expire.
         let lease_timeout = core
             .heartbeat_timeouts
-            .gateway_out_after
+            .lease_timeout
             .filter(|_| view.overview.level > Level::FIRST);
-        commands.extend(expire_leases(
+        commands.extend(plan_lease_expiries(
             &mut core.cluster.lease_heartbeats.lock(),
             &view.overview.leases,
             Instant::now(),
@@ -109,58 +110,64 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 struct Observations<'a> {
     heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
     /// When this replica became the leader.
-    leader_since: Instant,
+    leadership_started_at: Instant,
     now: Instant,
 }
 
 impl Observations<'_> {
     fn elapsed_since(&self, last_seen: Option<Instant>) -> Duration {
         self.now
-            .saturating_duration_since(last_seen.unwrap_or(self.leader_since))
+            .saturating_duration_since(last_seen.unwrap_or(self.leadership_started_at))
     }
 }
 
-fn node_commands(
+fn plan_node_and_disk_changes(
     map: &ClusterMap,
     observations: &Observations<'_>,
     timeouts: HeartbeatTimeouts,
 ) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
-    // Scans every placement group, so it is evaluated at most once for all overdue nodes.
-    let has_enough_shards = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
-    // Both maps are sorted by node id.
+    // This check scans every placement group, so evaluate it lazily and at most once.
+    let enough_shards_in_service =
+        LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
+    // The nodes and the heartbeats are both sorted by node id.
     let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, node_info) in &map.nodes {
-        while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
+        while heartbeats
+            .next_if(|(other_node_id, _)| **other_node_id < node)
+            .is_some()
+        {}
         let last_heartbeat = heartbeats
-            .next_if(|(other, _)| **other == node)
+            .next_if(|(other_node_id, _)| **other_node_id == node)
             .map(|(_, last_heartbeat)| last_heartbeat);
-        let last_serving = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving);
+        let last_serving_at = last_heartbeat.and_then(|heartbeat| heartbeat.last_serving_at);
         let (silence, time_not_serving) = (
             observations.elapsed_since(last_heartbeat.map(|heartbeat| heartbeat.received_at)),
-            observations.elapsed_since(last_serving),
+            observations.elapsed_since(last_serving_at),
         );
-        let reports_disks =
+        let reports_disk_status =
             last_heartbeat.is_some_and(|heartbeat| !heartbeat.offline_disks.is_empty());
         let is_stuck_opening = |out_timeout: Duration| {
-            !reports_disks && time_not_serving > out_timeout * OPENING_TIMEOUT_FACTOR
+            !reports_disk_status && time_not_serving > out_timeout * OPENING_TIMEOUT_FACTOR
         };
-        let is_overdue = timeouts
+        let is_past_out_timeout = timeouts
             .out_after
             .is_some_and(|out_timeout| silence > out_timeout || is_stuck_opening(out_timeout));
         let down_timeout = if last_heartbeat.is_some() {
-            timeouts.down_after
+            timeouts.down_timeout
         } else {
-            timeouts.down_after * NO_HEARTBEAT_TIMEOUT_FACTOR
+            timeouts.down_timeout * NO_HEARTBEAT_TIMEOUT_FACTOR
         };
         let new_state = match node_info.state {
             NodeState::Up if time_not_serving > down_timeout => Some(NodeState::Down),
             NodeState::Down
-                if time_not_serving <= timeouts.down_after && last_serving.is_some() =>
+                if time_not_serving <= timeouts.down_timeout && last_serving_at.is_some() =>
             {
                 Some(NodeState::Up)
             }
-            NodeState::Down if is_overdue && *has_enough_shards => Some(NodeState::Out),
+            NodeState::Down if is_past_out_timeout && *enough_shards_in_service => {
+                Some(NodeState::Out)
+            }
             _ => None,
         };
         commands.extend(new_state.map(|state| ClusterCommand::SetNodeState { node, state }));
@@ -183,23 +190,23 @@ fn node_commands(
 pub(in crate::server) fn detect(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
-    (leader_since, now): (Instant, Instant),
+    (leadership_started_at, now): (Instant, Instant),
     timeouts: HeartbeatTimeouts,
 ) -> Vec<ClusterCommand> {
-    node_commands(
+    plan_node_and_disk_changes(
         map,
         &Observations {
             heartbeats,
-            leader_since,
+            leadership_started_at,
             now,
         },
         timeouts,
     )
 }
 
-/// Returns commands that end the leases of silent gateways. The timeout of a newly seen lease
-/// starts now.
-fn expire_leases(
+/// Returns commands that end the leases of silent gateways. For a lease that is seen for the first
+/// time, the timeout starts at `now`.
+fn plan_lease_expiries(
     last_heartbeats: &mut BTreeMap<LeaseId, Instant>,
     leases: &[(LeaseId, String)],
     now: Instant,
@@ -210,8 +217,8 @@ fn expire_leases(
         let last_seen = *last_heartbeats.entry(*lease).or_insert(now);
         timeout.is_some_and(|timeout| now.saturating_duration_since(last_seen) > timeout)
     };
-    let leases = leases.iter().map(|(lease, _)| *lease);
-    leases
+    let lease_ids = leases.iter().map(|(lease, _)| *lease);
+    lease_ids
         .filter(is_expired)
         .map(|lease| ClusterCommand::EndLease { lease })
         .collect()
@@ -229,16 +236,18 @@ fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHear
             .chain(&slot.sources)
             .all(|disk| serving_disks.contains(disk))
     };
-    let available_shards = |placement_group: &PlacementGroup| {
+    let available_shard_count = |placement_group: &PlacementGroup| {
         placement_group.slots.iter().filter(is_available).count()
     };
     map.groups
         .iter()
-        .all(|placement_group| available_shards(placement_group) >= DATA_SHARDS)
+        .all(|placement_group| available_shard_count(placement_group) >= DATA_SHARDS)
 }
 
-/// Returns the reachable disks. Computed once, since there are a hundred times as many slots as
-/// disks. A node that has sent this leader no heartbeat by now is assumed to have failed with the
+/// Returns the disks that can serve reads. The set is built once, rather than checked per slot,
+/// since there are a hundred times as many slots as disks.
+///
+/// A node that has not sent this leader a heartbeat yet is assumed to have failed together with the
 /// previous leader, even if the map still shows it as up.
 fn serving_disks(
     map: &ClusterMap,
@@ -246,8 +255,8 @@ fn serving_disks(
 ) -> HashSet<DiskId> {
     let reported_disks = heartbeats.values().flat_map(|heartbeat| &heartbeat.disks);
     let unhealthy_disks: HashSet<DiskId> = reported_disks
-        .filter(|disk| !disk.healthy)
-        .map(|disk| disk.disk)
+        .filter(|disk_status| !disk_status.healthy)
+        .map(|disk_status| disk_status.disk)
         .collect();
     let is_available =
         |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heartbeats.contains_key(id);
@@ -257,14 +266,14 @@ fn serving_disks(
         .filter(is_available)
         .map(|(id, _)| *id)
         .collect();
-    let is_served = |(id, disk): &(&DiskId, &Disk)| {
+    let is_serving = |(id, disk): &(&DiskId, &Disk)| {
         disk.state.is_in_service()
             && available_nodes.contains(&disk.node)
             && !unhealthy_disks.contains(id)
     };
     map.disks
         .iter()
-        .filter(is_served)
+        .filter(is_serving)
         .map(|(id, _)| *id)
         .collect()
 }
@@ -279,16 +288,16 @@ mod tests {
     use tenfour_types::shard_service::DiskStatus;
 
     const TIMEOUTS: HeartbeatTimeouts = HeartbeatTimeouts {
-        down_after: Duration::from_secs(3),
+        down_timeout: Duration::from_secs(3),
         out_after: Some(Duration::from_secs(60)),
-        gateway_out_after: None,
+        lease_timeout: None,
     };
 
     /// A leader with a manual clock, whose commands are applied immediately.
     struct MockLeader {
         map: ClusterMap,
         heartbeats: BTreeMap<NodeId, LastHeartbeat>,
-        leader_since: Instant,
+        leadership_started_at: Instant,
         now: Instant,
     }
 
@@ -314,7 +323,7 @@ mod tests {
             Self {
                 map,
                 heartbeats: BTreeMap::new(),
-                leader_since: now,
+                leadership_started_at: now,
                 now,
             }
         }
@@ -323,12 +332,12 @@ mod tests {
             let poisoned_disks = poisoned_disks.iter().map(|id| DiskId(*id)).collect();
             let (repair, gc) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
-            let (received_at, last_serving, disks, offline_disks) =
+            let (received_at, last_serving_at, disks, offline_disks) =
                 (self.now, Some(self.now), Vec::new(), Vec::new());
             let clock = None;
             let heartbeat = LastHeartbeat {
                 received_at,
-                last_serving,
+                last_serving_at,
                 poisoned_disks,
                 repair,
                 gc,
@@ -342,7 +351,12 @@ mod tests {
         }
 
         /// Advances the clock while `node` is opening its disks and reports `offline_disks`.
-        fn advance_opening(&mut self, seconds: u64, node: u32, offline_disks: &[OfflineDisk]) {
+        fn advance_while_opening(
+            &mut self,
+            seconds: u64,
+            node: u32,
+            offline_disks: &[OfflineDisk],
+        ) {
             for _ in 0..seconds {
                 self.advance(1, &[node]);
                 let heartbeat = self.heartbeats.get_mut(&NodeId(node)).unwrap();
@@ -367,15 +381,15 @@ mod tests {
         fn detect(&mut self) {
             let observations = Observations {
                 heartbeats: &self.heartbeats,
-                leader_since: self.leader_since,
+                leadership_started_at: self.leadership_started_at,
                 now: self.now,
             };
-            for command in node_commands(&self.map, &observations, TIMEOUTS) {
+            for command in plan_node_and_disk_changes(&self.map, &observations, TIMEOUTS) {
                 match command {
                     ClusterCommand::SetNodeState { node, state } => {
-                        let entry = self.map.nodes.get_mut(&node).unwrap();
+                        let node_info = self.map.nodes.get_mut(&node).unwrap();
                         let moves_slots = state == NodeState::Out;
-                        entry.state = state;
+                        node_info.state = state;
                         if moves_slots {
                             self.map.groups = rebalance(&self.map.groups, &self.map);
                         }
@@ -424,7 +438,7 @@ mod tests {
         assert_eq!(
             leader.state(5),
             NodeState::Out,
-            "only an operator brings it back"
+            "only an operator can bring back a node that is out"
         );
     }
 
@@ -432,17 +446,17 @@ mod tests {
     fn opening_node_is_down_with_longer_out_timeout() {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[]);
-        leader.advance_opening(3, 5, &[]);
+        leader.advance_while_opening(3, 5, &[]);
         assert_eq!(
             leader.state(5),
             NodeState::Up,
             "a short delay does not mark the node down"
         );
-        leader.advance_opening(350, 5, &[]);
+        leader.advance_while_opening(350, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Down);
         leader.advance(1, &[]);
         assert_eq!(leader.state(5), NodeState::Up);
-        leader.advance_opening(361, 5, &[]);
+        leader.advance_while_opening(361, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Out, "a disk hangs");
     }
 
@@ -450,7 +464,7 @@ mod tests {
     fn opening_node_that_reports_disks_is_never_marked_out() {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[]);
-        leader.advance_opening(
+        leader.advance_while_opening(
             7200,
             5,
             &[OfflineDisk {
@@ -509,7 +523,7 @@ mod tests {
             capacity_bytes: 9,
             flushes: 0,
         };
-        for (disks, state) in [
+        for (disks, expected_state) in [
             (vec![], NodeState::Out),
             (vec![unhealthy_disk], NodeState::Down),
         ] {
@@ -521,7 +535,10 @@ mod tests {
             leader.heartbeats.get_mut(&NodeId(14)).unwrap().disks = disks;
             assert!(leader.heartbeats[&NodeId(13)].received_at > silent_since);
             leader.detect();
-            assert!((1..=4).all(|node| leader.state(node) == state), "{state:?}");
+            assert!(
+                (1..=4).all(|node| leader.state(node) == expected_state),
+                "{expected_state:?}"
+            );
         }
     }
 
@@ -529,7 +546,7 @@ mod tests {
     fn node_lost_with_previous_leader_is_not_a_repair_source() {
         let mut leader = MockLeader::new(14);
         leader.advance(10, &[1, 2, 3, 4]);
-        (leader.leader_since, leader.heartbeats) = (leader.now, BTreeMap::new());
+        (leader.leadership_started_at, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.now += Duration::from_secs(61);
         (6..=14).for_each(|node| leader.heartbeat(node, &[]));
         leader.detect();
@@ -551,13 +568,13 @@ mod tests {
     }
 
     #[test]
-    fn sole_holder_of_writes_to_moved_slots_is_not_marked_out() {
+    fn node_holding_the_only_copies_of_new_shards_is_not_marked_out() {
         let mut leader = MockLeader::new(14);
         let placement_group = &mut leader.map.groups[0];
-        let source = placement_group.slots[13].disk;
+        let source_disk = placement_group.slots[13].disk;
         let new_disk = placement_group.slots[0].disk;
         for slot in &mut placement_group.slots[..5] {
-            (slot.disk, slot.sources) = (new_disk, vec![source]);
+            (slot.disk, slot.sources) = (new_disk, vec![source_disk]);
         }
         leader.advance(120, &[new_disk.0]);
         assert_eq!(leader.state(new_disk.0), NodeState::Down);
@@ -568,7 +585,7 @@ mod tests {
         let mut leader = MockLeader::new(14);
         leader.advance(59, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
-        (leader.leader_since, leader.heartbeats) = (leader.now, BTreeMap::new());
+        (leader.leadership_started_at, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.detect();
         assert_eq!(
             leader.state(5),
@@ -608,28 +625,28 @@ mod tests {
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
         let mut last_heartbeats = BTreeMap::from([(LeaseId(9), started)]);
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, instant_at(0), timeout),
+            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(0), timeout),
             []
         );
         assert_eq!(last_heartbeats.len(), 2, "ended leases are forgotten");
         last_heartbeats.insert(LeaseId(2), instant_at(50));
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, instant_at(60), timeout),
+            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(60), timeout),
             []
         );
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, instant_at(61), None),
+            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(61), None),
             []
         );
         let expected = [ClusterCommand::EndLease { lease: LeaseId(1) }];
         assert_eq!(
-            expire_leases(&mut last_heartbeats, &leases, instant_at(61), timeout),
+            plan_lease_expiries(&mut last_heartbeats, &leases, instant_at(61), timeout),
             expected
         );
     }
 
     #[test]
-    fn node_can_report_only_its_own_disks() {
+    fn node_can_poison_only_its_own_disks() {
         let mut leader = MockLeader::new(14);
         leader.heartbeat(5, &[5, 6, 99]);
         leader.detect();

@@ -5,7 +5,7 @@
 //! Every replica runs one task for each of those groups, but only the leader of group 0 acts.
 //! Fences are idempotent, so an old and a new leader may both send the same fence.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::state::pending_fences;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -18,11 +18,11 @@ use tokio::task::JoinSet;
 /// Poll interval after a failure or while idle.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum number of fences per batch.
-const BATCH_FENCES: usize = 64;
+const FENCES_PER_BATCH_MAX: usize = 64;
 /// Timeout for committing one fence, after which it is retried.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
+pub(in crate::server) fn spawn(core: &Arc<ReplicaCore>, tasks: &mut JoinSet<()>) {
     let metadata = metadata_client(core);
     for group in core.index_groups() {
         let task = run_driver(Arc::clone(core), metadata.clone(), group);
@@ -31,12 +31,12 @@ pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
 }
 
 /// Runs the fence driver for a group that was created after startup.
-pub(in crate::server) async fn drive_new_group(core: Arc<Core>, group: MetaGroupId) {
+pub(in crate::server) async fn drive_new_group(core: Arc<ReplicaCore>, group: MetaGroupId) {
     let metadata = metadata_client(&core);
     run_driver(core, metadata, group).await;
 }
 
-fn metadata_client(core: &Core) -> Metadata {
+fn metadata_client(core: &ReplicaCore) -> Metadata {
     Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
@@ -45,59 +45,69 @@ fn metadata_client(core: &Core) -> Metadata {
     })
 }
 
-async fn run_driver(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
-    let mut applied = core.cluster_group().state_machine.subscribe_applied();
+async fn run_driver(core: Arc<ReplicaCore>, metadata: Metadata, group: MetaGroupId) {
+    let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied();
     loop {
-        applied.mark_unchanged();
+        applied_index_receiver.mark_unchanged();
         let made_progress =
             core.is_leader(0) && commit_pending_fences(&core, &metadata, group).await;
         if !made_progress {
-            let _ = tokio::time::timeout(RETRY_INTERVAL, applied.changed()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, applied_index_receiver.changed()).await;
         }
     }
 }
 
 /// Commits a batch of the group's pending fences. Returns whether it made progress.
-async fn commit_pending_fences(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
-    let machine = core.cluster_group().state_machine.clone();
-    let pending = tokio::task::spawn_blocking(move || {
-        machine.read(|table, _| pending_fences(table, group, BATCH_FENCES))
+async fn commit_pending_fences(
+    core: &ReplicaCore,
+    metadata: &Metadata,
+    group: MetaGroupId,
+) -> bool {
+    let state_machine = core.cluster_group().state_machine.clone();
+    let read_task = tokio::task::spawn_blocking(move || {
+        state_machine.read(|table, _| pending_fences(table, group, FENCES_PER_BATCH_MAX))
     });
-    let pending = match pending.await {
+    let read_result = match read_task.await {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-        pending => pending,
+        join_result => join_result,
     };
-    let Ok(Ok(pending)) = pending else {
+    let Ok(Ok(fences)) = read_result else {
         return false;
     };
-    let mut last_committed = None;
-    for (number, fence) in pending {
+    let mut last_committed_fence = None;
+    for (fence_number, fence) in fences {
         let envelope = Envelope {
             id: CommandId {
                 lease: LeaseId(0),
-                sequence: number,
+                sequence: fence_number,
             },
             config: ConfigVersion(u64::MAX),
-            command: IndexCommand::Fence { number, fence },
+            command: IndexCommand::Fence {
+                number: fence_number,
+                fence,
+            },
         };
         match metadata.commit(group, envelope).await {
-            Ok(Ok(_)) => last_committed = Some(number),
+            Ok(Ok(_)) => last_committed_fence = Some(fence_number),
             Ok(Err(rejection)) => {
-                tracing::error!(%group, number, refusal = %rejection, "fence was rejected");
+                tracing::error!(%group, number = fence_number, refusal = %rejection, "a metadata group rejected a cluster configuration change (fence)");
                 break;
             }
             Err(error) => {
-                tracing::warn!(%group, number, %error, "failed to commit a fence; will retry");
+                tracing::warn!(%group, number = fence_number, %error, "failed to commit a cluster configuration change (fence) to a metadata group; will retry");
                 break;
             }
         }
     }
-    let Some(number) = last_committed else {
+    let Some(last_fence) = last_committed_fence else {
         return false;
     };
     let done_envelope = ClusterEnvelope {
         id: None,
-        command: ClusterCommand::FenceDone { group, number },
+        command: ClusterCommand::FenceDone {
+            group,
+            number: last_fence,
+        },
     };
     let Ok(done_envelope) = postcard::to_stdvec(&done_envelope) else {
         return false;

@@ -1,13 +1,14 @@
 //! Completes interrupted membership changes.
 //!
-//! In joint consensus, a group needs a majority of both the old and the new voters. Normally the
-//! requester of a change takes the second step as soon as the first is committed. If the requester
-//! or the leader fails in between, the group would keep depending on removed replicas, so its
-//! leader takes the second step instead.
+//! A membership change has two steps: the first enters joint consensus, in which a group needs a
+//! majority of both the old and the new voters, and the second leaves it. Normally the requester
+//! takes the second step as soon as the first is committed. If the requester or the leader fails in
+//! between, the group would keep depending on removed replicas. The group's leader then takes the
+//! second step itself.
 
 use crate::raft::Group;
 use crate::raft_types::LogId;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,44 +25,45 @@ pub(in crate::server) struct JointConsensusMonitor(BTreeMap<u16, (LogId, Instant
 
 impl JointConsensusMonitor {
     /// Spawns the second step for groups in which it is overdue. Does not block.
-    pub(in crate::server) fn poll(&mut self, core: &Arc<Core>, now: Instant) {
+    pub(in crate::server) fn poll(&mut self, core: &Arc<ReplicaCore>, now: Instant) {
         for group in core.groups.iter() {
-            let Some((log_id, _)) = joint_config(&group) else {
+            let Some((log_id, _)) = committed_joint_config(&group) else {
                 self.0.remove(&group.id.0);
                 continue;
             };
-            let first_seen = self.0.entry(group.id.0).or_insert((log_id, now));
-            if first_seen.0 != log_id {
-                *first_seen = (log_id, now);
+            let first_sighting = self.0.entry(group.id.0).or_insert((log_id, now));
+            if first_sighting.0 != log_id {
+                *first_sighting = (log_id, now);
             }
-            if now.duration_since(first_seen.1) > SECOND_STEP_TIMEOUT.scaled() {
-                *first_seen = (log_id, now);
+            if now.duration_since(first_sighting.1) > SECOND_STEP_TIMEOUT.scaled() {
+                *first_sighting = (log_id, now);
                 tokio::spawn(complete_membership_change(Arc::clone(core), group.id));
             }
         }
     }
 }
 
-/// Takes the second step and returns whether it succeeded. Does nothing during another membership
-/// change, which starts from the current configuration anyway.
-async fn complete_membership_change(core: Arc<Core>, group: MetaGroupId) -> bool {
-    let guard = core
+/// Takes the second step and returns whether it succeeded. Does nothing while another membership
+/// change is running, since that change starts from the current configuration anyway.
+async fn complete_membership_change(core: Arc<ReplicaCore>, group: MetaGroupId) -> bool {
+    let lock_result = core
         .membership_locks
         .get(usize::from(group.0))
         .map(Mutex::try_lock);
-    let (Some(group), Some(Ok(_guard))) = (core.group(group.0), guard) else {
+    let (Some(group), Some(Ok(_guard))) = (core.group(group.0), lock_result) else {
         return false;
     };
-    let Some((_, voters)) = joint_config(&group) else {
+    let Some((_, voters)) = committed_joint_config(&group) else {
         return false;
     };
-    tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change");
+    tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change of a metadata group");
     group.raft.change_membership(voters, false).await.is_ok()
 }
 
-/// Returns the log id and new voters of a committed joint configuration, if this replica leads with
-/// a quorum. Without a majority of both sets, the operator may still choose to roll back.
-fn joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
+/// Returns the log id and new voters of a committed joint configuration. Returns `None` unless this
+/// replica is the leader and has a majority of both voter sets. Without such a majority, the
+/// operator may still choose to roll the change back.
+fn committed_joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
     if !group.has_quorum() {
         return None;
     }
@@ -96,10 +98,10 @@ mod tests {
                 let is_ready = {
                     let metrics = raft.metrics();
                     let metrics = metrics.borrow();
-                    let membership = *metrics.membership_config.log_id();
+                    let membership_log_id = *metrics.membership_config.log_id();
                     metrics.state == ServerState::Leader
-                        && membership.is_some()
-                        && metrics.last_applied >= membership
+                        && membership_log_id.is_some()
+                        && metrics.last_applied >= membership_log_id
                 };
                 if is_ready {
                     // Submit the change without waiting for it.
@@ -194,12 +196,12 @@ mod tests {
         .await
         .unwrap();
         assert_ne!(redirect_leader, Some(removed.core.id));
-        let step_down = async {
+        let wait_for_step_down = async {
             while removed.core.is_leader(0) {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, step_down).await.unwrap();
+        timeout(TIMEOUT, wait_for_step_down).await.unwrap();
         futures::join!(first.shutdown(), second.shutdown());
     }
 }

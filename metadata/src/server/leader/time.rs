@@ -1,24 +1,26 @@
 //! Cluster time, which object lock and lifecycle rules use. The leader of group 0 commits it about
 //! twice a minute, and fences propagate it to the other metadata groups. It is maintained only
-//! while a bucket needs it or an encryption key is scheduled for deletion. A gateway that needs a
-//! later time, because a retention or a lifecycle day has just ended, requests an extra commit
-//! (`ClusterQuery::RefreshTime`).
+//! while a bucket needs it or an encryption key is scheduled for deletion. A gateway can request an
+//! extra commit (`ClusterQuery::RefreshTime`), for example when a retention period has just ended
+//! or a lifecycle rule has just become due.
 //!
 //! Nodes report their clocks in heartbeats. Cluster time is the time that a majority of all nodes
-//! have reached, so no single machine can advance it, and it stops while half of the nodes are
-//! silent. It never decreases. Once a replica has observed it advancing, that replica limits it to
-//! [`SPEEDUP_MAX`] times the rate of its own monotonic clock, whatever the nodes report. So if all
-//! clocks jump ahead because of a faulty time server, cluster time gains at most the duration of
-//! the fault.
+//! have reached. No single machine can therefore advance it, and it stops while half of the nodes
+//! are silent. It never decreases.
+//!
+//! Once a replica has seen cluster time advance, the replica lets it run at most [`SPEEDUP_MAX`]
+//! times as fast as its own monotonic clock, whatever the nodes report. So if a faulty time server
+//! makes all clocks jump ahead, cluster time gains at most the duration of the fault.
 //!
 //! **Remaining risk.** A leader that has not seen cluster time advance since its process started
 //! cannot know how long the cluster was down, and trusts the nodes. If all replicas restart while
 //! most nodes' clocks are ahead, cluster time jumps ahead and stays there until real time catches
-//! up: retention periods that end before that time expire, and lifecycle rules overestimate the age
-//! of objects. Unset clocks are harmless: a node whose clock predates this program counts as
-//! silent.
+//! up. Retention periods that end before that time then expire early, and lifecycle rules
+//! overestimate the age of objects.
+//!
+//! Unset clocks are harmless: a node whose clock is before 2025 counts as silent.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::cluster::LastHeartbeat;
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -27,27 +29,27 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{BucketSettings, Config};
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_types::level::CLUSTER_COMMANDS;
+use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::sleep_until;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// Minimum interval between commits on request: each one costs a fence in every metadata group.
-const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum rate of cluster time relative to the replica's own clock. Above 1, so that it can catch
-/// up after clocks were behind.
+/// Minimum interval between commits that gateways request, since each one costs a fence in every
+/// metadata group.
+const REQUESTED_COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(250);
+/// Maximum rate of cluster time relative to the replica's own clock. It is above 1 so that cluster
+/// time can catch up after the nodes' clocks were behind.
 const SPEEDUP_MAX: u32 = 2;
 /// The start of 2025, in Unix milliseconds. An earlier clock is considered unset.
 const CLOCK_VALID_FROM_MS: u64 = 1_735_689_600_000;
 /// A warning is logged if node clocks are ahead of cluster time by more than this.
 const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
-/// The name prefix of encryption keys among the identity documents, and the field that only keys
-/// scheduled for deletion have.
-const KEY_PREFIX: &str = "key/";
-const KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
+/// The name prefix of encryption keys among the identity documents.
+const ENCRYPTION_KEY_PREFIX: &str = "key/";
+const SCHEDULED_KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
-pub(in crate::server) async fn run(core: Arc<Core>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let (mut tracker, mut log_limiter) = (TimeTracker::default(), LogLimiter::default());
     let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -63,7 +65,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             _ = ticks.tick() => false,
         };
         if is_requested {
-            next_request_allowed_at = tokio::time::Instant::now() + REQUEST_INTERVAL;
+            next_request_allowed_at = tokio::time::Instant::now() + REQUESTED_COMMIT_INTERVAL_MIN;
         }
         let Ok(view) = core.cluster.local_view() else {
             continue;
@@ -80,7 +82,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             &view.map,
             &core.cluster.heartbeats.lock(),
             now,
-            core.heartbeat_timeouts.down_after,
+            core.heartbeat_timeouts.down_timeout,
         );
         let Some(now_ms) =
             majority_ms.and_then(|majority_ms| tracker.next_commit_time(majority_ms, now))
@@ -101,7 +103,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         }
         let command = ClusterCommand::SetTime { now_ms };
         // Older replicas cannot decode the command.
-        if view.overview.level < CLUSTER_COMMANDS.level_of(&command) {
+        if view.overview.level < CLUSTER_COMMAND_COUNTS.level_of(&command) {
             continue;
         }
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else {
@@ -121,18 +123,18 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 /// Returns whether any bucket or scheduled key deletion depends on cluster time.
 fn is_time_needed(config: &Config) -> bool {
     let is_used = |setting: &str| !config.buckets_with_document(setting).is_empty();
-    let mut keys = config
+    let mut key_documents = config
         .identities
         .documents
-        .range(KEY_PREFIX.to_owned()..)
-        .take_while(|(name, _)| name.starts_with(KEY_PREFIX));
+        .range(ENCRYPTION_KEY_PREFIX.to_owned()..)
+        .take_while(|(name, _)| name.starts_with(ENCRYPTION_KEY_PREFIX));
     is_used(BucketSettings::OBJECT_LOCK)
         || is_used("lifecycle")
-        || keys.any(|(_, text)| text.contains(KEY_DELETION_FIELD))
+        || key_documents.any(|(_, text)| text.contains(SCHEDULED_KEY_DELETION_FIELD))
 }
 
 /// Returns the time that the clocks of a majority of nodes have reached. Nodes without a recent
-/// heartbeat count as having reached no time.
+/// heartbeat count towards the total, but never towards the majority.
 fn majority_time(
     map: &ClusterMap,
     heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
@@ -147,21 +149,26 @@ fn majority_time(
         let age = now.saturating_duration_since(reported_at);
         (age <= max_age).then(|| clock_ms.saturating_add(age.as_millis() as u64))
     };
-    let members = map
+    let member_nodes = map
         .nodes
         .iter()
         .filter(|(_, node)| node.state != NodeState::Out);
-    let mut clocks: Vec<Option<u64>> = members.map(|(node, _)| clock_of(node)).collect();
+    let mut clocks: Vec<Option<u64>> = member_nodes.map(|(node, _)| clock_of(node)).collect();
     clocks.sort_unstable();
-    let majority = clocks.len() / 2 + 1;
-    clocks.iter().rev().nth(majority - 1).copied().flatten()
+    let majority_count = clocks.len() / 2 + 1;
+    clocks
+        .iter()
+        .rev()
+        .nth(majority_count - 1)
+        .copied()
+        .flatten()
 }
 
 /// Tracks how cluster time has advanced since this replica started.
 #[derive(Default)]
 struct TimeTracker {
     /// The latest cluster time, and when this replica learned of it.
-    latest: Option<(u64, Instant)>,
+    latest_time: Option<(u64, Instant)>,
     /// Whether the time was seen advancing live, rather than replayed from a log or snapshot.
     has_seen_live_advance: bool,
 }
@@ -169,37 +176,38 @@ struct TimeTracker {
 impl TimeTracker {
     /// Records the committed cluster time.
     fn observe(&mut self, time_ms: u64, now: Instant) {
-        match self.latest {
+        match self.latest_time {
             Some((latest_ms, _)) if time_ms <= latest_ms => {}
             Some((latest_ms, observed_at)) => {
-                // During log replay, the time advances much faster than the limit.
+                // Distinguish a live advance from log replay, in which cluster time advances much
+                // faster than the rate limit allows.
                 let elapsed =
                     now.saturating_duration_since(observed_at) + 2 * POLL_INTERVAL.scaled();
-                // The flag stays set: a commit observed late followed by one observed on time must
-                // not lift the rate limit.
+                // Never clear the flag. If one commit is observed late and the next on time, the
+                // advance looks too fast, and that must not lift the rate limit.
                 self.has_seen_live_advance |= time_ms - latest_ms <= max_advance_ms(elapsed);
-                self.latest = Some((time_ms, now));
+                self.latest_time = Some((time_ms, now));
             }
-            None => self.latest = Some((time_ms, now)),
+            None => self.latest_time = Some((time_ms, now)),
         }
     }
 
     /// Records a time that this replica has committed.
     fn record_commit(&mut self, time_ms: u64, now: Instant) {
-        (self.latest, self.has_seen_live_advance) = (Some((time_ms, now)), true);
+        (self.latest_time, self.has_seen_live_advance) = (Some((time_ms, now)), true);
     }
 
     fn is_due(&self, now: Instant) -> bool {
         let is_old = |(time_ms, observed_at): (u64, Instant)| {
             time_ms == 0 || now.saturating_duration_since(observed_at) >= COMMIT_INTERVAL.scaled()
         };
-        self.latest.is_none_or(is_old)
+        self.latest_time.is_none_or(is_old)
     }
 
     /// Returns the next time to commit, given the nodes' majority time, or `None` if it would not
     /// advance.
     fn next_commit_time(&self, majority_ms: u64, now: Instant) -> Option<u64> {
-        let (latest_ms, observed_at) = self.latest?;
+        let (latest_ms, observed_at) = self.latest_time?;
         let max_ms = if self.has_seen_live_advance {
             latest_ms.saturating_add(max_advance_ms(now.saturating_duration_since(observed_at)))
         } else {
@@ -250,7 +258,7 @@ mod tests {
             };
             let heartbeat = LastHeartbeat {
                 received_at,
-                last_serving: Some(received_at),
+                last_serving_at: Some(received_at),
                 poisoned_disks: Vec::new(),
                 repair: RepairProgress::default(),
                 gc: GcProgress::default(),
@@ -342,14 +350,14 @@ mod tests {
         tracker.record_commit(NOON_MS, started);
         assert!(!tracker.is_due(instant_at(29)) && tracker.is_due(instant_at(30)));
         let future_ms = NOON_MS + 3650 * DAY_MS;
-        let mut time = NOON_MS;
-        for round in 1..=120 {
-            time = tracker
-                .next_commit_time(future_ms, instant_at(30 * round))
+        let mut time_ms = NOON_MS;
+        for commit_number in 1..=120 {
+            time_ms = tracker
+                .next_commit_time(future_ms, instant_at(30 * commit_number))
                 .unwrap();
-            tracker.record_commit(time, instant_at(30 * round));
+            tracker.record_commit(time_ms, instant_at(30 * commit_number));
         }
-        assert_eq!(time, NOON_MS + 2 * 3_600_000, "one hour later");
+        assert_eq!(time_ms, NOON_MS + 2 * 3_600_000, "one hour later");
         // The clocks are corrected: cluster time stops until they catch up.
         assert_eq!(
             tracker.next_commit_time(NOON_MS + 3_630_000, instant_at(3630)),
@@ -367,9 +375,15 @@ mod tests {
         let instant_at = |seconds| start_time + secs(seconds);
         let (mut follower_tracker, mut restarted_tracker) =
             (TimeTracker::default(), TimeTracker::default());
-        for round in 0..3u64 {
-            follower_tracker.observe(NOON_MS + 30_000 * round, instant_at(30 * round));
-            follower_tracker.observe(NOON_MS + 30_000 * round, instant_at(30 * round + 1));
+        for commit_number in 0..3u64 {
+            follower_tracker.observe(
+                NOON_MS + 30_000 * commit_number,
+                instant_at(30 * commit_number),
+            );
+            follower_tracker.observe(
+                NOON_MS + 30_000 * commit_number,
+                instant_at(30 * commit_number + 1),
+            );
         }
         let future_ms = NOON_MS + DAY_MS;
         assert_eq!(
@@ -377,8 +391,8 @@ mod tests {
             Some(NOON_MS + 60_000 + 60_000)
         );
         // Replay a log whose last entry is a month old.
-        for round in 0..3u64 {
-            restarted_tracker.observe(NOON_MS + 30_000 * round, instant_at(round));
+        for commit_number in 0..3u64 {
+            restarted_tracker.observe(NOON_MS + 30_000 * commit_number, instant_at(commit_number));
         }
         let month_later_ms = NOON_MS + 30 * DAY_MS;
         assert_eq!(
@@ -439,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn late_observed_commit_keeps_rate_limit() {
+    fn rate_limit_stays_in_effect_when_a_commit_is_observed_late() {
         let (mut tracker, started) = (TimeTracker::default(), Instant::now());
         for (step, observed_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
             tracker.observe(NOON_MS + step * 60_000, started + secs(observed_s));

@@ -1,17 +1,19 @@
 //! Starts groups that move to this replica, and removes groups that move away.
 //!
-//! **Lost state.** A replica that leaves a group keeps only its vote. If it returned as a voter
-//! with an empty log, it could help elect a leader that lacks entries it had acknowledged. So the
-//! replica records a log index at which it was not a member, and takes no part in elections until
-//! its log has a later entry that makes it a member again (`Group::may_vote`).
+//! **Rejoining safely.** A replica that leaves a group keeps only its vote. If it returned as a
+//! voter with an empty log, it could help elect a leader that lacks entries which the replica had
+//! acknowledged. The replica therefore records a log index at which it was not a member. It takes
+//! no part in elections until its log has a later entry that makes it a member again
+//! (`Group::may_vote`).
 //!
-//! **When a group may be removed.** Only when the group's leader confirms that this replica is not
-//! a member, in response to a query sent while the replica accepts nothing from peers. Any entry
-//! that the replica accepted as a member was sent before that query, so the leader would still list
-//! the replica. No data that a leader relies on is ever removed.
+//! **When a group may be removed.** The replica first stops accepting the group's messages from
+//! peers, and then asks the leader for the members. It removes the group only if the replica itself
+//! is not listed. Any entry that the replica accepted as a member was sent before that query, so a
+//! leader that still relies on the replica would list it. No data that a leader relies on is ever
+//! removed.
 
 use crate::raft::Group;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use crate::server::splits::{GroupFactory, GroupFactoryError};
 use std::sync::Arc;
@@ -21,15 +23,17 @@ use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::JoinSet;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between checks for groups that have moved away. If such a group keeps running here for
-/// longer, it starts an election, and the resulting vote disrupts the group if it moves back.
+/// Interval between checks for groups that have moved away. It is short, because a group that keeps
+/// running here would start an election. The higher vote from that election would disrupt the group
+/// if it later moved back.
 const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a membership query to a group's leader.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Poll interval while waiting for a removed group's readers. Only exports take long to finish.
+/// Poll interval while waiting for readers to release a removed group's tables. Only exports hold
+/// them for long.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
     futures::join!(
         start_incoming_groups(&core, &factory),
         remove_departed_groups(&core, &factory)
@@ -37,7 +41,7 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
 }
 
 /// Starts the groups that are moving to this replica.
-async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
+async fn start_incoming_groups(core: &ReplicaCore, factory: &GroupFactory) {
     let mut log_limiter = LogLimiter::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
@@ -54,13 +58,14 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
             .into_iter()
             .filter(|group| view.overview.index_groups.contains(group))
         {
-            if let Err(reason) = start_group(core, factory, &view, group).await
-                && let Some(suppressed) = log_limiter.admit(&reason.to_string(), Instant::now())
+            if let Err(error) = start_group(core, factory, &view, group).await
+                && let Some(suppressed_count) =
+                    log_limiter.admit(&error.to_string(), Instant::now())
             {
                 tracing::warn!(
                     %group,
-                    why = reason.to_string(),
-                    left_out = suppressed,
+                    why = error.to_string(),
+                    left_out = suppressed_count,
                     "failed to start a metadata group on this replica; will retry"
                 );
             }
@@ -69,7 +74,7 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
 }
 
 /// Removes the groups that have moved away.
-async fn remove_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
+async fn remove_departed_groups(core: &Arc<ReplicaCore>, factory: &Arc<GroupFactory>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
@@ -77,9 +82,9 @@ async fn remove_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
         timeout: QUERY_TIMEOUT,
     });
     // Resume removals that a restart interrupted.
-    let mut removals = JoinSet::new();
-    for group in core.groups.pending_cleanup() {
-        removals.spawn(remove_group(
+    let mut removal_tasks = JoinSet::new();
+    for group in core.groups.groups_pending_cleanup() {
+        removal_tasks.spawn(remove_group(
             Arc::clone(core),
             Arc::clone(factory),
             group,
@@ -88,8 +93,8 @@ async fn remove_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
     }
     loop {
         tokio::time::sleep(MEMBERSHIP_CHECK_INTERVAL.scaled()).await;
-        while let Some(removal) = removals.try_join_next() {
-            if let Err(error) = removal {
+        while let Some(join_result) = removal_tasks.try_join_next() {
+            if let Err(error) = join_result {
                 core.fail(format!(
                     "failed to remove a metadata group that has moved away: {error}"
                 ));
@@ -103,19 +108,20 @@ async fn remove_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
         else {
             continue;
         };
-        let is_elsewhere = |group: &Arc<Group>| {
+        let is_hosted_elsewhere = |group: &Arc<Group>| {
             let locations = view.locations.as_ref();
             group.id.0 > 0
-                && locations.is_some_and(|locations| locations.is_elsewhere(group.id, core.id))
+                && locations
+                    .is_some_and(|locations| locations.is_hosted_elsewhere(group.id, core.id))
         };
-        for group in core.groups.iter().filter(is_elsewhere) {
+        for group in core.groups.iter().filter(is_hosted_elsewhere) {
             // If the leader does not respond, keep the group and retry later.
             if let Ok(Some(membership_index)) = leave_if_not_member(core, &metadata, &group).await {
-                let (id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
-                removals.spawn(remove_group(
+                let (group_id, core, factory) = (group.id, Arc::clone(core), Arc::clone(factory));
+                removal_tasks.spawn(remove_group(
                     core,
                     factory,
-                    id,
+                    group_id,
                     Some((group, membership_index)),
                 ));
             }
@@ -123,10 +129,10 @@ async fn remove_departed_groups(core: &Arc<Core>, factory: &Arc<GroupFactory>) {
     }
 }
 
-/// Starts an empty group whose leader has contacted this replica. A group created by a split is not
-/// started here, but from the split's copy of its parent.
+/// Starts an empty group whose leader has contacted this replica. Skips a group created by a split,
+/// which starts from the split's copy of its parent instead.
 async fn start_group(
-    core: &Core,
+    core: &ReplicaCore,
     factory: &GroupFactory,
     view: &ClusterView,
     group: MetaGroupId,
@@ -146,7 +152,7 @@ async fn start_group(
 /// Unregisters the group if its leader confirms that this replica is not a member. Returns the log
 /// index of the membership entry that excludes this replica.
 async fn leave_if_not_member(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     group: &Group,
 ) -> Result<Option<u64>, MetadataError> {
@@ -157,20 +163,20 @@ async fn leave_if_not_member(
         return Ok(None);
     }
     group.set_paused(true);
-    let membership_index = membership_index_if_removed(core, metadata, group.id).await;
-    match membership_index {
+    let membership_result = membership_index_if_removed(core, metadata, group.id).await;
+    match membership_result {
         Ok(Some(_)) => core.groups.remove(group.id.0),
         _ => group.set_paused(false),
     }
-    membership_index
+    membership_result
 }
 
 async fn membership_index_if_removed(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     group: MetaGroupId,
 ) -> Result<Option<u64>, MetadataError> {
-    let members = metadata.members_of(group).await?;
+    let members = metadata.confirmed_members(group).await?;
     Ok(members
         .filter(|members| !members.contains(core.id))
         .map(|members| members.membership_index))
@@ -178,9 +184,9 @@ async fn membership_index_if_removed(
 
 /// Stops a departed group and deletes its data.
 async fn remove_group(
-    core: Arc<Core>,
+    core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
-    id: MetaGroupId,
+    group_id: MetaGroupId,
     departed_group: Option<(Arc<Group>, u64)>,
 ) {
     let membership_index = match departed_group {
@@ -194,19 +200,19 @@ async fn remove_group(
             let _ = tokio::task::spawn_blocking(move || drop(tables)).await;
             Ok(membership_index)
         }
-        None => factory.departure_index(id),
+        None => factory.departure_index(group_id),
     };
-    let removal = match membership_index {
-        Ok(membership_index) => factory.remove_group(id, membership_index).await,
-        Err(reason) => Err(reason),
+    let removal_result = match membership_index {
+        Ok(membership_index) => factory.remove_group(group_id, membership_index).await,
+        Err(error) => Err(error),
     };
-    match removal {
+    match removal_result {
         Ok(()) => {
-            tracing::info!(group = %id, "removed a metadata group that moved off this replica");
-            core.groups.mark_cleaned_up(id.0);
+            tracing::info!(group = %group_id, "removed a metadata group that moved off this replica");
+            core.groups.mark_cleaned_up(group_id.0);
         }
-        Err(reason) => core.fail(format!(
-            "failed to remove the remaining data of metadata group {id}: {reason}"
+        Err(error) => core.fail(format!(
+            "failed to remove the remaining data of metadata group {group_id}: {error}"
         )),
     }
 }

@@ -1,9 +1,9 @@
 //! Placement of metadata groups on a subset of the replicas, and moves between replicas.
 //!
-//! A group's own log determines its voters. The leader of group 0 (the cluster configuration group)
-//! moves one group at a time and records the locations ([`mover`]). A replica starts a group when
-//! the group's leader treats it as a member, and removes a group of which it is no longer a member
-//! ([`host`]).
+//! The membership in a group's own Raft log is authoritative. The leader of group 0 (the cluster
+//! configuration group) moves one group at a time, and records each group's replicas as its
+//! *location* ([`mover`]). A replica starts a group when the group's leader treats it as a member,
+//! and removes a group of which it is no longer a member ([`host`]).
 
 mod host;
 mod mover;
@@ -14,7 +14,7 @@ pub(super) use host::run as host;
 pub(super) use mover::run as lead;
 
 use crate::raft::RequestError;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use rand::seq::IndexedRandom;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
 use tenfour_metadata_client::net::Kind;
@@ -22,15 +22,15 @@ use tenfour_types::MetaGroupId;
 
 /// Returns the error for a request to a group that this replica does not host.
 pub(super) fn not_hosted_error(
-    core: &Core,
+    core: &ReplicaCore,
     kind: Kind,
     group: u16,
-    from_peer: bool,
+    is_from_peer: bool,
 ) -> RequestError {
     if group > INDEX_GROUPS_MAX {
         return RequestError::Rejected("no such metadata group".to_owned());
     }
-    if !from_peer {
+    if !is_from_peer {
         return RequestError::NotLeader(find_host(core, MetaGroupId(group)));
     }
     if matches!(kind, Kind::Append | Kind::SnapshotBegin) {
@@ -39,9 +39,9 @@ pub(super) fn not_hosted_error(
     RequestError::NotLeader(None)
 }
 
-/// Returns the id and address of another replica known to host the group. Returns `None` during a
-/// split, whose new group starts on some replicas before others.
-fn find_host(core: &Core, group: MetaGroupId) -> Option<(u64, String)> {
+/// Returns the id and address of another replica known to host the group. May return `None` during
+/// a split, since the new group starts on some replicas before others.
+fn find_host(core: &ReplicaCore, group: MetaGroupId) -> Option<(u64, String)> {
     let view = core.cluster.local_view().ok()?;
     let location = view.locations.as_ref()?.groups.get(&group)?;
     let other_ids = location

@@ -1,14 +1,14 @@
 //! Moves groups between replicas and records their locations. Runs on the leader of group 0 (the
 //! cluster configuration group).
 //!
-//! The mover keeps no state that must survive. Each step follows from the current membership as
-//! reported by the group's own leader, so a new leader of group 0 can resume after any failure.
-//! Late or duplicate requests have no effect. The mover only tracks stalled moves
-//! ([`StalledMoves`]), which it cancels as an operator would.
+//! The mover has no persistent state. Each step follows from the current membership as reported by
+//! the group's own leader, so a new leader of group 0 can resume after any failure. Late or
+//! duplicate requests have no effect. The mover's only in-memory state is its record of stalled
+//! moves ([`StalledMoves`]), which it cancels with the same command as an operator.
 
 use super::plan::{self, MoveStep};
 use super::stalled::StalledMoves;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -27,14 +27,14 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between automatic moves, so that the replicas have capacity for client requests.
 const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
-pub(in crate::server) async fn run(core: Arc<Core>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: QUERY_TIMEOUT,
     });
-    let (mut last_sync, mut idle_since, mut log_limiter) =
+    let (mut last_sync_at, mut idle_since, mut log_limiter) =
         (None, Instant::now(), LogLimiter::default());
     let mut stalled_moves = StalledMoves::default();
     loop {
@@ -43,17 +43,17 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             continue;
         };
         let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
-            (last_sync, idle_since, stalled_moves) =
+            (last_sync_at, idle_since, stalled_moves) =
                 (None, Instant::now(), StalledMoves::default());
             continue;
         };
         let result = if let Some(group_move) = &locations.current_move {
             idle_since = Instant::now();
             advance_move(&core, &metadata, group_move, &mut stalled_moves, idle_since).await
-        } else if last_sync
-            .is_none_or(|last_sync: Instant| last_sync.elapsed() >= LOCATION_SYNC_INTERVAL.scaled())
+        } else if last_sync_at
+            .is_none_or(|synced_at: Instant| synced_at.elapsed() >= LOCATION_SYNC_INTERVAL.scaled())
         {
-            last_sync = Some(Instant::now());
+            last_sync_at = Some(Instant::now());
             sync_locations(&core, &metadata, &view, locations).await
         } else if idle_since.elapsed() >= MOVE_COOLDOWN.scaled() {
             idle_since = Instant::now();
@@ -62,11 +62,11 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             Ok(())
         };
         if let Err(reason) = result.map_err(|error| error.to_string())
-            && let Some(suppressed) = log_limiter.admit(&reason, Instant::now())
+            && let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now())
         {
             tracing::warn!(
                 why = reason,
-                left_out = suppressed,
+                left_out = suppressed_count,
                 "failed to update metadata group locations; will retry"
             );
         }
@@ -75,7 +75,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 
 /// Takes the next step of a move, and aborts the move if its steps have been rejected for too long.
 async fn advance_move(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     group_move: &GroupMove,
     stalled_moves: &mut StalledMoves,
@@ -91,7 +91,7 @@ async fn advance_move(
         } = *group_move;
         tracing::warn!(
             %group, from, to, why = %reason,
-            "aborting the move of a metadata group: it has been rejected for ten minutes"
+            "aborting the move of a metadata group: its next step has been rejected for ten minutes"
         );
         commit_command(core, ClusterCommand::CancelMove).await;
     }
@@ -99,7 +99,7 @@ async fn advance_move(
 }
 
 async fn execute_step(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     group_move: &GroupMove,
     stalled_moves: &StalledMoves,
@@ -107,8 +107,9 @@ async fn execute_step(
     let GroupMove {
         group, from, to, ..
     } = *group_move;
-    // A membership change in progress is completed by its requester or by the group's leader.
-    let Some(members) = metadata.members_of(group).await? else {
+    // No members are reported during a membership change. Wait for its requester or the group's
+    // leader to complete it.
+    let Some(members) = metadata.confirmed_members(group).await? else {
         return Ok(());
     };
     match plan::next_step(&members, group_move) {
@@ -125,7 +126,7 @@ async fn execute_step(
             // The membership may have changed meanwhile, so read it again and make the voter change
             // conditional on that version.
             let latest_members = metadata
-                .members_of(group)
+                .confirmed_members(group)
                 .await?
                 .filter(|latest_members| latest_members.learners.contains(&to));
             if let Some(latest_members) = latest_members.filter(|latest_members| {
@@ -168,16 +169,19 @@ async fn execute_step(
     Ok(())
 }
 
-fn address_of(core: &Core, replica: u64) -> Result<HostPort, MetadataError> {
-    let unknown_replica_error =
-        || MetadataError::Rejected(format!("replica {replica} is not in group 0: add it first"));
-    core.member(replica)
+fn address_of(core: &ReplicaCore, replica_id: u64) -> Result<HostPort, MetadataError> {
+    let unknown_replica_error = || {
+        MetadataError::Rejected(format!(
+            "replica {replica_id} is not a member of metadata group 0: add it first"
+        ))
+    };
+    core.member(replica_id)
         .and_then(|member| member.address.parse().ok())
         .ok_or_else(unknown_replica_error)
 }
 
 /// Returns whether the move is still in progress and this replica still leads group 0.
-fn is_move_active(core: &Core, group_move: &GroupMove) -> bool {
+fn is_move_active(core: &ReplicaCore, group_move: &GroupMove) -> bool {
     let is_same_move = |view: Arc<ClusterView>| {
         view.locations
             .as_ref()
@@ -187,23 +191,23 @@ fn is_move_active(core: &Core, group_move: &GroupMove) -> bool {
     core.is_leader(0) && core.cluster.local_view().is_ok_and(is_same_move)
 }
 
-async fn wait_until_move_ends(core: &Core, group_move: &GroupMove) {
+async fn wait_until_move_ends(core: &ReplicaCore, group_move: &GroupMove) {
     while is_move_active(core, group_move) {
         tokio::time::sleep(MOVER_POLL_INTERVAL.scaled()).await;
     }
 }
 
-/// Records locations that changed without a move: by an operator, or because a replica lost its
-/// store.
+/// Records group locations that changed without a move, because an operator changed the members or
+/// a replica lost its store.
 async fn sync_locations(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     view: &ClusterView,
     locations: &Locations,
 ) -> Result<(), MetadataError> {
     let mut result = Ok(());
     for group in view.overview.index_groups.iter().copied() {
-        let members = match metadata.members_of(group).await {
+        let members = match metadata.confirmed_members(group).await {
             Ok(Some(members)) => members,
             Ok(None) => continue,
             Err(error) => {
@@ -233,7 +237,7 @@ async fn sync_locations(
 
 /// Starts moving a group to a less loaded replica, if there is one.
 async fn rebalance(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     view: &ClusterView,
     locations: &Locations,
@@ -248,7 +252,7 @@ async fn rebalance(
         return Ok(());
     }
     let status = metadata.status().await?;
-    // A host is eligible if it responds and has caught up with group 0.
+    // A replica may receive a group if it responds and has caught up with group 0.
     let purged_index = status
         .group(MetaGroupId(0))
         .map_or(0, |group_status| group_status.purged_index);
@@ -265,17 +269,17 @@ async fn rebalance(
         .filter(|(_, replica)| is_ready(&replica.groups));
     let is_eligible =
         |id: &u64| core.member(*id).is_some() && !stalled_moves.should_avoid(*id, Instant::now());
-    let hosts: BTreeSet<u64> = ready_replicas
+    let eligible_hosts: BTreeSet<u64> = ready_replicas
         .map(|(_, replica)| replica.replica)
         .filter(is_eligible)
         .collect();
-    if let Some((group, from, to)) = plan::next_move(&locations.groups, &hosts) {
+    if let Some((group, from, to)) = plan::next_move(&locations.groups, &eligible_hosts) {
         commit_command(core, ClusterCommand::MoveGroup { group, from, to }).await;
     }
     Ok(())
 }
 
-async fn commit_command(core: &Core, command: ClusterCommand) {
+async fn commit_command(core: &ReplicaCore, command: ClusterCommand) {
     if let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
         let _ = core
             .cluster_group()
@@ -291,7 +295,7 @@ mod tests {
     use std::collections::BTreeMap;
     use tokio::time::{sleep, timeout};
 
-    fn locations(core: &Core) -> Locations {
+    fn locations(core: &ReplicaCore) -> Locations {
         core.cluster
             .local_view()
             .unwrap()
@@ -337,22 +341,22 @@ mod tests {
                     None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (mut stalled_moves, started, mut minutes) =
+            let (mut stalled_moves, started, mut elapsed_minutes) =
                 (StalledMoves::default(), Instant::now(), 0u32);
             while locations(core).current_move.as_ref() == Some(&group_move) {
-                let now = started + minutes * Duration::from_secs(60);
+                let now = started + elapsed_minutes * Duration::from_secs(60);
                 let _rejected =
                     advance_move(core, &metadata, &group_move, &mut stalled_moves, now).await;
-                minutes += 1;
+                elapsed_minutes += 1;
             }
             // The replica's own mover, which has not timed out yet, completes the rollback.
             while locations(core).current_move.is_some() {
                 sleep(POLL_INTERVAL).await;
             }
-            minutes
+            elapsed_minutes
         };
-        let minutes = timeout(TIMEOUT, scenario).await.unwrap();
-        assert!(minutes > 10, "after {minutes} minutes");
+        let elapsed_minutes = timeout(TIMEOUT, scenario).await.unwrap();
+        assert!(elapsed_minutes > 10, "after {elapsed_minutes} minutes");
         assert_eq!(locations(core).groups[&group].replicas, BTreeSet::from([1]));
         server_1.shutdown().await;
     }

@@ -27,20 +27,20 @@ pub(super) fn next_step(members: &Members, group_move: &GroupMove) -> MoveStep {
     let can_continue = members.voters.contains(from) && !members.voters.contains(to);
     match (can_continue, members.learners.contains(to)) {
         (true, _) if !is_cancelled => MoveStep::AddReplica,
-        // The old replica may have left for another reason.
+        // The move was cancelled, or the old replica has left the group for another reason.
         (_, true) => MoveStep::RollBack,
         _ => MoveStep::Finish,
     }
 }
 
-/// Returns the next group to move, with its source and destination replicas. The destination hosts
-/// at least two groups fewer than the source. Prefers the newest group.
+/// Returns the next group to move, with its source and destination replicas. A move is planned only
+/// if the source hosts at least two more groups than the destination. Prefers the newest group.
 pub(super) fn next_move(
-    groups: &BTreeMap<MetaGroupId, Location>,
+    group_locations: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
     let group_count = |host: u64| {
-        groups
+        group_locations
             .values()
             .filter(|location| location.replicas.contains(&host))
             .count()
@@ -50,23 +50,27 @@ pub(super) fn next_move(
         .map(|host| (group_count(*host), *host))
         .collect();
     hosts_by_load.sort_unstable();
-    for (destination_load, to) in &hosts_by_load {
-        for (source_load, from) in hosts_by_load
+    for (destination_load, destination) in &hosts_by_load {
+        for (source_load, source) in hosts_by_load
             .iter()
             .rev()
             .take_while(|(source_load, _)| *source_load > destination_load + 1)
         {
             let may_move = |location: &Location| {
-                location.replicas.contains(from) && !location.replicas.contains(to)
+                location.replicas.contains(source) && !location.replicas.contains(destination)
             };
-            if let Some((group, _)) = groups.iter().rev().find(|(_, location)| may_move(location)) {
+            if let Some((group, _)) = group_locations
+                .iter()
+                .rev()
+                .find(|(_, location)| may_move(location))
+            {
                 tracing::debug!(
                     %group,
                     many = source_load,
                     few = destination_load,
                     "planned the move of a metadata group"
                 );
-                return Some((*group, *from, *to));
+                return Some((*group, *source, *destination));
             }
         }
     }
@@ -245,11 +249,11 @@ mod tests {
             to: 4,
             is_cancelled: false,
         };
-        let aborted_move = GroupMove {
+        let cancelled_move = GroupMove {
             is_cancelled: true,
             ..active_move.clone()
         };
-        for (membership, forward_step, rollback_step) in [
+        for (membership, step_if_active, step_if_cancelled) in [
             (
                 members(&[1, 2, 3], &[]),
                 MoveStep::AddReplica,
@@ -277,9 +281,9 @@ mod tests {
             assert_eq!(
                 (
                     next_step(&membership, &active_move),
-                    next_step(&membership, &aborted_move)
+                    next_step(&membership, &cancelled_move)
                 ),
-                (forward_step, rollback_step),
+                (step_if_active, step_if_cancelled),
                 "{membership:?}"
             );
         }
@@ -289,12 +293,12 @@ mod tests {
     fn groups_rebalance_until_loads_differ_by_at_most_one() {
         for (host_count, total_groups) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
             let hosts: BTreeSet<u64> = (1..=host_count).collect();
-            let location = || Location {
+            let initial_location = || Location {
                 replicas: [1, 2, 3].into(),
                 membership_index: 1,
             };
             let mut groups: BTreeMap<_, _> = (1..=total_groups)
-                .map(|group| (MetaGroupId(group), location()))
+                .map(|group| (MetaGroupId(group), initial_location()))
                 .collect();
             let mut move_count = 0;
             while let Some((group, from, to)) = next_move(&groups, &hosts) {
@@ -309,7 +313,7 @@ mod tests {
             let group_count = |host: &u64| {
                 groups
                     .values()
-                    .filter(|group| group.replicas.contains(host))
+                    .filter(|location| location.replicas.contains(host))
                     .count()
             };
             let (min_load, max_load) = (

@@ -1,9 +1,9 @@
 //! Detection of stalled group moves.
 //!
-//! A copy may take hours, and only the two replicas involved know its progress. However, the
-//! group's leader contacts the new replica on every request to add it as a learner, and rejects the
-//! request immediately if the replica does not respond. So a move counts as stalled based on
-//! rejections, not on its duration.
+//! Copying a group may take hours, and only the two replicas involved know its progress. A long
+//! duration therefore does not show that a move has stalled, but repeated rejections do. On every
+//! request to add the new replica as a learner, the group's leader contacts that replica, and
+//! rejects the request at once if the replica does not respond.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,12 +11,12 @@ use tenfour_metadata_client::api::cluster::GroupMove;
 use tenfour_metadata_client::client::MetadataError;
 use tenfour_types::Scaled;
 
-/// A move is aborted once all its steps have been rejected for this long.
-const ABORT_AFTER: Duration = Duration::from_secs(600);
-/// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may
-/// reach that replica when the moved group's leader cannot, and would otherwise start the same move
-/// again.
-const AVOID_PERIOD: Duration = Duration::from_secs(3600);
+/// A move is aborted once its steps have been rejected continuously for this long.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long automatic moves avoid the destination of an aborted move. The leader of group 0 may be
+/// able to reach that replica even though the moved group's leader cannot. Without this period, the
+/// leader of group 0 would start the same move again.
+const DESTINATION_AVOIDANCE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// Stalled moves seen by the leader of group 0 since its election.
 #[derive(Default)]
@@ -35,16 +35,18 @@ impl StalledMoves {
         step_result: &Result<(), MetadataError>,
         now: Instant,
     ) -> bool {
-        let previous = self
+        let previous_rejection = self
             .rejected_move
             .take()
             .filter(|(rejected_move, _)| rejected_move == group_move);
         if group_move.is_cancelled || !matches!(step_result, Err(MetadataError::Rejected(_))) {
             return false;
         }
-        let first_rejected_at = previous.map_or(now, |(_, first_rejected_at)| first_rejected_at);
+        let first_rejected_at =
+            previous_rejection.map_or(now, |(_, first_rejected_at)| first_rejected_at);
         self.rejected_move = Some((group_move.clone(), first_rejected_at));
-        let should_abort = now.saturating_duration_since(first_rejected_at) >= ABORT_AFTER.scaled();
+        let should_abort =
+            now.saturating_duration_since(first_rejected_at) >= ABORT_TIMEOUT.scaled();
         if should_abort {
             self.aborted_destinations.insert(group_move.to, now);
         }
@@ -60,7 +62,7 @@ impl StalledMoves {
     pub(super) fn should_avoid(&self, replica: u64, now: Instant) -> bool {
         let aborted_at = self.aborted_destinations.get(&replica);
         aborted_at.is_some_and(|aborted_at| {
-            now.saturating_duration_since(*aborted_at) < AVOID_PERIOD.scaled()
+            now.saturating_duration_since(*aborted_at) < DESTINATION_AVOIDANCE_PERIOD.scaled()
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Errors that end an inbound connection.
 
 use std::io;
-use tenfour_metadata_client::net::{HelloError, KeysError};
+use tenfour_metadata_client::net::{EncryptionSetupError, HelloError};
 use tenfour_rdma::HandshakeError;
 
 #[derive(Debug, thiserror::Error)]
@@ -13,14 +13,14 @@ pub(in crate::server) enum ConnectionError {
     #[error(transparent)]
     Hello(#[from] HelloError),
     #[error(transparent)]
-    Keys(#[from] KeysError),
-    #[error("evicted before the handshake: too many unauthenticated connections")]
+    Keys(#[from] EncryptionSetupError),
+    #[error("connection closed before its handshake: too many unauthenticated connections")]
     Evicted,
-    #[error("handshake timed out")]
+    #[error("the peer did not complete the handshake in time")]
     HandshakeTimeout,
-    #[error("too many connections")]
+    #[error("too many connections to this metadata replica")]
     TooManyConnections,
-    #[error("a join token permits only join requests")]
+    #[error("the peer authenticated with a join token, which permits only join requests")]
     NotAJoinRequest,
     #[error("join request timed out")]
     JoinTimeout,

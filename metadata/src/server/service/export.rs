@@ -1,16 +1,21 @@
-//! Snapshot exports for backups: frozen on request, then fetched in chunks with bounded memory.
+//! Snapshot exports for backups. A request freezes a view of a group's tables, which the client
+//! then fetches in chunks, with bounded memory.
 //!
 //! A snapshot contains every write acknowledged before the request. The leader freezes its tables
-//! after a majority has confirmed its leadership; a follower does so once it has applied the index
-//! that the client obtained from the leader. Groups 1..n can also export only the changes since an
-//! earlier snapshot. The response includes the number of the last fence (a marker that the cluster
-//! configuration group commits to every other metadata group), so that the client can check that
-//! its snapshots of all groups are consistent. An export ends when its connection closes, when the
-//! client ends it, or after a day without requests.
+//! after a majority has confirmed its leadership. A follower freezes them once it has applied the
+//! index that the client obtained from the leader. Groups 1..n can also export only the changes
+//! since an earlier snapshot.
+//!
+//! The response includes the number of the last fence (a change in group 0 that every other
+//! metadata group also commits). The client compares these numbers to check that its snapshots of
+//! all groups are consistent.
+//!
+//! An export ends when its connection closes, when the client ends it, or after a day without
+//! requests.
 
 use crate::raft::{RequestError, Tables};
 use crate::raft_types::SnapshotStream;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::service::request::Request;
 use crate::state::{cluster_overview, last_fence};
 use crate::table::{TableError, write_increment};
@@ -34,7 +39,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Default)]
 pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
-pub(in crate::server) async fn serve(request: Request) {
+pub(in crate::server) async fn serve_export_request(request: Request) {
     match request.frame.decode::<ExportRequest>() {
         Some(ExportRequest::Begin) => start_export(request).await,
         Some(ExportRequest::Next(export_id)) => {
@@ -45,7 +50,7 @@ pub(in crate::server) async fn serve(request: Request) {
                         error.into_inner().fail(&RequestError::Busy);
                     }
                 }
-                None => request.reject("the export has ended or expired: start a new one"),
+                None => request.reject("the metadata export has ended or expired: start a new one"),
             }
         }
         Some(ExportRequest::End(export_id)) => {
@@ -53,7 +58,9 @@ pub(in crate::server) async fn serve(request: Request) {
             request.core.exports.0.lock().remove(&export_id);
             request.respond(&());
         }
-        Some(ExportRequest::BeginWithOptions(options)) => start_export_at(request, options).await,
+        Some(ExportRequest::BeginWithOptions(options)) => {
+            start_export_with_options(request, options).await;
+        }
         Some(ExportRequest::TrimChangeLog(last_index)) => {
             let tables = request
                 .core
@@ -85,15 +92,19 @@ async fn start_export(request: Request) {
         let leader = core.leader_of(group).filter(|(id, _)| *id != core.id);
         return request.fail(&RequestError::NotLeader(leader));
     }
-    let machine = raft_group.state_machine.clone();
+    let state_machine = raft_group.state_machine.clone();
     let freeze_task = tokio::task::spawn_blocking(move || {
-        let (table, applied) = machine.freeze()?;
-        let fence = if group == 0 {
+        let (table, applied_index) = state_machine.freeze()?;
+        let fence_number = if group == 0 {
             cluster_overview(&*table)?.last_fence
         } else {
             last_fence(&*table)?
         };
-        Ok::<_, TableError>((SnapshotStream::outgoing(table), applied, fence))
+        Ok::<_, TableError>((
+            SnapshotStream::from_frozen_table(table),
+            applied_index,
+            fence_number,
+        ))
     });
     match freeze_task.await {
         Ok(Ok(snapshot)) => stream_export(request, snapshot).await,
@@ -102,37 +113,42 @@ async fn start_export(request: Request) {
     }
 }
 
-/// Like `start_export`, but on any replica of one of groups 1..n, once that replica has applied
-/// `options.min_applied`.
-async fn start_export_at(request: Request, options: ExportOptions) {
+/// Like `start_export`, but followers can serve it too, once they have applied
+/// `options.min_applied_index`. Only for groups 1..n.
+async fn start_export_with_options(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
         return request.reject("this replica does not host that metadata group");
     };
     if !options.allow_leader && core.leader_of(group).is_none_or(|(id, _)| id == core.id) {
-        return request.reject("this replica is the group's leader, or does not know the leader");
+        return request.reject("the export must be served by a follower, but this replica is the group's leader or does not know the leader");
     }
-    let machine = raft_group.state_machine.clone();
-    let mut applied = machine.subscribe_applied();
-    let catch_up = applied.wait_for(|applied| *applied >= options.min_applied);
+    let state_machine = raft_group.state_machine.clone();
+    let mut applied_receiver = state_machine.subscribe_applied();
+    let catch_up_future =
+        applied_receiver.wait_for(|applied_index| *applied_index >= options.min_applied_index);
     if !matches!(
-        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), catch_up).await,
+        tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), catch_up_future).await,
         Ok(Ok(_))
     ) {
         return request.fail(&RequestError::Busy);
     }
     let freeze_task = tokio::task::spawn_blocking(move || {
-        // Rows lost to damage would be mistaken for deleted rows.
-        if let Some(reason) = machine.tables().damage() {
+        // Do not export damaged tables: rows lost to the damage would be mistaken for deleted rows.
+        if let Some(reason) = state_machine.tables().repairable_damage() {
             return Err(TableError::Damaged(reason));
         }
-        let (table, applied) = machine.freeze()?;
-        let fence = last_fence(&*table)?;
-        let Some(since) = options.since else {
-            return Ok(Some((SnapshotStream::outgoing(table), applied, fence)));
+        let (table, applied_index) = state_machine.freeze()?;
+        let fence_number = last_fence(&*table)?;
+        let Some(base_log_index) = options.since else {
+            return Ok(Some((
+                SnapshotStream::from_frozen_table(table),
+                applied_index,
+                fence_number,
+            )));
         };
-        let changed_keys = match &*machine.tables() {
-            Tables::Index(store) => store.changed_keys(since, applied)?,
+        let changed_keys = match &*state_machine.tables() {
+            Tables::Index(store) => store.changed_keys(base_log_index, applied_index)?,
             Tables::Cluster(_) => None,
         };
         let stream = changed_keys.map(|changed_keys| {
@@ -140,7 +156,7 @@ async fn start_export_at(request: Request, options: ExportOptions) {
                 write_increment(&*table, &changed_keys, out).map(drop)
             })
         });
-        Ok::<_, TableError>(stream.map(|stream| (stream, applied, fence)))
+        Ok::<_, TableError>(stream.map(|stream| (stream, applied_index, fence_number)))
     });
     match freeze_task.await {
         Ok(Ok(Some(snapshot))) => stream_export(request, snapshot).await,
@@ -151,21 +167,24 @@ async fn start_export_at(request: Request, options: ExportOptions) {
 }
 
 /// Responds with the export's id and position, then serves its chunks.
-async fn stream_export(request: Request, (mut stream, applied, fence): (SnapshotStream, u64, u64)) {
+async fn stream_export(
+    request: Request,
+    (mut stream, applied_index, fence_number): (SnapshotStream, u64, u64),
+) {
     let core = Arc::clone(&request.core);
-    let (sender, mut requests) = mpsc::channel(1);
+    let (sender, mut chunk_requests) = mpsc::channel(1);
     let export_id = rand::random_range(1..=u64::MAX);
-    let Some(_registration) = Registration::register(&core, export_id, sender) else {
+    let Some(_registration) = ExportRegistration::register(&core, export_id, sender) else {
         return request.fail(&RequestError::Busy);
     };
     request.respond(&ExportStarted {
         export_id,
-        applied,
-        last_fence: fence,
+        applied: applied_index,
+        last_fence: fence_number,
     });
     drop(request);
     while let Ok(Some(chunk_request)) =
-        tokio::time::timeout(IDLE_TIMEOUT.scaled(), requests.recv()).await
+        tokio::time::timeout(IDLE_TIMEOUT.scaled(), chunk_requests.recv()).await
     {
         match stream.next_chunk().await {
             Ok(Some(chunk)) => chunk_request.respond(&&chunk[..]),
@@ -175,15 +194,15 @@ async fn stream_export(request: Request, (mut stream, applied, fence): (Snapshot
     }
 }
 
-/// An entry in `Exports`, removed on drop however the task ends.
-struct Registration {
-    core: Arc<Core>,
+/// An entry in `Exports`. It is removed on drop, no matter how the export's task ends.
+struct ExportRegistration {
+    core: Arc<ReplicaCore>,
     export_id: u64,
 }
 
-impl Registration {
+impl ExportRegistration {
     fn register(
-        core: &Arc<Core>,
+        core: &Arc<ReplicaCore>,
         export_id: u64,
         task_sender: mpsc::Sender<Request>,
     ) -> Option<Self> {
@@ -199,7 +218,7 @@ impl Registration {
     }
 }
 
-impl Drop for Registration {
+impl Drop for ExportRegistration {
     fn drop(&mut self) {
         self.core.exports.0.lock().remove(&self.export_id);
     }
@@ -238,11 +257,11 @@ mod tests {
         let hello = Hello::new(ClusterId([1; 16]), Role::Client);
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
         let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
-        let connection = link.dedicated_connection().await.unwrap();
+        let connection = link.open_dedicated_connection().await.unwrap();
         let started = Instant::now();
         // Start two exports: one unread, and one partly read.
         for should_read in [false, true] {
-            let export: ExportStarted = loop {
+            let export_started: ExportStarted = loop {
                 let response = send_request(&connection, ExportRequest::Begin).await;
                 if response.kind == Kind::Done {
                     break response.decode().unwrap();
@@ -252,7 +271,7 @@ mod tests {
             };
             if should_read {
                 assert_eq!(
-                    send_request(&connection, ExportRequest::Next(export.export_id))
+                    send_request(&connection, ExportRequest::Next(export_started.export_id))
                         .await
                         .kind,
                     Kind::Done

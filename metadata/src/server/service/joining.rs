@@ -1,12 +1,13 @@
 //! Serves machines that have a join token but not the cluster key. Such a connection permits one
 //! request, for the data needed to join.
 //!
-//! The hosting process validates the token and builds the response, since it has the configuration
-//! and the keys.
+//! The process that embeds this server supplies a `JoinHandler`, which validates the token and
+//! builds the response. The handler is external because only that process has the configuration and
+//! the keys.
 
 use super::error::ConnectionError;
 use crate::raft::{RequestError, enqueue_response};
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
@@ -35,8 +36,8 @@ pub type JoinHandler = Arc<dyn Fn(&JoinRequest) -> Result<Vec<u8>, JoinDenied> +
 pub type JoinDenied = Box<dyn std::error::Error + Send + Sync>;
 
 /// Serves the single request of a connection authenticated by a join token.
-pub(super) async fn serve(
-    core: &Core,
+pub(super) async fn serve_join_request(
+    core: &ReplicaCore,
     mut stream: TcpStream,
     session: Session,
     token_id: u64,
@@ -44,7 +45,7 @@ pub(super) async fn serve(
     let (outbox, mut frames) = ConnectionKeys::always_encrypted(session, &mut stream)
         .await?
         .split(stream);
-    let exchange = async {
+    let join_exchange = async {
         let request = frames.next().await?;
         let request = request
             .filter(|frame| frame.kind == Kind::Join)
@@ -55,7 +56,13 @@ pub(super) async fn serve(
                     token = format!("{token_id:016x}"),
                     "sent the cluster configuration to a joining machine"
                 );
-                enqueue_response(&outbox, request.id, 0, &payload, &RequestError::too_large());
+                enqueue_response(
+                    &outbox,
+                    request.id,
+                    0,
+                    &payload,
+                    &RequestError::response_too_large(),
+                );
             }
             Err(error) => {
                 let reason = error.to_string();
@@ -75,7 +82,7 @@ pub(super) async fn serve(
         }
         Ok::<(), ConnectionError>(())
     };
-    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), exchange)
+    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), join_exchange)
         .await
         .map_err(|_| ConnectionError::JoinTimeout)?
 }
@@ -94,7 +101,7 @@ enum JoinPayloadError {
 }
 
 async fn build_join_payload(
-    core: &Core,
+    core: &ReplicaCore,
     token_id: u64,
     body: Vec<u8>,
 ) -> Result<Vec<u8>, JoinPayloadError> {
@@ -103,11 +110,12 @@ async fn build_join_payload(
         .clone()
         .ok_or(JoinPayloadError::Disabled)?;
     let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
-    let metadata = Metadata::unconnected_with(
+    let metadata = Metadata::unconnected_with_scope(
         &MetadataConfig::new(cluster, key, core.replica_addresses()),
         ConfigScope::Full,
     );
-    // The local view may not show yet that the token was revoked.
+    // Fetch the latest configuration, since the local view may not show yet that the token was
+    // revoked.
     let config = metadata.refresh_config().await?;
     let join_request = JoinRequest {
         token_id,

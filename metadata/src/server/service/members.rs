@@ -7,7 +7,7 @@
 
 use crate::raft::{Group, RequestError};
 use crate::raft_types::{LogId, Replica};
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::greeting::{self, GreetedPeer};
 use crate::server::service::request::Request;
 use futures::future::{OptionFuture, join_all};
@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, MutexGuard};
 /// How long a change waits for the previous one to commit before it is rejected.
 const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for a membership change. Clients retry after this long, so without a timeout requests
+/// Timeout for a membership change. Clients keep retrying, so without a timeout their requests
 /// would pile up behind a replica that never catches up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for confirming leadership.
@@ -31,7 +31,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 type ChangeError = RaftError<u64, ClientWriteError<u64, Replica>>;
 
-fn members_of(group: &Group) -> Vec<(u64, String)> {
+fn members_with_addresses(group: &Group) -> Vec<(u64, String)> {
     let metrics = group.raft.metrics();
     let metrics = metrics.borrow();
     let members = metrics.membership_config.membership().nodes();
@@ -47,8 +47,9 @@ fn membership_log_id(group: &Group) -> (u64, u64) {
     log_id.map_or((0, 0), |log_id| (log_id.leader_id.term, log_id.index))
 }
 
-/// Returns the current voters: two sets during a change, or after an interrupted one.
-fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
+/// Returns the current voter sets: normally one, but two during a change or after an interrupted
+/// one.
+fn current_voter_sets(group: &Group) -> Vec<BTreeSet<u64>> {
     group
         .raft
         .metrics()
@@ -59,26 +60,27 @@ fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
         .clone()
 }
 
-/// Returns the voters after a change. If an earlier change was interrupted, its new voter set is
-/// the starting point. The exception is removing the replica that was joining: this rolls the
-/// interrupted change back, and keeps the replica that was to be replaced.
+/// Returns the voters after a change. If an earlier change was interrupted, the starting point is
+/// that change's new voter set. The exception is a request that only removes the replica that was
+/// joining. Such a request rolls the interrupted change back, so the replica that was to be
+/// replaced stays a voter.
 fn voters_after_change(
     voter_sets: &[BTreeSet<u64>],
-    added: Option<u64>,
-    removed: &BTreeSet<u64>,
+    added_voter: Option<u64>,
+    removed_ids: &BTreeSet<u64>,
 ) -> BTreeSet<u64> {
     let (Some(old_voters), Some(new_voters)) = (voter_sets.first(), voter_sets.last()) else {
-        return added.into_iter().collect();
+        return added_voter.into_iter().collect();
     };
-    let is_rollback = added.is_none()
-        && removed
+    let is_rollback = added_voter.is_none()
+        && removed_ids
             .iter()
             .any(|id| new_voters.contains(id) && !old_voters.contains(id));
     let base_voters = if is_rollback { old_voters } else { new_voters };
     base_voters
-        .difference(removed)
+        .difference(removed_ids)
         .copied()
-        .chain(added)
+        .chain(added_voter)
         .collect()
 }
 
@@ -87,20 +89,20 @@ fn is_leader(group: &Group) -> bool {
     group.raft.metrics().borrow().state == ServerState::Leader
 }
 
-pub(in crate::server) async fn handle_change(peer_request: &Request) {
-    let Some(request) = peer_request.frame.decode::<MembersRequest>() else {
+pub(in crate::server) async fn handle_members_request(peer_request: &Request) {
+    let Some(members_request) = peer_request.frame.decode::<MembersRequest>() else {
         return peer_request.reject("failed to decode the membership change request");
     };
     let Some(group) = peer_request.core.group(peer_request.frame.group) else {
         return;
     };
     let group = &*group;
-    match request {
-        MembersRequest::List => return peer_request.respond(&members_of(group)),
+    match members_request {
+        MembersRequest::List => return peer_request.respond(&members_with_addresses(group)),
         MembersRequest::ListVersioned => {
             return peer_request.respond(&VersionedMembers {
                 membership_log_id: membership_log_id(group),
-                members: members_of(group),
+                members: members_with_addresses(group),
             });
         }
         _ => {}
@@ -111,21 +113,24 @@ pub(in crate::server) async fn handle_change(peer_request: &Request) {
     if !is_leader(group) {
         return peer_request.fail(&not_leader_error());
     }
-    let result = tokio::time::timeout(
+    let change_future = tokio::time::timeout(
         CHANGE_TIMEOUT.scaled(),
-        apply_change(&peer_request.core, group, request),
+        apply_change(&peer_request.core, group, members_request),
     );
-    match result.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
+    match change_future
+        .await
+        .unwrap_or(Err(RequestError::OutcomeUnknown))
+    {
         Ok(()) => peer_request.respond(&()),
         Err(RequestError::Rejected(_)) if !is_leader(group) => {
             peer_request.fail(&not_leader_error());
         }
-        Err(failure) => peer_request.fail(&failure),
+        Err(error) => peer_request.fail(&error),
     }
 }
 
 /// Responds with the current membership, read linearizably.
-pub(in crate::server) async fn handle_confirm(peer_request: &Request) {
+pub(in crate::server) async fn handle_confirm_members(peer_request: &Request) {
     let Some(group) = peer_request.core.group(peer_request.frame.group) else {
         return;
     };
@@ -142,8 +147,9 @@ pub(in crate::server) async fn handle_confirm(peer_request: &Request) {
 async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
     let confirmation = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
-        // Ask the Raft core directly. Its metrics may lag behind what it has sent, and a replica
-        // that is reported as a non-member deletes its data.
+        // Ask the Raft core directly, since its metrics may lag behind the entries that it has
+        // sent. A stale result is dangerous: a replica that is reported as a non-member deletes its
+        // data.
         let effective_membership = group.raft.with_raft_state(|state| {
             let membership_state = &state.membership_state;
             let is_committed =
@@ -172,7 +178,7 @@ async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
 }
 
 async fn apply_change(
-    core: &Core,
+    core: &ReplicaCore,
     group: &Group,
     request: MembersRequest,
 ) -> Result<(), RequestError> {
@@ -186,18 +192,19 @@ async fn apply_change(
             add_learner(group, id, learner).await
         }
         MembersRequest::SetVoters(voters) => set_voters(core, group, voters).await,
-        MembersRequest::ChangeVoters { added, removed } => {
-            change_voters(core, group, added, removed.into_iter().collect()).await
-        }
+        MembersRequest::ChangeVoters {
+            added: added_voter,
+            removed: removed_ids,
+        } => change_voters(core, group, added_voter, removed_ids.into_iter().collect()).await,
         MembersRequest::ChangeVotersIfUnchanged {
             membership_index: expected_index,
-            added,
-            removed,
+            added: added_voter,
+            removed: removed_ids,
         } => {
             let _guard = lock_membership(core, group).await;
             match membership_log_id(group) {
                 (_, current_index) if current_index == expected_index => {
-                    replace_voters(group, added, BTreeSet::from([removed])).await
+                    replace_voters(group, added_voter, BTreeSet::from([removed_ids])).await
                 }
                 _ => Ok(()),
             }
@@ -223,7 +230,7 @@ async fn apply_change(
 
 /// Checks that the replica at `address` has this id and may join the group, and returns it.
 async fn validate_new_member(
-    core: &Core,
+    core: &ReplicaCore,
     group: &Group,
     id: u64,
     address: &HostPort,
@@ -242,11 +249,11 @@ async fn validate_new_member(
 /// may be another operator's, or one that a new leader found in its log.
 async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
-    change: impl Fn() -> F,
+    attempt_change: impl Fn() -> F,
 ) -> Result<(), ChangeError> {
     let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT.scaled();
     loop {
-        match change().await {
+        match attempt_change().await {
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
             ))) if is_leader(group) && Instant::now() < deadline => {
@@ -268,7 +275,11 @@ async fn change_members(
     .await
 }
 
-async fn set_voters(core: &Core, group: &Group, voters: BTreeSet<u64>) -> Result<(), ChangeError> {
+async fn set_voters(
+    core: &ReplicaCore,
+    group: &Group,
+    voters: BTreeSet<u64>,
+) -> Result<(), ChangeError> {
     let _guard = lock_membership(core, group).await;
     change_members(group, voters).await?;
     let learners = group
@@ -283,32 +294,32 @@ async fn set_voters(core: &Core, group: &Group, voters: BTreeSet<u64>) -> Result
 }
 
 async fn change_voters(
-    core: &Core,
+    core: &ReplicaCore,
     group: &Group,
-    added: Option<u64>,
-    removed: BTreeSet<u64>,
+    added_voter: Option<u64>,
+    removed_ids: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
     let _guard = lock_membership(core, group).await;
-    replace_voters(group, added, removed).await
+    replace_voters(group, added_voter, removed_ids).await
 }
 
 /// Applies a voter change. The caller must hold the membership lock.
 async fn replace_voters(
     group: &Group,
-    added: Option<u64>,
-    removed: BTreeSet<u64>,
+    added_voter: Option<u64>,
+    removed_ids: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
     change_members(
         group,
-        voters_after_change(&voters_of(group), added, &removed),
+        voters_after_change(&current_voter_sets(group), added_voter, &removed_ids),
     )
     .await?;
-    remove_learners(group, removed).await
+    remove_learners(group, removed_ids).await
 }
 
 /// Serializes a group's membership changes, so that each starts from the result of the previous
 /// one.
-async fn lock_membership<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard<'a, ()>> {
+async fn lock_membership<'a>(core: &'a ReplicaCore, group: &Group) -> Option<MutexGuard<'a, ()>> {
     OptionFuture::from(
         core.membership_locks
             .get(usize::from(group.id.0))
@@ -317,14 +328,14 @@ async fn lock_membership<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard
     .await
 }
 
-/// Removes the replicas in `removed` that are learners, since a voter change leaves learners in
+/// Removes the replicas in `removed_ids` that are learners, since a voter change leaves learners in
 /// place.
-async fn remove_learners(group: &Group, mut removed: BTreeSet<u64>) -> Result<(), ChangeError> {
-    removed.retain(|id| group.member(*id).is_some());
-    if removed.is_empty() {
+async fn remove_learners(group: &Group, mut removed_ids: BTreeSet<u64>) -> Result<(), ChangeError> {
+    removed_ids.retain(|id| group.member(*id).is_some());
+    if removed_ids.is_empty() {
         return Ok(());
     }
-    change_members(group, ChangeMembers::RemoveNodes(removed)).await
+    change_members(group, ChangeMembers::RemoveNodes(removed_ids)).await
 }
 
 /// A new replica, and the lost members that it replaces.
@@ -334,7 +345,7 @@ struct Replacement {
 }
 
 async fn apply_replacement(
-    core: &Core,
+    core: &ReplicaCore,
     group: &Group,
     id: u64,
     replacement: Replacement,
@@ -347,10 +358,11 @@ async fn apply_replacement(
         // Another replica claimed the same id first. The requester detects this itself.
         return Ok(());
     }
-    let voter_sets = voters_of(group);
+    let voter_sets = current_voter_sets(group);
     let is_voter = |lost_id: &u64| voter_sets.iter().any(|voters| voters.contains(lost_id));
-    // If the lost replica was only a learner of group 0, its replacement stays a learner. After a
-    // restore, all joining replicas become voters.
+    // If the lost replica was only a learner, its replacement stays a learner. This rule applies
+    // only if group locations are being recorded, because after a restore all joining replicas must
+    // become voters.
     if !replacement.lost_ids.is_empty()
         && !replacement.lost_ids.iter().any(is_voter)
         && has_group_locations(core)
@@ -361,20 +373,20 @@ async fn apply_replacement(
 }
 
 /// Returns whether groups may be hosted on a subset of the replicas.
-fn has_group_locations(core: &Core) -> bool {
+fn has_group_locations(core: &ReplicaCore) -> bool {
     core.cluster
         .local_view()
         .is_ok_and(|view| view.locations.is_some())
 }
 
-/// Adds a learner and waits until it has caught up. An existing learner is not added again:
+/// Adds a learner and waits until it has caught up. An existing learner is not added again, because
 /// openraft would rewrite the membership and restart all of the group's replication, including any
 /// snapshot transfer to the learner.
 ///
-/// openraft only checks for a small lag, which even an empty learner of a new group satisfies. Such
-/// a learner could become a voter that does not run the group or cannot vote yet, and one more
-/// failure would cost the group its majority. So the learner must also have the log entry that
-/// added it.
+/// openraft's own check for having caught up requires only a small lag, which even an empty learner
+/// satisfies if the group is new. Such a learner could become a voter before it runs the group or
+/// is allowed to vote. One more failure would then cost the group its majority. This function
+/// therefore also waits until the learner has the log entry that added it.
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let max_lag = group.raft.config().replication_lag_threshold;
     loop {
@@ -424,10 +436,12 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
 enum MemberError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("id {0} already belongs to a member with a different store incarnation: use a new id")]
+    #[error(
+        "replica id {0} already belongs to a member with a different store incarnation: use a new id"
+    )]
     IdInUse(u64),
     #[error(
-        "replica {id} is not a member of group 0 according to replica {reporter_id}: if it was \
+        "replica {id} is not a member of metadata group 0 according to replica {reporter_id}: if it was \
          removed, stop it"
     )]
     NotInClusterGroup { id: u64, reporter_id: u64 },
@@ -442,7 +456,7 @@ enum MemberError {
         address: HostPort,
     },
     #[error(
-        "the replica has {replica_groups} metadata groups for objects, but the cluster has {cluster_groups}"
+        "the new replica has {replica_groups} metadata groups for objects, but the cluster has only {cluster_groups}"
     )]
     TooManyGroups {
         replica_groups: u16,
@@ -456,22 +470,22 @@ impl From<MemberError> for RequestError {
     }
 }
 
-/// Finds the member that the replica with the new `id` replaces: the member at whose address the
-/// new replica responds. Returns `None` if nothing is left to do.
+/// Finds the lost member that the replica with the new `id` replaces: the member at whose address
+/// the new replica responds. Returns `None` if the group needs no change.
 ///
-/// If several replicas lost their stores together and chose the same id, every group accepts only
-/// the replica that group 0 admitted. Groups 1..n accept that replica even if its old id has
-/// already left them. They reject all others, since a removed replica keeps trying to rejoin for as
-/// long as it runs.
+/// Several replicas may lose their stores together and choose the same new id. Group 0 admits one
+/// of them. Groups 1..n accept that replica, even if its old id is no longer among their members.
+/// These groups reject every replica that group 0 has not admitted, since a removed replica keeps
+/// trying to rejoin for as long as it runs.
 async fn find_replacement(
-    core: &Core,
+    core: &ReplicaCore,
     group: &Group,
     id: u64,
 ) -> Result<Option<Replacement>, MemberError> {
     let responses = greet_members(core, group, id).await;
-    let is_index_group = group.id != MetaGroupId(0);
+    let is_object_metadata_group = group.id != MetaGroupId(0);
     let admitted_incarnation = core.member(id).map(|member| member.incarnation);
-    if is_index_group && admitted_incarnation.is_none() {
+    if is_object_metadata_group && admitted_incarnation.is_none() {
         return Err(MemberError::NotInClusterGroup {
             id,
             reporter_id: core.id,
@@ -480,22 +494,27 @@ async fn find_replacement(
     let is_admitted = |response: &GreetedPeer| {
         admitted_incarnation.is_none_or(|incarnation| incarnation == response.incarnation)
     };
-    let responses_at_other_addresses = || responses.iter().filter(|(member, ..)| *member != id);
+    let responses_at_other_addresses =
+        || responses.iter().filter(|(member_id, ..)| *member_id != id);
     let Some((_, lost_member, new_member)) =
         responses_at_other_addresses().find(|(.., response)| is_admitted(response))
     else {
         let response_at_own_address = responses
             .iter()
-            .find(|(member, _, response)| *member == id && is_admitted(response));
+            .find(|(member_id, _, response)| *member_id == id && is_admitted(response));
         return if responses_at_other_addresses().next().is_some() {
             Err(MemberError::IdInUse(id))
-        } else if (is_index_group && has_group_locations(core))
-            || voters_of(group).iter().any(|voters| voters.contains(&id))
+        } else if (is_object_metadata_group && has_group_locations(core))
+            || current_voter_sets(group)
+                .iter()
+                .any(|voters| voters.contains(&id))
         {
             // Either the new replica is already a voter, or the lost replica did not host this
             // group.
             Ok(None)
-        } else if let Some((_, replica, _)) = response_at_own_address.filter(|_| is_index_group) {
+        } else if let Some((_, replica, _)) =
+            response_at_own_address.filter(|_| is_object_metadata_group)
+        {
             Ok(Some(Replacement {
                 replica: replica.clone(),
                 lost_ids: BTreeSet::new(),
@@ -508,7 +527,7 @@ async fn find_replacement(
         .greeting
         .members
         .iter()
-        .any(|(member, _)| *member == id);
+        .any(|(member_id, _)| *member_id == id);
     if admitted_incarnation.is_none() && was_member {
         return Err(MemberError::Removed(id));
     }
@@ -518,13 +537,19 @@ async fn find_replacement(
     };
     let matching_responses = responses_at_other_addresses()
         .filter(|(.., response)| response.incarnation == new_member.incarnation);
-    let lost_ids = matching_responses.map(|(member, ..)| *member).collect();
+    let lost_ids = matching_responses
+        .map(|(member_id, ..)| *member_id)
+        .collect();
     Ok(Some(Replacement { replica, lost_ids }))
 }
 
 /// Returns the members at whose addresses a replica with this `id` responds. Also tries the address
 /// that group 0 has recorded for `id`.
-async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, GreetedPeer)> {
+async fn greet_members(
+    core: &ReplicaCore,
+    group: &Group,
+    id: u64,
+) -> Vec<(u64, Replica, GreetedPeer)> {
     let membership = group
         .raft
         .metrics()
@@ -534,21 +559,21 @@ async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica
         .clone();
     let members = membership
         .nodes()
-        .map(|(member, replica)| (*member, replica.clone()));
+        .map(|(member_id, replica)| (*member_id, replica.clone()));
     let mut members: BTreeMap<u64, Replica> = members.collect();
     members.extend(core.member(id).map(|replica| (id, replica)));
     members.remove(&core.id);
-    let greetings = members.into_iter().map(|(member, replica)| async move {
+    let greetings = members.into_iter().map(|(member_id, replica)| async move {
         let response = greeting::greet(&core.identity, &replica.address.parse().ok()?)
             .await
             .ok()?;
-        (response.id == id).then_some((member, replica, response))
+        (response.id == id).then_some((member_id, replica, response))
     });
     join_all(greetings).await.into_iter().flatten().collect()
 }
 
 async fn greet_and_validate(
-    core: &Core,
+    core: &ReplicaCore,
     id: u64,
     address: &HostPort,
 ) -> Result<Replica, MemberError> {
@@ -560,7 +585,8 @@ async fn greet_and_validate(
             address: address.clone(),
         });
     }
-    // The replica may have fewer groups: it starts those created by splits itself.
+    // The replica may have fewer groups than the cluster, since it starts the groups created by
+    // splits on its own.
     let known_group_count = core
         .cluster
         .local_view()
@@ -592,33 +618,33 @@ mod tests {
 
     #[test]
     fn interrupted_replacement_is_rolled_back_or_resumed() {
-        let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
-        let replacement_config = [set(&[1, 2, 3]), set(&[1, 2, 4])];
+        let id_set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
+        let replacement_config = [id_set(&[1, 2, 3]), id_set(&[1, 2, 4])];
         assert_eq!(
-            voters_after_change(&replacement_config, None, &set(&[4])),
-            set(&[1, 2, 3])
+            voters_after_change(&replacement_config, None, &id_set(&[4])),
+            id_set(&[1, 2, 3])
         );
         assert_eq!(
-            voters_after_change(&replacement_config, None, &set(&[3])),
-            set(&[1, 2, 4])
+            voters_after_change(&replacement_config, None, &id_set(&[3])),
+            id_set(&[1, 2, 4])
         );
         assert_eq!(
-            voters_after_change(&replacement_config, Some(5), &set(&[4])),
-            set(&[1, 2, 5])
+            voters_after_change(&replacement_config, Some(5), &id_set(&[4])),
+            id_set(&[1, 2, 5])
         );
-        let removal_config = [set(&[1, 2, 3, 4]), set(&[1, 2, 3])];
+        let removal_config = [id_set(&[1, 2, 3, 4]), id_set(&[1, 2, 3])];
         assert_eq!(
-            voters_after_change(&removal_config, None, &set(&[3])),
-            set(&[1, 2])
+            voters_after_change(&removal_config, None, &id_set(&[3])),
+            id_set(&[1, 2])
         );
         assert_eq!(
-            voters_after_change(&replacement_config[..1], Some(4), &set(&[3])),
-            set(&[1, 2, 4])
+            voters_after_change(&replacement_config[..1], Some(4), &id_set(&[3])),
+            id_set(&[1, 2, 4])
         );
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn index_groups_admit_only_members_of_group_0() {
+    async fn other_groups_admit_only_members_of_group_0() {
         let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (3, free_address())]);
         let server_1 = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
@@ -639,10 +665,10 @@ mod tests {
             })
             .await
             .unwrap();
-            let reason = find_replacement(core, group, 3).await.err().unwrap();
+            let error = find_replacement(core, group, 3).await.err().unwrap();
             assert!(
-                matches!(reason, MemberError::NotInClusterGroup { id: 3, .. }),
-                "{reason}"
+                matches!(error, MemberError::NotInClusterGroup { id: 3, .. }),
+                "{error}"
             );
 
             let add_request = MembersRequest::AddLearner {
@@ -716,7 +742,7 @@ mod tests {
             metadata.replace_replica(2, 3, peers[&3]).await.unwrap();
             for group in groups {
                 let members = loop {
-                    match other_client.members_of(group).await {
+                    match other_client.confirmed_members(group).await {
                         Ok(Some(members)) => break members,
                         _ => sleep(POLL_INTERVAL).await,
                     }

@@ -1,8 +1,8 @@
 //! The listener and its connections: authentication, peer roles and request dispatch.
 //!
-//! Commands and reads for metadata groups 1..n go directly to their group without a task, and
-//! whichever task completes them enqueues the response. Rarer requests run in tasks of their own,
-//! so that they do not block the connection.
+//! Commands and reads for metadata groups 1..n are queued directly on their group, without spawning
+//! a task. The group's task that completes them enqueues the response. All other requests are
+//! rarer, and each runs in its own task, so that it does not block the connection.
 
 mod error;
 pub(super) mod export;
@@ -16,7 +16,7 @@ use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReplyTo, ReplyTo,
 use crate::raft_types::Vote;
 use crate::server::cluster::LastHeartbeat;
 use crate::server::levels::OldClientGuard;
-use crate::server::{Core, greeting, locations};
+use crate::server::{ReplicaCore, greeting, locations};
 use error::ConnectionError;
 use parking_lot::Mutex;
 use request::Request;
@@ -43,26 +43,26 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Maximum number of authenticated connections. Every process of the cluster has one to each
-/// replica.
+/// Maximum number of authenticated connections. Every process of the cluster has one connection to
+/// each replica.
 const CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of unauthenticated connections. A new connection evicts the oldest.
-const UNAUTHENTICATED_MAX: usize = 256;
+const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;
 /// Time allowed for a new connection to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of request tasks per connection. Further requests fail as busy.
 const TASKS_PER_CONNECTION_MAX: usize = 1024;
 /// A watch request returns after this long even if nothing has changed.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a command of group 0 (the cluster configuration group) waits for its fences to be
-/// committed in the other metadata groups.
+/// How long a command of group 0 (the cluster configuration group) waits for the other metadata
+/// groups to commit its change as a fence.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause after a failed accept, such as when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
-    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let unauthenticated_peers = UnauthenticatedPeers::new(UNAUTHENTICATED_MAX);
+pub(super) async fn listen(core: Arc<ReplicaCore>, listener: TcpListener) {
+    let connection_permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let unauthenticated_peers = UnauthenticatedPeers::new(UNAUTHENTICATED_CONNECTIONS_MAX);
     let (mut connections, log_limiter) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
     loop {
         while connections.try_join_next().is_some() {}
@@ -70,21 +70,21 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
             Ok((stream, peer_address)) => {
                 let (core, permits, peer) = (
                     Arc::clone(&core),
-                    Arc::clone(&permits),
+                    Arc::clone(&connection_permits),
                     unauthenticated_peers.admit(),
                 );
                 let log_limiter = Arc::clone(&log_limiter);
                 connections.spawn(async move {
-                    if let Err(reason) = serve(&core, stream, peer, &permits).await
-                        && let Some(suppressed) = log_limiter
+                    if let Err(error) = serve_connection(&core, stream, peer, &permits).await
+                        && let Some(suppressed_count) = log_limiter
                             .lock()
-                            .admit(&format!("{}: {reason}", peer_address.ip()), Instant::now())
+                            .admit(&format!("{}: {error}", peer_address.ip()), Instant::now())
                     {
                         tracing::info!(
                             from = %peer_address,
-                            why = reason.to_string(),
-                            left_out = suppressed,
-                            "connection closed"
+                            why = error.to_string(),
+                            left_out = suppressed_count,
+                            "closed a connection to this metadata replica after an error"
                         );
                     }
                 });
@@ -97,24 +97,25 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
     }
 }
 
-async fn serve(
-    core: &Arc<Core>,
+async fn serve_connection(
+    core: &Arc<ReplicaCore>,
     mut stream: TcpStream,
     peer: UnauthenticatedPeer,
-    permits: &Semaphore,
+    connection_permits: &Semaphore,
 ) -> Result<(), ConnectionError> {
     prepare_stream(&stream)?;
     let encryption = core.identity.encryption;
     let local_hello = core
         .hello
         .with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
-    let hello = local_hello.to_bytes();
+    let encoded_hello = local_hello.to_bytes();
     let key = &core.identity.key;
     let key_for_hello = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
         Some(token_id) => JoinToken::new(key, token_id).key(),
         None => key.clone(),
     };
-    let handshake_future = handshake::accept_session_with(&mut stream, key_for_hello, &hello);
+    let handshake_future =
+        handshake::accept_session_with(&mut stream, key_for_hello, &encoded_hello);
     let handshake_result = peer
         .unless_evicted(tokio::time::timeout(
             HANDSHAKE_TIMEOUT.scaled(),
@@ -125,17 +126,17 @@ async fn serve(
         .ok_or(ConnectionError::Evicted)?
         .map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(peer);
-    let _permit = permits
+    let _permit = connection_permits
         .try_acquire()
         .map_err(|_| ConnectionError::TooManyConnections)?;
     let session = session?;
     if let Some(token_id) = JoinToken::id_from_hello(session.peer_hello()) {
-        return joining::serve(core, stream, session, token_id).await;
+        return joining::serve_join_request(core, stream, session, token_id).await;
     }
     let peer_hello = local_hello.check(session.peer_hello())?;
     let keys = ConnectionKeys::negotiate(session, &mut stream, &local_hello, &peer_hello).await?;
-    let role = role_of(core, &peer_hello);
-    let (outbox, frames) = keys.split(stream);
+    let role = connection_role(core, &peer_hello);
+    let (outbox, frame_reader) = keys.split(stream);
     let outbox = Arc::new(outbox);
     let mut tasks = JoinSet::new();
     let writer = Arc::clone(&outbox);
@@ -150,14 +151,14 @@ async fn serve(
         outbox: Arc::clone(&outbox),
         tasks,
     };
-    let result = connection.run(frames).await;
+    let result = connection.run(frame_reader).await;
     outbox.close();
     result
 }
 
 /// Returns the connection's role. A replica that lost its store is not a peer, whatever its id. It
-/// is treated as a client, so that it can discover that its store was lost.
-fn role_of(core: &Core, peer_hello: &Hello) -> Role {
+/// is treated as a client, which lets it query the members and discover the loss.
+fn connection_role(core: &ReplicaCore, peer_hello: &Hello) -> Role {
     match peer_hello.role {
         Role::Replica { id, incarnation }
             if core
@@ -176,7 +177,7 @@ fn role_of(core: &Core, peer_hello: &Hello) -> Role {
 }
 
 struct Connection {
-    core: Arc<Core>,
+    core: Arc<ReplicaCore>,
     role: Role,
     max_feature_level: Level,
     outbox: Arc<Outbox>,
@@ -184,10 +185,10 @@ struct Connection {
 }
 
 impl Connection {
-    async fn run(&mut self, mut frames: FrameReader) -> Result<(), ConnectionError> {
+    async fn run(&mut self, mut frame_reader: FrameReader) -> Result<(), ConnectionError> {
         loop {
             self.outbox.wait_for_capacity().await;
-            match frames.next().await {
+            match frame_reader.next().await {
                 Ok(Some(frame)) => self.dispatch(frame),
                 Ok(None) => return Ok(()),
                 Err(error) => return Err(error.into()),
@@ -207,13 +208,13 @@ impl Connection {
         {
             return self.reject(id, group, &reason);
         }
-        if let (Kind::GroupHeartbeats, Role::Replica { id: peer, .. }) = (kind, self.role) {
-            return self.handle_group_heartbeats(peer, &frame);
+        if let (Kind::GroupHeartbeats, Role::Replica { id: peer_id, .. }) = (kind, self.role) {
+            return self.handle_group_heartbeats(peer_id, &frame);
         }
         let is_from_peer = matches!(self.role, Role::Replica { .. });
         let Some(raft_group) = self.core.group(group) else {
-            let failure = locations::not_hosted_error(&self.core, kind, group, is_from_peer);
-            self.outbox.enqueue(|out| failure.write(out, id, group));
+            let error = locations::not_hosted_error(&self.core, kind, group, is_from_peer);
+            self.outbox.enqueue(|out| error.write(out, id, group));
             return self.outbox.schedule_flush();
         };
         match kind {
@@ -228,11 +229,11 @@ impl Connection {
             }
             Kind::Query if group > 0 => match frame.decode::<IndexQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Index(query)),
-                None => self.reject(id, group, "failed to decode the query"),
+                None => self.reject(id, group, "the metadata replica failed to decode the query"),
             },
             Kind::ClusterQuery if group == 0 => match frame.decode::<ClusterQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
-                None => self.reject(id, group, "failed to decode the query"),
+                None => self.reject(id, group, "the metadata replica failed to decode the query"),
             },
             // Answered without a task, since every round of reads waits for it.
             Kind::ConfirmLeader if is_from_peer => match frame.decode::<Vote>() {
@@ -255,12 +256,12 @@ impl Connection {
             | Kind::SnapshotEnd
                 if is_from_peer =>
             {
-                self.spawn(frame, |request| async move { peers::serve(&request).await });
+                self.spawn(frame, |request| async move { peers::serve_peer_request(&request).await });
             }
             Kind::Initialise if is_from_peer => {
                 self.spawn(
                     frame,
-                    |request| async move { peers::initialise(&request).await },
+                    |request| async move { peers::handle_initialise(&request).await },
                 );
             }
             Kind::Identify => {
@@ -280,41 +281,41 @@ impl Connection {
             Kind::Watch if group == 0 => {
                 self.spawn(frame, |request| async move { handle_watch(&request).await });
             }
-            Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
+            Kind::Status => self.spawn(frame, |request| async move { handle_status(&request) }),
             Kind::Digest => self.spawn(
                 frame,
                 |request| async move { handle_digest(&request).await },
             ),
-            Kind::Export => self.spawn(frame, export::serve),
+            Kind::Export => self.spawn(frame, export::serve_export_request),
             Kind::Members => self.spawn(frame, |request| async move {
-                members::handle_change(&request).await;
+                members::handle_members_request(&request).await;
             }),
             Kind::ConfirmMembers => {
                 self.spawn(frame, |request| async move {
-                    members::handle_confirm(&request).await;
+                    members::handle_confirm_members(&request).await;
                 });
             }
-            _ => self.reject(id, group, "unsupported request kind"),
+            _ => self.reject(id, group, "the metadata replica does not support this kind of request from this peer or for this group"),
         }
     }
 
     fn submit_read(&self, frame: &Frame, query: ReadQuery) {
         if let Some(group) = self.core.group(frame.group) {
-            let reply = ReadReplyTo {
+            let reply_to = ReadReplyTo {
                 outbox: Arc::clone(&self.outbox),
                 id: frame.id,
                 max_feature_level: self.max_feature_level,
             };
-            group.read(query, reply);
+            group.read(query, reply_to);
         }
     }
 
-    /// Responds inline, regardless of load: a peer that gets no response considers this replica
-    /// failed.
-    fn handle_group_heartbeats(&self, peer: u64, frame: &Frame) {
+    /// Responds inline, without the per-connection task limit, because a peer that gets no response
+    /// considers this replica failed.
+    fn handle_group_heartbeats(&self, peer_id: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
-                let fallback_groups = self.core.links.on_heartbeats(peer, &heartbeats);
+                let fallback_groups = self.core.links.on_heartbeats(peer_id, &heartbeats);
                 self.outbox.enqueue(|out| {
                     Frame::write(out, frame.id, Kind::Done, frame.group, &fallback_groups)
                 });
@@ -337,14 +338,14 @@ impl Connection {
     fn spawn<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         frame: Frame,
-        serve: impl FnOnce(Request) -> F,
+        handler: impl FnOnce(Request) -> F,
     ) {
         while self.tasks.try_join_next().is_some() {}
         let request = Request::new(&self.core, &self.outbox, frame);
         if self.tasks.len() > TASKS_PER_CONNECTION_MAX {
             return request.fail(&RequestError::Busy);
         }
-        self.tasks.spawn(serve(request));
+        self.tasks.spawn(handler(request));
     }
 
     fn handle_heartbeat(&self, id: u64, heartbeat: Heartbeat) {
@@ -364,17 +365,17 @@ impl Connection {
                 metrics,
             } = heartbeat;
             let (now, mut heartbeats) = (Instant::now(), self.core.cluster.heartbeats.lock());
-            let last_serving = if is_opening {
+            let last_serving_at = if is_opening {
                 heartbeats
                     .get(&node)
-                    .and_then(|last_heartbeat| last_heartbeat.last_serving)
+                    .and_then(|last_heartbeat| last_heartbeat.last_serving_at)
             } else {
                 Some(now)
             };
             let clock = Some((clock_ms, now));
             let last_heartbeat = LastHeartbeat {
                 received_at: now,
-                last_serving,
+                last_serving_at,
                 poisoned_disks,
                 repair,
                 gc: gc_progress,
@@ -407,10 +408,11 @@ impl Connection {
                 )
             });
         } else {
-            // A leader without a quorum may have been replaced, and cannot name its successor. The
-            // node must find the new leader, or it will be marked down.
-            let failure = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
-            self.outbox.enqueue(|out| failure.write(out, id, 0));
+            // A leader without a quorum may have been replaced, so it must not accept the
+            // heartbeat. It does not know its successor either. The node must find the new leader
+            // itself, or that leader will mark it down.
+            let error = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !is_leader));
+            self.outbox.enqueue(|out| error.write(out, id, 0));
         }
         self.outbox.schedule_flush();
     }
@@ -444,40 +446,44 @@ async fn handle_cluster_command(request: &Request) {
         ) => Some(node),
         _ => None,
     };
-    // Reset the heartbeat timer before the commit, so that the failure detector cannot mark the
-    // node down in between, and again afterwards, since the commit may be slow.
-    reset_heartbeat(&request.core, returning_node);
+    // Reset the node's heartbeat timer before the commit, so that the failure detector cannot mark
+    // the node down right after the commit. Reset the timer again afterwards, since the commit may
+    // be slow.
+    reset_heartbeat_timer(&request.core, returning_node);
     match request
         .core
         .cluster_group()
         .commit_local(request.frame.body.clone())
         .await
     {
-        Ok(CommandReply::Cluster(reply, fence)) => {
-            reset_heartbeat(&request.core, returning_node);
-            let mut versions = request.core.cluster.subscribe_versions();
-            let fence_wait =
-                versions.wait_for(|versions| fence == 0 || versions.last_completed_fence >= fence);
+        Ok(CommandReply::Cluster(reply, fence_number)) => {
+            reset_heartbeat_timer(&request.core, returning_node);
+            let mut versions_receiver = request.core.cluster.subscribe_versions();
+            let fence_wait = versions_receiver.wait_for(|versions| {
+                fence_number == 0 || versions.last_completed_fence >= fence_number
+            });
             match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fence_wait).await {
                 Ok(Ok(_)) => request.respond(&reply),
                 _ => request.fail(&RequestError::OutcomeUnknown),
             }
         }
-        Ok(CommandReply::Index(_)) => request.reject("not a command for group 0"),
-        Err(failure) => request.fail(&failure),
+        Ok(CommandReply::Index(_)) => {
+            request.reject("the command is not valid for metadata group 0 (cluster configuration)");
+        }
+        Err(error) => request.fail(&error),
     }
 }
 
-/// Restarts the silence timer of a node that registers or that an operator brings back, so that its
-/// old heartbeat does not count against it.
-fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
+/// Restarts the heartbeat timer of a node that registers or that an operator brings back, so that
+/// the node is not marked down because of its earlier silence.
+fn reset_heartbeat_timer(core: &ReplicaCore, node: Option<NodeId>) {
     if let Some(node) = node
         && core.is_leader(0)
     {
         let (now, mut heartbeats) = (Instant::now(), core.cluster.heartbeats.lock());
         let empty_heartbeat = || LastHeartbeat {
             received_at: now,
-            last_serving: None,
+            last_serving_at: None,
             poisoned_disks: Vec::new(),
             repair: RepairProgress::default(),
             gc: GcProgress::default(),
@@ -488,7 +494,7 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
             clock: None,
         };
         let last_heartbeat = heartbeats.entry(node).or_insert_with(empty_heartbeat);
-        (last_heartbeat.received_at, last_heartbeat.last_serving) = (now, Some(now));
+        (last_heartbeat.received_at, last_heartbeat.last_serving_at) = (now, Some(now));
     }
 }
 
@@ -498,35 +504,40 @@ async fn handle_watch(request: &Request) {
     let Some((epoch, config_version)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
         return request.reject("failed to decode the watch request");
     };
-    let mut versions = request.core.cluster.subscribe_versions();
-    let next_change =
-        versions.wait_for(|current| current.epoch > epoch || current.config > config_version);
+    let mut versions_receiver = request.core.cluster.subscribe_versions();
+    let next_change = versions_receiver
+        .wait_for(|versions| versions.epoch > epoch || versions.config > config_version);
     let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), next_change).await;
-    let current = *request.core.cluster.subscribe_versions().borrow();
-    request.respond(&(current.epoch, current.config));
+    let current_versions = *request.core.cluster.subscribe_versions().borrow();
+    request.respond(&(current_versions.epoch, current_versions.config));
 }
 
 /// Responds with a digest of this replica's tables and their applied index. Also works on
 /// followers.
 async fn handle_digest(request: &Request) {
-    let Some(machine) = request
+    let Some(state_machine) = request
         .core
         .group(request.frame.group)
         .map(|group| group.state_machine.clone())
     else {
         return request.reject("no such metadata group");
     };
-    match tokio::task::spawn_blocking(move || machine.digest()).await {
+    match tokio::task::spawn_blocking(move || state_machine.digest()).await {
         Ok(Ok(digest)) => request.respond(&digest),
         Ok(Err(error)) => request.reject(error.to_string()),
-        Err(_) => request.reject("panicked while reading the tables"),
+        Err(_) => {
+            request
+                .reject("the metadata replica panicked while computing the digest of its tables");
+        }
     }
 }
 
-/// Responds to a status request. An empty request gets only the status, and `METRICS_REQUEST` gets
-/// the metrics. Any other body gets the status and how long each group's full memtables have waited
-/// for a flush.
-fn send_status(request: &Request) {
+/// Responds to a status request, depending on its body:
+///
+/// - Empty: the status.
+/// - `METRICS_REQUEST`: the metrics.
+/// - Anything else: the status, and how long each group's full memtables have waited for a flush.
+fn handle_status(request: &Request) {
     let status = replica_status(&request.core);
     if request.frame.body.is_empty() {
         return request.respond(&status);
@@ -535,13 +546,16 @@ fn send_status(request: &Request) {
         return request.respond(&(status.replica, replica_metrics(&request.core)));
     }
     let (now, groups) = (Instant::now(), &request.core.groups);
-    let flush_waits = groups
-        .iter()
-        .map(|group| (group.id, group.state_machine.tables().flush_wait(now)));
+    let flush_waits = groups.iter().map(|group| {
+        (
+            group.id,
+            group.state_machine.tables().flush_stall_duration(now),
+        )
+    });
     request.respond(&(status, flush_waits.collect::<Vec<_>>()));
 }
 
-fn replica_metrics(core: &Core) -> ReplicaMetrics {
+fn replica_metrics(core: &ReplicaCore) -> ReplicaMetrics {
     ReplicaMetrics {
         flushes: core.cluster_group().log_flush_latency(),
         commits: core
@@ -552,7 +566,7 @@ fn replica_metrics(core: &Core) -> ReplicaMetrics {
     }
 }
 
-fn replica_status(core: &Core) -> ReplicaStatus {
+fn replica_status(core: &ReplicaCore) -> ReplicaStatus {
     let groups = core.groups.iter().map(|group| {
         let leader = group.leader();
         let metrics = group.raft.metrics();

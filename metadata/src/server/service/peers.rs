@@ -15,10 +15,11 @@ use tenfour_metadata_client::net::Kind;
 use tenfour_types::Scaled;
 use tokio::sync::Mutex;
 
-/// Idle time after which an incoming snapshot is discarded: its sender has failed, or has switched
-/// to log replication.
-const IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
-/// Free disk space that snapshots must leave. The replica exits if it cannot write its log.
+/// Idle time after which an incoming snapshot is discarded, on the assumption that its sender has
+/// failed or has switched to log replication.
+const SNAPSHOT_IDLE_TIMEOUT: Duration = RESUME_TIMEOUT;
+/// Free disk space that must remain after receiving snapshots, because the replica exits if it
+/// cannot write its log.
 const FREE_BYTES_MIN: u64 = 64 << 20;
 /// How long a group rejects snapshots after running out of disk space, since every retry starts
 /// from the beginning.
@@ -29,10 +30,10 @@ struct IncomingSnapshot {
     session: u64,
     header: SnapshotBegin,
     stream: SnapshotStream,
-    /// Counts the bytes received so far.
+    /// Disk space reserved for the bytes received so far.
     reservation: SpaceReservation,
     /// Time of the sender's last request.
-    last_activity: Instant,
+    last_activity_at: Instant,
 }
 
 /// Disk space used by one incoming snapshot. Counts toward the total of all snapshots until
@@ -43,9 +44,9 @@ struct SpaceReservation {
 }
 
 impl SpaceReservation {
-    /// Reserves `bytes` more. Fails unless `free_disk_bytes` can hold all incoming snapshots a
-    /// second time: the installed tables are about as large, and openraft stops the group if they
-    /// cannot be written.
+    /// Reserves `bytes` more. Fails unless `free_disk_bytes` can hold a second copy of all incoming
+    /// snapshots. That space is needed because installing a snapshot writes tables of about the
+    /// same size, and openraft stops the group if the installation fails.
     fn reserve(&mut self, bytes: u64, free_disk_bytes: u64) -> io::Result<()> {
         self.bytes += bytes;
         let total_bytes = self.total_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -66,7 +67,7 @@ impl Drop for SpaceReservation {
 fn disk_full_error() -> io::Error {
     io::Error::new(
         ErrorKind::StorageFull,
-        "not enough free disk space on this replica for a copy of the group",
+        "not enough free disk space on this replica to receive a snapshot of the metadata group",
     )
 }
 
@@ -104,11 +105,12 @@ impl IncomingSnapshots {
     }
 
     /// Deletes abandoned snapshots to free their disk space.
-    pub(in crate::server) fn expire(&self, now: Instant) {
-        // A locked slot is being written or installed.
+    pub(in crate::server) fn drop_expired(&self, now: Instant) {
+        // Skip locked slots: their snapshots are being written or installed.
         for mut slot in self.slots.iter().filter_map(|slot| slot.try_lock().ok()) {
-            let is_expired = |incoming: &mut IncomingSnapshot| {
-                now.duration_since(incoming.last_activity) > IDLE_TIMEOUT.scaled()
+            let is_expired = |incoming_snapshot: &mut IncomingSnapshot| {
+                now.duration_since(incoming_snapshot.last_activity_at)
+                    > SNAPSHOT_IDLE_TIMEOUT.scaled()
             };
             if let Some(expired_snapshot) = slot.take_if(is_expired) {
                 // Deleting a large file can block.
@@ -118,17 +120,18 @@ impl IncomingSnapshots {
     }
 }
 
-pub(in crate::server) async fn serve(peer_request: &Request) {
+pub(in crate::server) async fn serve_peer_request(peer_request: &Request) {
     let Some(group) = peer_request.core.group(peer_request.frame.group) else {
         return;
     };
     if group.is_paused() {
-        return peer_request.reject("this replica is leaving the group");
+        return peer_request.reject("this replica is leaving the metadata group");
     }
     match peer_request.frame.kind {
         Kind::Vote if !group.may_vote() => {
-            peer_request
-                .reject("this replica rejoined the group and cannot vote until it has caught up");
+            peer_request.reject(
+                "this replica rejoined the metadata group and cannot vote until it has caught up",
+            );
         }
         Kind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
             Some(request) => match group.append(request).await {
@@ -175,38 +178,38 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
             {
                 return Err(disk_full_error());
             }
-            let machine = group.state_machine.clone();
-            let stream = tokio::task::spawn_blocking(move || machine.create_snapshot_file())
+            let state_machine = group.state_machine.clone();
+            let stream = tokio::task::spawn_blocking(move || state_machine.create_snapshot_file())
                 .await
                 .map_err(io::Error::other)??;
-            let session = rand::random();
+            let session_id = rand::random();
             let reservation = snapshots.new_reservation();
             *slot = Some(IncomingSnapshot {
-                session,
+                session: session_id,
                 header,
                 stream,
                 reservation,
-                last_activity: Instant::now(),
+                last_activity_at: Instant::now(),
             });
-            request.respond(&session);
+            request.respond(&session_id);
         }
         Kind::SnapshotChunk => {
             let body = request.frame.body.clone();
             let (session, _) = body
                 .split_first_chunk::<8>()
                 .ok_or_else(unknown_transfer_error)?;
-            let session = u64::from_le_bytes(*session);
+            let session_id = u64::from_le_bytes(*session);
             let append_task = tokio::task::spawn_blocking(move || {
-                // Take the snapshot out, so that an error drops it: after a partial write it can be
-                // neither resumed nor installed.
+                // Take the snapshot out of its slot, so that an error drops it. After a partial
+                // write, the snapshot can be neither resumed nor installed.
                 let mut incoming = slot
-                    .take_if(|incoming| incoming.session == session)
+                    .take_if(|incoming| incoming.session == session_id)
                     .ok_or_else(unknown_transfer_error)?;
                 incoming
                     .reservation
                     .reserve(body.len() as u64 - 8, group.free_disk_bytes())?;
                 incoming.stream.append(&body[8..])?;
-                incoming.last_activity = Instant::now();
+                incoming.last_activity_at = Instant::now();
                 *slot = Some(incoming);
                 io::Result::Ok(())
             });
@@ -229,26 +232,28 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
             request.respond(&());
         }
         Kind::SnapshotResume => {
-            let session: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
-            let incoming = slot.as_mut().filter(|incoming| incoming.session == session);
+            let session_id: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
+            let incoming = slot
+                .as_mut()
+                .filter(|incoming| incoming.session == session_id);
             let incoming = incoming.ok_or_else(unknown_transfer_error)?;
             // A new session id invalidates chunks still in flight on the old connection.
-            (incoming.session, incoming.last_activity) = (rand::random(), Instant::now());
+            (incoming.session, incoming.last_activity_at) = (rand::random(), Instant::now());
             request.respond(&(incoming.session, incoming.reservation.bytes));
         }
         _ => {
-            let session: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
+            let session_id: u64 = request.frame.decode().ok_or_else(unknown_transfer_error)?;
             // The reservation is held until the snapshot is installed.
-            let received = slot
-                .take_if(|incoming| incoming.session == session)
+            let received_snapshot = slot
+                .take_if(|incoming| incoming.session == session_id)
                 .ok_or_else(unknown_transfer_error)?;
             let snapshot = Snapshot {
-                meta: received.header.meta,
-                snapshot: Box::new(received.stream),
+                meta: received_snapshot.header.meta,
+                snapshot: Box::new(received_snapshot.stream),
             };
             let install_result = group
                 .raft
-                .install_full_snapshot(received.header.vote, snapshot)
+                .install_full_snapshot(received_snapshot.header.vote, snapshot)
                 .await;
             request.respond(&install_result.map_err(io::Error::other)?.vote);
         }
@@ -256,16 +261,21 @@ async fn handle_snapshot_request(request: &Request) -> io::Result<()> {
     Ok(())
 }
 
-/// Handles a bootstrapping peer's request that this replica become a group's first leader.
-pub(in crate::server) async fn initialise(request: &Request) {
+/// Handles a bootstrapping peer's request to initialize a group on this replica, which makes this
+/// replica the group's first leader.
+pub(in crate::server) async fn handle_initialise(request: &Request) {
     let Some(members) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
-        return request.reject("failed to decode the bootstrap plan");
+        return request.reject("failed to decode the list of initial members");
     };
     match members.get(&request.core.id) {
         Some(replica) if replica.incarnation == request.core.incarnation => {}
-        _ => return request.reject("the bootstrap plan does not include this replica"),
+        _ => return request.reject("the list of initial members does not include this replica"),
     }
-    match request.core.initialise(request.frame.group, members).await {
+    match request
+        .core
+        .initialise_group(request.frame.group, members)
+        .await
+    {
         Ok(()) => request.respond(&()),
         Err(error) => request.reject(error.to_string()),
     }
@@ -296,20 +306,21 @@ mod tests {
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
         let start_futures = (1..=3).map(|id| start(id, &peers, dir.path()));
         let servers = futures::future::join_all(start_futures).await;
-        let idle_wait = async {
+        let wait_for_long_silence = async {
             loop {
                 for server in &servers {
                     let group = server.core.group(1).unwrap();
                     let is_follower = group
                         .leader()
                         .is_some_and(|leader| leader != server.core.id);
-                    let last_activity = group
+                    let last_activity_at = group
                         .raft
                         .with_raft_state(RaftState::vote_last_modified)
                         .await
                         .unwrap();
-                    let silence = last_activity
-                        .map_or(Duration::ZERO, |last_activity| last_activity.elapsed());
+                    let silence = last_activity_at.map_or(Duration::ZERO, |last_activity_at| {
+                        last_activity_at.elapsed()
+                    });
                     if is_follower && silence > Duration::from_secs(4).scaled() {
                         return;
                     }
@@ -317,7 +328,7 @@ mod tests {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(TIMEOUT, idle_wait).await.unwrap();
+        timeout(TIMEOUT, wait_for_long_silence).await.unwrap();
         let leaders = servers.iter().filter(|server| server.core.is_leader(1));
         assert!(
             leaders
@@ -327,7 +338,7 @@ mod tests {
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 
-    /// Simulates log flushes, during which a Raft core is blocked.
+    /// Blocks the Raft cores, as a log flush does.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn leadership_check_bypasses_blocked_cores_and_fails_after_new_vote() {
         let dir = tempfile::tempdir().unwrap();
@@ -394,7 +405,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_snapshot_releases_its_space() {
         let dir = tempfile::tempdir().unwrap();
-        let (snapshots, last_activity) = (IncomingSnapshots::new(2), Instant::now());
+        let (snapshots, last_activity_at) = (IncomingSnapshots::new(2), Instant::now());
         for slot in &snapshots.slots {
             let header = SnapshotBegin {
                 vote: Vote::new(1, 1),
@@ -407,13 +418,13 @@ mod tests {
                 header,
                 stream,
                 reservation,
-                last_activity,
+                last_activity_at,
             });
         }
-        snapshots.expire(last_activity + IDLE_TIMEOUT.scaled());
+        snapshots.drop_expired(last_activity_at + SNAPSHOT_IDLE_TIMEOUT.scaled());
         let locked_slot = snapshots.slots[0].lock().await;
         assert!(locked_slot.is_some() && snapshots.slots[1].lock().await.is_some());
-        snapshots.expire(last_activity + 2 * IDLE_TIMEOUT.scaled());
+        snapshots.drop_expired(last_activity_at + 2 * SNAPSHOT_IDLE_TIMEOUT.scaled());
         assert!(locked_slot.is_some(), "a locked slot may be in use");
         assert!(snapshots.slots[1].lock().await.is_none());
     }
@@ -466,9 +477,9 @@ mod tests {
         );
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
         let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
-        let connection = link.dedicated_connection().await.unwrap();
+        let connection = link.open_dedicated_connection().await.unwrap();
         let snapshots = &server.core.incoming_snapshots;
-        // Simulate other groups' snapshots that exceed any disk.
+        // Simulate incoming snapshots of other groups that are larger than any disk.
         let mut other_reservation = snapshots.new_reservation();
         other_reservation.reserve(1 << 60, u64::MAX).unwrap();
         assert_eq!(send_first_chunk(&connection).await, Ok(Kind::Rejected));

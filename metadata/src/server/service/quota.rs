@@ -1,22 +1,22 @@
-//! Size limit for the configuration below cluster feature level 4, where all buckets and users are
-//! sent in a single message. If the configuration exceeded the message size, even requests to
-//! remove buckets or users would fail.
+//! Size limit for the configuration. It applies below cluster feature level 4, where all buckets
+//! and users are sent in a single message. If the configuration exceeded the message size, even
+//! requests to remove buckets or users would fail.
 //!
 //! The leader checks the limit before it proposes a command, so the check need not be deterministic
 //! across replicas. The limit is below the message size, to leave headroom for commands in flight.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
-use tenfour_types::level::CONFIG_ENTRIES;
+use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::CONFIG_BYTES_MAX;
 
 /// Encoded size of a bucket's or user's numeric fields and string lengths.
 const FIXED_FIELDS_BYTES: usize = 24;
 
 /// Returns whether `command` would make the configuration exceed the limit.
-pub(in crate::server) fn would_exceed_limit(core: &Core, command: &ClusterCommand) -> bool {
-    let may_add = matches!(
+pub(in crate::server) fn would_exceed_limit(core: &ReplicaCore, command: &ClusterCommand) -> bool {
+    let may_grow_config = matches!(
         command,
         ClusterCommand::CreateBucket { .. }
             | ClusterCommand::PutUser { .. }
@@ -27,15 +27,15 @@ pub(in crate::server) fn would_exceed_limit(core: &Core, command: &ClusterComman
                 ..
             }
     );
-    may_add
+    may_grow_config
         && core.is_leader(0)
         && core.cluster.local_view().is_ok_and(|view| {
-            view.overview.level < CONFIG_ENTRIES && !fits_within_limit(&view.config, command)
+            view.overview.level < CONFIG_ENTRIES_LEVEL && !fits_within_limit(&view.config, command)
         })
 }
 
 /// Returns whether the configuration stays within the limit after `command`. A command that adds
-/// nothing always fits: it may be a retry, or disable a user.
+/// nothing is always allowed, since it may be a retry, or may disable a user.
 fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
     let (new_bucket, new_user) = match command {
@@ -89,14 +89,15 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
         _ => return true,
     };
     let users = config.users.values().chain(new_user);
-    // Assume the longest owner: any user may inherit a bucket when its owner is removed.
+    // Assume that every bucket has the longest owner key, since any user may inherit a bucket when
+    // its owner is removed.
     let owner_bytes = users
         .clone()
         .map(|user| user.access_key.len())
         .max()
         .unwrap_or(0);
-    let names = config.buckets.keys().chain(new_bucket);
-    let buckets_bytes: usize = names
+    let bucket_names = config.buckets.keys().chain(new_bucket);
+    let total_bucket_bytes: usize = bucket_names
         .map(|name| 2 * name.as_str().len() + owner_bytes + FIXED_FIELDS_BYTES)
         .sum();
     let settings_bytes: usize = config
@@ -104,11 +105,11 @@ fn fits_within_limit(config: &Config, command: &ClusterCommand) -> bool {
         .values()
         .map(|settings| settings_bytes(settings))
         .sum();
-    let identities = config.identities.documents.iter();
-    let identity_bytes: usize = identities
+    let identity_documents = config.identities.documents.iter();
+    let identity_bytes: usize = identity_documents
         .map(|(name, text)| name.len() + text.len() + 8)
         .sum();
-    let total_bytes = buckets_bytes
+    let total_bytes = total_bucket_bytes
         + settings_bytes
         + identity_bytes
         + added_bytes
@@ -196,11 +197,17 @@ mod tests {
                 .users
                 .insert(initial_user.access_key.clone(), initial_user);
         }
-        let name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
-        let mut count = 0;
+        let bucket_name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
+        let mut bucket_count = 0;
         // Check only every 100 buckets, since the check is linear in the config's size.
-        while count % 100 != 0 || fits_within_limit(&config, &create_bucket_command(&name(count))) {
-            let (id, name, owner) = (BucketId(count), name(count), new_owner.clone());
+        while bucket_count % 100 != 0
+            || fits_within_limit(&config, &create_bucket_command(&bucket_name(bucket_count)))
+        {
+            let (id, name, owner) = (
+                BucketId(bucket_count),
+                bucket_name(bucket_count),
+                new_owner.clone(),
+            );
             let bucket = Bucket {
                 id,
                 name: name.clone(),
@@ -209,17 +216,17 @@ mod tests {
                 state: BucketState::Closing,
             };
             config.buckets.insert(name, bucket);
-            count += 1;
+            bucket_count += 1;
         }
-        let bytes = postcard::to_stdvec(&config).unwrap().len();
+        let encoded_bytes = postcard::to_stdvec(&config).unwrap().len();
         assert!(
-            (CONFIG_BYTES_MAX * 9 / 10..MESSAGE_BYTES_MAX * 4 / 5).contains(&bytes),
-            "{bytes}"
+            (CONFIG_BYTES_MAX * 9 / 10..MESSAGE_BYTES_MAX * 4 / 5).contains(&encoded_bytes),
+            "{encoded_bytes}"
         );
 
         let put_user_command = |user| ClusterCommand::PutUser { user };
         assert!(
-            fits_within_limit(&config, &create_bucket_command(&name(0))),
+            fits_within_limit(&config, &create_bucket_command(&bucket_name(0))),
             "a retry always fits"
         );
         assert!(fits_within_limit(

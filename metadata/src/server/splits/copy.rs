@@ -1,11 +1,12 @@
-//! The copy of a parent group's tables from which a split creates the child group: a snapshot,
-//! followed by the parent's log entries up to the split entry.
+//! The copy of a parent group's tables from which a split creates the child group. The copy starts
+//! as a snapshot of the parent. The parent's log entries are then applied to it, up to the split
+//! entry.
 //!
-//! Invariant: the copy equals the parent's table as of some entry, even after a crash, since the
-//! last applied entry is stored with the rows. All functions here block.
+//! Invariant: the copy equals the parent's tables as of some log entry. This holds even after a
+//! crash, since the id of the last applied entry is stored with the rows. All functions here block.
 
 use super::FREE_BYTES_MIN;
-use super::factory::{GroupFactory, remove_dir};
+use super::factory::{GroupFactory, remove_dir_if_exists};
 use crate::raft::{StateMachine, Tables, last_applied_id, tables_dir};
 use crate::raft_types::{LogId, SnapshotStream};
 use crate::state::{group_of_tables, split_log_index, split_off};
@@ -21,8 +22,8 @@ use thiserror::Error;
 
 /// Number of entries read and applied per batch.
 const BATCH_ENTRIES: u64 = 64;
-/// Maximum duration of one replay call, so that the caller can check for cancellation and free
-/// space while the copy is far behind.
+/// Maximum duration of one replay call, so that the caller can check for cancellation and low disk
+/// space even while the copy is far behind.
 const REPLAY_TIME_SLICE: Duration = Duration::from_secs(1);
 /// The copy is checkpointed after this many entries or bytes, so that the parent's log can be
 /// purged meanwhile.
@@ -42,9 +43,11 @@ pub(super) enum CopyError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The copy cannot advance: the group needs a new copy, or a snapshot from another replica.
-    #[error("the copy cannot be replayed to the group's split point")]
+    #[error(
+        "this replica's copy of the metadata group cannot be brought to the log entry of the split"
+    )]
     LogGap,
-    #[error("the copy thread panicked")]
+    #[error("the thread that copies the metadata group for a split panicked")]
     Panicked,
 }
 
@@ -83,7 +86,7 @@ impl GroupCopy {
         }
         let open_result = Tables::open(child.0, &factory.database, &factory.dir);
         let load_result = open_result.and_then(|tables| {
-            if let Some(reason) = tables.damage() {
+            if let Some(reason) = tables.repairable_damage() {
                 return Err(TableError::Damaged(reason));
             }
             let group_and_last_applied =
@@ -92,7 +95,7 @@ impl GroupCopy {
         });
         let (tables, (group, last_applied)) = match load_result {
             Err(TableError::Damaged(reason) | TableError::Corrupt(reason)) => {
-                tracing::warn!(%child, why = reason, "the copy of a metadata group is damaged");
+                tracing::warn!(%child, why = reason, "the copy made for a metadata group split is damaged; discarding it");
                 return Ok(None);
             }
             load_result => load_result?,
@@ -109,38 +112,38 @@ impl GroupCopy {
         Ok(last_applied.filter(|_| is_expected_group).map(to_copy))
     }
 
-    /// Copies the parent's current state. Fails early if `stop` is set.
+    /// Copies the parent's current state. Fails early if `stop_flag` is set.
     pub(super) fn create(
         factory: &GroupFactory,
-        machine: &StateMachine,
+        parent_state_machine: &StateMachine,
         (parent, child): (MetaGroupId, MetaGroupId),
-        stop: Arc<AtomicBool>,
+        stop_flag: Arc<AtomicBool>,
     ) -> Result<Self, CopyError> {
-        remove_dir(&tables_dir(&factory.dir, child.0))?;
+        remove_dir_if_exists(&tables_dir(&factory.dir, child.0))?;
         // Check before writing anything, since a failed copy is retried indefinitely.
         let required_bytes = dir_size(&tables_dir(&factory.dir, parent.0)) + FREE_BYTES_MIN;
         if factory.database.free_disk_bytes().map_err(TableError::Io)? < required_bytes {
             return Err(TableError::Io(disk_full_error()).into());
         }
         let tables = Tables::open(child.0, &factory.database, &factory.dir)?;
-        let (frozen_table, applied) = machine.freeze()?;
-        let snapshot = SnapshotStream::outgoing(frozen_table)
+        let (frozen_table, applied_index) = parent_state_machine.freeze()?;
+        let snapshot = SnapshotStream::from_frozen_table(frozen_table)
             .into_reader()
             .map_err(TableError::Io)?;
         let database = Arc::clone(&factory.database);
         tables.install(&mut ThrottledReader {
             snapshot,
-            stop,
+            stop: stop_flag,
             database,
-            busy_since: Instant::now(),
+            last_pause_ended_at: Instant::now(),
             bytes_since_pause: 0,
         })?;
         Ok(Self {
             parent,
             child,
             tables,
-            applied_index: applied,
-            durable_index: applied,
+            applied_index,
+            durable_index: applied_index,
             bytes_since_checkpoint: 0,
         })
     }
@@ -149,23 +152,25 @@ impl GroupCopy {
     /// parent's log.
     pub(super) fn replay(
         &mut self,
-        machine: &StateMachine,
+        parent_state_machine: &StateMachine,
         database: &Database,
         purged_index: impl Fn() -> u64,
     ) -> Result<ReplayProgress, CopyError> {
         let started = Instant::now();
         loop {
-            let (target_index, is_split) = machine.read(|table, applied| {
-                let split_index = split_log_index(table, self.child)?;
-                Ok((split_index.unwrap_or(applied), split_index.is_some()))
-            })?;
-            // The copy was made after the split entry, before this replica learned of the split
-            // from group 0. The child's rows may already be missing from the copy.
-            if is_split && self.applied_index > target_index {
+            let (target_index, is_split_applied) =
+                parent_state_machine.read(|table, applied_index| {
+                    let split_index = split_log_index(table, self.child)?;
+                    Ok((split_index.unwrap_or(applied_index), split_index.is_some()))
+                })?;
+            // The copy is already past the split entry, because it was made before this replica
+            // learned from group 0 that the keys were divided. The child's rows may already have
+            // been deleted from such a copy.
+            if is_split_applied && self.applied_index > target_index {
                 return Err(CopyError::LogGap);
             }
             if self.applied_index >= target_index {
-                return Ok(if is_split {
+                return Ok(if is_split_applied {
                     ReplayProgress::SplitReached
                 } else {
                     ReplayProgress::CaughtUp
@@ -177,8 +182,8 @@ impl GroupCopy {
             let next_index = self.applied_index + 1;
             let end_index = (target_index + 1).min(next_index + BATCH_ENTRIES);
             let entries = database.read_entries(self.parent.0, next_index, end_index)?;
-            // Check after reading: if a snapshot was installed meanwhile, the entries just read may
-            // never have been committed.
+            // Check for a purge only after reading. If the parent installed a snapshot meanwhile,
+            // the entries just read may never have been committed.
             if next_index <= purged_index() {
                 return Err(CopyError::LogGap);
             }
@@ -230,7 +235,9 @@ impl GroupCopy {
 }
 
 fn disk_full_error() -> io::Error {
-    io::Error::other("not enough free disk space on the replica for a copy of the group")
+    io::Error::other(
+        "not enough free disk space on the replica to copy the metadata group for a split",
+    )
 }
 
 /// Returns the total size of the files under `dir`, ignoring those deleted during the scan.
@@ -249,15 +256,16 @@ struct ThrottledReader {
     snapshot: Box<dyn Read + Send>,
     stop: Arc<AtomicBool>,
     database: Arc<Database>,
-    /// End of the last pause.
-    busy_since: Instant,
+    last_pause_ended_at: Instant,
     bytes_since_pause: u64,
 }
 
 impl Read for ThrottledReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.stop.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the copy was cancelled"));
+            return Err(io::Error::other(
+                "copying the metadata group for a split was cancelled",
+            ));
         }
         if self.database.free_disk_bytes()? < FREE_BYTES_MIN {
             return Err(disk_full_error());
@@ -265,12 +273,12 @@ impl Read for ThrottledReader {
         let bytes_read = self.snapshot.read(out)?;
         self.bytes_since_pause += bytes_read as u64;
         if self.bytes_since_pause >= BYTES_BETWEEN_PAUSES {
-            let busy_time = self.busy_since.elapsed();
+            let busy_time = self.last_pause_ended_at.elapsed();
             let min_duration = Duration::from_secs_f64(
                 self.bytes_since_pause as f64 / COPY_BYTES_PER_SECOND_MAX as f64,
             );
             std::thread::sleep(busy_time.max(min_duration.saturating_sub(busy_time)));
-            (self.busy_since, self.bytes_since_pause) = (Instant::now(), 0);
+            (self.last_pause_ended_at, self.bytes_since_pause) = (Instant::now(), 0);
         }
         Ok(bytes_read)
     }
@@ -287,17 +295,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let database = Arc::new(Database::open(&dir.path().join("log")).unwrap());
         let [parent, child] = [1, 2].map(MetaGroupId);
-        let open = |group: MetaGroupId| Tables::open(group.0, &database, dir.path()).unwrap();
-        let machine = StateMachine::open(parent, open(parent), dir.path()).unwrap();
+        let open_tables =
+            |group: MetaGroupId| Tables::open(group.0, &database, dir.path()).unwrap();
+        let state_machine = StateMachine::open(parent, open_tables(parent), dir.path()).unwrap();
         // One byte short of the checkpoint threshold.
-        let bytes = CHECKPOINT_BYTES - 1;
+        let bytes_since_checkpoint = CHECKPOINT_BYTES - 1;
         let mut copy = GroupCopy {
             parent,
             child,
-            tables: open(child),
+            tables: open_tables(child),
             applied_index: 0,
             durable_index: 0,
-            bytes_since_checkpoint: bytes,
+            bytes_since_checkpoint,
         };
         assert!(!copy.is_checkpoint_due());
         for (index, is_checkpoint_due) in [(1, true), (2, false)] {
@@ -309,9 +318,9 @@ mod tests {
             database
                 .put_entry(parent.0, index, &postcard::to_stdvec(&entry).unwrap())
                 .unwrap();
-            machine.tables().apply(vec![entry]).unwrap();
+            state_machine.tables().apply(vec![entry]).unwrap();
             assert_eq!(
-                copy.replay(&machine, &database, || 0).unwrap(),
+                copy.replay(&state_machine, &database, || 0).unwrap(),
                 ReplayProgress::CaughtUp
             );
             assert_eq!(copy.is_checkpoint_due(), is_checkpoint_due, "entry {index}");

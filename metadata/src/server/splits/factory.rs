@@ -50,7 +50,7 @@ impl GroupFactory {
         &self,
         group: MetaGroupId,
         log: LogStore,
-        machine: StateMachine,
+        state_machine: StateMachine,
     ) -> Result<Group, GroupFactoryError> {
         let config = GroupConfig {
             group,
@@ -60,44 +60,47 @@ impl GroupFactory {
             log_archive_bytes: self.log_archive_bytes,
             links: Arc::clone(&self.links),
             log,
-            state_machine: machine,
+            state_machine,
             cluster_query_handler: Arc::clone(&self.cluster_query_handler),
         };
         Ok(Group::start(config).await?)
     }
 
     /// Starts a group from complete tables. The group's log continues after the tables' last
-    /// applied entry, in that entry's term. Every replica that has the tables does the same. The
-    /// group counts as started once its vote is on disk; if the replica crashes before then, this
-    /// step is repeated.
+    /// applied entry, in that entry's term, so all replicas with these tables start with the same
+    /// log position.
+    ///
+    /// The group counts as started once its vote is on disk. If the replica crashes before then,
+    /// this step is repeated.
     pub(super) async fn start_from_tables(
         &self,
         group: MetaGroupId,
         tables: Tables,
     ) -> Result<Group, GroupFactoryError> {
-        let (machine, applied) = self.open_state_machine(group, move |_| Ok(tables)).await?;
-        let applied = applied.ok_or(GroupFactoryError::NothingApplied)?;
+        let (state_machine, last_applied) =
+            self.open_state_machine(group, move |_| Ok(tables)).await?;
+        let last_applied = last_applied.ok_or(GroupFactoryError::NothingApplied)?;
         let mut log = self.new_log(group)?;
-        log.purge(applied).await.map_err(Box::new)?;
-        let vote = Vote::new(applied.leader_id.term, applied.leader_id.node_id);
+        log.purge(last_applied).await.map_err(Box::new)?;
+        let vote = Vote::new(last_applied.leader_id.term, last_applied.leader_id.node_id);
         log.save_vote(&vote).await.map_err(Box::new)?;
-        self.start(group, log, machine).await
+        self.start(group, log, state_machine).await
     }
 
-    /// Starts an empty group that receives its state from the other replicas. With no membership,
-    /// it never starts an election.
+    /// Starts an empty group that receives its state from the other replicas. The group has no
+    /// membership yet, so it never starts an election.
     pub(in crate::server) async fn start_empty(
         &self,
         group: MetaGroupId,
     ) -> Result<Group, GroupFactoryError> {
         let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
         let open_empty_tables = move |path: PathBuf| {
-            remove_dir(&path)?;
+            remove_dir_if_exists(&path)?;
             Tables::open(group.0, &database, &dir)
         };
-        let (machine, _) = self.open_state_machine(group, open_empty_tables).await?;
+        let (state_machine, _) = self.open_state_machine(group, open_empty_tables).await?;
         let log = self.new_log(group)?;
-        self.start(group, log, machine).await
+        self.start(group, log, state_machine).await
     }
 
     /// Creates an empty log, which keeps the previous vote if this replica hosted the group before.
@@ -130,8 +133,8 @@ impl GroupFactory {
         );
         self.writer.leave(group.0, pending_departure).await?;
         let dir = tables_dir(&self.dir, group.0);
-        let removal = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;
-        removal??;
+        let removal_result = tokio::task::spawn_blocking(move || remove_dir_if_exists(&dir)).await;
+        removal_result??;
         Ok(self.writer.leave(group.0, completed_departure).await?)
     }
 
@@ -153,16 +156,17 @@ impl GroupFactory {
     ) -> Result<(StateMachine, Option<crate::raft_types::LogId>), GroupFactoryError> {
         let dir = self.dir.clone();
         let open_task = tokio::task::spawn_blocking(move || {
-            let machine = StateMachine::open(group, open_tables(tables_dir(&dir, group.0))?, &dir)?;
-            let applied = machine.last_applied()?;
-            Ok::<_, TableError>((machine, applied))
+            let state_machine =
+                StateMachine::open(group, open_tables(tables_dir(&dir, group.0))?, &dir)?;
+            let last_applied = state_machine.last_applied()?;
+            Ok::<_, TableError>((state_machine, last_applied))
         });
         Ok(open_task.await??)
     }
 }
 
 /// Removes a directory if it exists.
-pub(super) fn remove_dir(dir: &std::path::Path) -> Result<(), TableError> {
+pub(super) fn remove_dir_if_exists(dir: &std::path::Path) -> Result<(), TableError> {
     match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),

@@ -2,10 +2,10 @@
 //! parent group, and starting the child group.
 
 use super::copy::{CopyError, GroupCopy, ReplayProgress};
-use super::factory::{GroupFactory, GroupFactoryError, remove_dir};
+use super::factory::{GroupFactory, GroupFactoryError, remove_dir_if_exists};
 use super::{FREE_BYTES_MIN, LogRequirement};
 use crate::raft::tables_dir;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use crate::server::leader::fences;
 use crate::table::TableError;
@@ -27,14 +27,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for reporting the copy to group 0, after which the report is retried.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>, factory: Arc<GroupFactory>) {
     let config = MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: REPORT_TIMEOUT,
     };
-    let mut follower = SplitFollower {
+    let mut split_worker = SplitWorker {
         groups_with_driver: core.index_groups().collect(),
         core,
         factory,
@@ -47,14 +47,14 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
     let mut log_limiter = LogLimiter::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL.scaled()).await;
-        let result = follower.step().await;
-        follower.update_log_pin();
+        let result = split_worker.step().await;
+        split_worker.update_log_pin();
         let Err(error) = result else { continue };
         let reason = error.to_string();
-        if let Some(suppressed) = log_limiter.admit(&reason, Instant::now()) {
+        if let Some(suppressed_count) = log_limiter.admit(&reason, Instant::now()) {
             tracing::warn!(
                 why = reason,
-                left_out = suppressed,
+                left_out = suppressed_count,
                 "failed to advance the split of a metadata group; will retry"
             );
         }
@@ -79,8 +79,8 @@ enum SplitError {
     Task(#[from] JoinError),
 }
 
-struct SplitFollower {
-    core: Arc<Core>,
+struct SplitWorker {
+    core: Arc<ReplicaCore>,
     factory: Arc<GroupFactory>,
     metadata: Metadata,
     copy: Option<GroupCopy>,
@@ -94,7 +94,7 @@ struct SplitFollower {
     fence_drivers: JoinSet<()>,
 }
 
-/// Sets a stop flag for a blocking thread when the waiting task drops it.
+/// Tells a blocking thread to stop when the task that waits for the thread drops this guard.
 #[derive(Default)]
 struct StopOnDrop(Arc<AtomicBool>);
 
@@ -104,7 +104,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-impl SplitFollower {
+impl SplitWorker {
     async fn step(&mut self) -> Result<(), SplitError> {
         let view = self.core.cluster.local_view()?;
         view.overview
@@ -126,21 +126,24 @@ impl SplitFollower {
         }
         match &view.splits.current {
             Some(split) if split.phase == SplitPhase::Copying => self.maintain_copy(split).await,
-            _ => self.drop_copy(&view).await,
+            _ => self.drop_unneeded_copy(&view).await,
         }
     }
 
-    /// Publishes which part of the parent's log the copy still needs.
+    /// Publishes which part of the parent's log the copy still needs, so that it is not purged.
     fn update_log_pin(&self) {
         self.core.split_log_pin.set(match &self.copy {
-            Some(copy) => LogRequirement::After(copy.parent, copy.child, copy.durable_index()),
+            Some(copy) => {
+                LogRequirement::EntriesAfter(copy.parent, copy.child, copy.durable_index())
+            }
             None if self.last_copy_failed => LogRequirement::Nothing,
             None => LogRequirement::All,
         });
     }
 
-    /// Starts a fence driver for a newly added group. The leader of group 0 must run it even if it
-    /// cannot start the group itself, since all bucket and user changes wait for fences.
+    /// Starts a fence driver for a newly added group. The leader of group 0 must run the driver
+    /// even if it cannot start that group locally, since every bucket and user change waits until
+    /// all groups have committed its fence.
     fn spawn_fence_driver(&mut self, group: MetaGroupId) {
         if self.groups_with_driver.insert(group) {
             let driver = fences::drive_new_group(Arc::clone(&self.core), group);
@@ -159,8 +162,8 @@ impl SplitFollower {
         let Some(_guard) = core.groups.lock_for_start(child.0).await else {
             return Ok(());
         };
-        // A group without a parent dates from bootstrap. If it is missing here, it is fetched in
-        // full from other replicas.
+        // A group without a parent was created at bootstrap. If this replica lacks it, it is
+        // fetched in full from other replicas.
         let parent = view.config.grouping.parents.get(&child).copied();
         match parent {
             Some(parent) => self.resume_copy(parent, child).await?,
@@ -213,8 +216,8 @@ impl SplitFollower {
     }
 
     /// Replays new entries into the copy; returns `None` if there is no copy. An error closes the
-    /// copy: tables that have failed once keep failing, and reopening them shows whether the copy
-    /// is still usable.
+    /// copy, because tables that have failed once keep failing until they are reopened. The reopen
+    /// then shows whether the copy is still usable.
     async fn replay(&mut self) -> Result<Option<ReplayProgress>, CopyError> {
         let Some(mut copy) = self.copy.take() else {
             return Ok(None);
@@ -223,10 +226,10 @@ impl SplitFollower {
             return Ok(None);
         };
         let metrics = group.raft.metrics();
-        let (machine, factory) = (group.state_machine.clone(), Arc::clone(&self.factory));
+        let (state_machine, factory) = (group.state_machine.clone(), Arc::clone(&self.factory));
         let replay_task = spawn_blocking(move || {
-            let purged_index = || metrics.borrow().purged.map_or(0, |purged| purged.index);
-            let progress = copy.replay(&machine, &factory.database, purged_index);
+            let purged_index = || metrics.borrow().purged.map_or(0, |log_id| log_id.index);
+            let progress = copy.replay(&state_machine, &factory.database, purged_index);
             (progress.is_ok().then_some(copy), progress)
         });
         let (copy, progress) = replay_task.await.map_err(|_| CopyError::Panicked)?;
@@ -256,20 +259,20 @@ impl SplitFollower {
             self.last_copy_failed = false;
             self.update_log_pin();
             tracing::info!(%parent, %child, "copying a metadata group for a split");
-            let (stop, machine, factory) = (
+            let (stop_guard, state_machine, factory) = (
                 StopOnDrop::default(),
                 group.state_machine.clone(),
                 Arc::clone(&self.factory),
             );
-            let stop_flag = Arc::clone(&stop.0);
+            let stop_flag = Arc::clone(&stop_guard.0);
             let copy_task = run_blocking(move || {
-                GroupCopy::create(&factory, &machine, (parent, child), stop_flag)
+                GroupCopy::create(&factory, &state_machine, (parent, child), stop_flag)
             });
             let copy_result = tokio::select! {
                 copied = copy_task => copied.map(Some),
                 () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
             };
-            drop(stop);
+            drop(stop_guard);
             self.last_copy_failed = copy_result.is_err();
             self.copy = copy_result?;
         }
@@ -296,13 +299,13 @@ impl SplitFollower {
         Ok(())
     }
 
-    /// Deletes the files of a closed copy, unless its group is running or starting here.
+    /// Deletes the files of a closed copy, unless its group is running or starting on this replica.
     async fn remove_copy_files(&self, child: MetaGroupId) -> Result<(), SplitError> {
         let Some(_guard) = self.core.groups.lock_for_start(child.0).await else {
             return Ok(());
         };
         let dir = tables_dir(&self.factory.dir, child.0);
-        run_blocking(move || Ok(remove_dir(&dir)?)).await
+        run_blocking(move || Ok(remove_dir_if_exists(&dir)?)).await
     }
 
     /// Reports to group 0 whether this replica has a durable copy.
@@ -316,7 +319,7 @@ impl SplitFollower {
         Ok(reply.map(drop)?)
     }
 
-    /// Deletes copies from which no group will be started here.
+    /// Deletes copies from which this replica will never start a group.
     async fn remove_stale_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         if self.has_removed_stale_copies || view.splits.current.is_some() {
             return Ok(());
@@ -354,10 +357,10 @@ impl SplitFollower {
     }
 
     /// Drops the copy if its split was aborted or its group has moved to other replicas.
-    async fn drop_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
+    async fn drop_unneeded_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unwanted = |copy: &mut GroupCopy| {
-            let exists = view.overview.index_groups.contains(&copy.child);
-            !exists || !self.core.is_created_by_split(view, copy.child)
+            let child_exists = view.overview.index_groups.contains(&copy.child);
+            !child_exists || !self.core.is_created_by_split(view, copy.child)
         };
         let Some(copy) = self.copy.take_if(is_unwanted) else {
             return self.remove_stale_copies(view).await;
@@ -373,7 +376,7 @@ impl SplitFollower {
 }
 
 /// Resolves when this split is no longer in its copying phase.
-async fn wait_until_cancelled(core: &Core, parent_and_child: (MetaGroupId, MetaGroupId)) {
+async fn wait_until_cancelled(core: &ReplicaCore, parent_and_child: (MetaGroupId, MetaGroupId)) {
     let is_copying = |view: Arc<ClusterView>| {
         let is_same_split = |split: &Split| {
             (split.parent, split.child) == parent_and_child && split.phase == SplitPhase::Copying

@@ -1,15 +1,17 @@
-//! The split work that leaders perform: counting the usage that moves to the child group, dividing
-//! the keys once every voter has its copy, and then deleting from each group the rows that belong
-//! to the other.
+//! The split work that leaders perform, in three steps:
+//!
+//! 1. Count the bucket usage that moves to the child group.
+//! 2. Divide the keys, once every voter has its copy.
+//! 3. Delete from each of the two groups the rows that now belong to the other.
 //!
 //! The parent group's leader coordinates, because the leader of group 0 (the cluster configuration
 //! group) may not host the parent. A new leader resumes from the state in the tables. Groups that
 //! exceed the object limit are split automatically.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::cluster::ClusterView;
 use crate::state::{
-    cluster_level, is_leaving_counted, is_stripe_index_complete, is_trimmed, is_usage_counted,
+    cluster_level, is_moving_usage_counted, is_stripe_index_complete, is_trimmed, is_usage_counted,
     object_count,
 };
 use crate::table::{Table, TableError};
@@ -21,7 +23,7 @@ use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{INDEX_GROUPS_MAX, Split, SplitPhase};
 use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig};
-use tenfour_types::level::CLUSTER_COMMANDS;
+use tenfour_types::level::CLUSTER_COMMAND_COUNTS;
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -34,52 +36,52 @@ const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const BATCH_ROWS: u32 = 2048;
 /// Number of commands in flight at once.
 const PIPELINE_DEPTH: usize = 4;
-/// How long the leaders of the parent group and of group 0 must have been stable before keys are
-/// divided. A power loss may destroy copies that were already reported, and replicas report such a
-/// loss to group 0 within this time.
+/// How long the leaders of the parent group and of group 0 must have been unchanged before keys are
+/// divided. A power loss may destroy copies that were already reported. This delay gives replicas
+/// time to report such a loss to group 0.
 const LEADER_TENURE_MIN: Duration = Duration::from_secs(3);
 
-pub(in crate::server) async fn run(core: Arc<Core>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         timeout: COMMIT_TIMEOUT,
     });
-    let (mut last_size_check, mut leader_since) = (Instant::now(), BTreeMap::new());
-    let mut cluster_leader_and_since = (None, last_size_check);
+    let (mut last_size_check, mut elected_at_by_group) = (Instant::now(), BTreeMap::new());
+    let mut cluster_leader_and_election_time = (None, last_size_check);
     loop {
         let started = Instant::now();
         let Ok(view) = core.cluster.local_view() else {
             tokio::time::sleep(POLL_INTERVAL.scaled()).await;
             continue;
         };
-        leader_since.retain(|group, _| core.is_leader(*group));
+        elected_at_by_group.retain(|group, _| core.is_leader(*group));
         for group in core
             .groups
             .iter()
             .filter(|group| core.is_leader(group.id.0))
         {
-            leader_since.entry(group.id.0).or_insert(started);
+            elected_at_by_group.entry(group.id.0).or_insert(started);
         }
-        let leader = core.leader_of(0).map(|(leader, _)| leader);
-        if leader != cluster_leader_and_since.0 {
-            cluster_leader_and_since = (leader, started);
+        let cluster_leader = core.leader_of(0).map(|(leader, _)| leader);
+        if cluster_leader != cluster_leader_and_election_time.0 {
+            cluster_leader_and_election_time = (cluster_leader, started);
         }
         let made_progress = match &view.splits.current {
             Some(split) => {
-                let parent_leader_since = leader_since
+                let parent_elected_at = elected_at_by_group
                     .get(&split.parent.0)
-                    .filter(|_| leader.is_some());
-                let may_divide = parent_leader_since.is_some_and(|parent_leader_since| {
-                    started - cluster_leader_and_since.1.max(*parent_leader_since)
+                    .filter(|_| cluster_leader.is_some());
+                let may_divide = parent_elected_at.is_some_and(|parent_elected_at| {
+                    started - cluster_leader_and_election_time.1.max(*parent_elected_at)
                         >= LEADER_TENURE_MIN.scaled()
                 });
                 advance_split(&core, &metadata, &view, split, may_divide).await
             }
             None if last_size_check.elapsed() >= SIZE_CHECK_INTERVAL.scaled() => {
                 last_size_check = Instant::now();
-                split_largest(&core, &metadata, &view).await;
+                split_largest_group(&core, &metadata, &view).await;
                 false
             }
             None => false,
@@ -96,7 +98,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 
 /// Takes the next step of the split. Returns whether more work may be ready immediately.
 async fn advance_split(
-    core: &Core,
+    core: &ReplicaCore,
     metadata: &Metadata,
     view: &ClusterView,
     split: &Split,
@@ -110,8 +112,10 @@ async fn advance_split(
     match split.phase {
         SplitPhase::Bootstrapping => false,
         SplitPhase::Copying => {
-            let is_counted =
-                check_table(core, parent, move |table| is_leaving_counted(table, child)).await;
+            let is_counted = evaluate_on_local_table(core, parent, move |table| {
+                is_moving_usage_counted(table, child)
+            })
+            .await;
             if is_counted == Some(false) && core.is_leader(parent.0) {
                 return commit_batches(
                     core,
@@ -123,13 +127,15 @@ async fn advance_split(
             let is_backfilled = |table: &dyn Table| {
                 Ok(is_usage_counted(table)? && is_stripe_index_complete(table)?)
             };
-            let voters = voters_of(core, parent);
+            let voters = local_voter_ids(core, parent);
             // With a copy on every voter, the child is as redundant as its parent from the start.
             let all_voters_have_copies =
                 !voters.is_empty() && voters.is_subset(&split.replicas_with_copy);
             let is_ready_to_divide =
                 may_divide && is_counted == Some(true) && all_voters_have_copies;
-            if is_ready_to_divide && check_table(core, parent, is_backfilled).await == Some(true) {
+            if is_ready_to_divide
+                && evaluate_on_local_table(core, parent, is_backfilled).await == Some(true)
+            {
                 tracing::info!(%parent, %child, "dividing the keys of a metadata group");
                 commit_cluster_command(
                     metadata,
@@ -143,14 +149,17 @@ async fn advance_split(
             false
         }
         SplitPhase::Trimming => {
-            let (mut commits, mut is_done) = (Vec::new(), true);
+            let (mut commit_futures, mut is_done) = (Vec::new(), true);
             for group in [parent, child] {
-                let is_trimmed =
-                    check_table(core, group, move |table| is_trimmed(table, split_version)).await
-                        == Some(true);
-                // If the usage that moves was not counted beforehand, both groups recount their
-                // usage.
-                let is_counted = check_table(core, group, is_usage_counted).await == Some(true);
+                let is_trimmed = evaluate_on_local_table(core, group, move |table| {
+                    is_trimmed(table, split_version)
+                })
+                .await
+                    == Some(true);
+                // If the usage that moves to the child was not counted before the split, both
+                // groups must recount their usage.
+                let is_counted =
+                    evaluate_on_local_table(core, group, is_usage_counted).await == Some(true);
                 is_done &= is_trimmed && is_counted;
                 let command = match (is_trimmed, is_counted) {
                     (false, _) => IndexCommand::Trim { limit: BATCH_ROWS },
@@ -158,10 +167,10 @@ async fn advance_split(
                     (true, true) => continue,
                 };
                 if core.is_leader(group.0) {
-                    commits.push(commit_batches(core, group, command));
+                    commit_futures.push(commit_batches(core, group, command));
                 }
             }
-            let made_progress = join_all(commits).await.contains(&true);
+            let made_progress = join_all(commit_futures).await.contains(&true);
             if is_done && core.is_leader(parent.0) {
                 tracing::info!(%parent, %child, "finished splitting a metadata group");
                 commit_cluster_command(metadata, ClusterCommand::SplitDone { group: child }).await;
@@ -172,7 +181,7 @@ async fn advance_split(
 }
 
 /// Returns a group's voters according to the local membership.
-fn voters_of(core: &Core, group: MetaGroupId) -> BTreeSet<u64> {
+fn local_voter_ids(core: &ReplicaCore, group: MetaGroupId) -> BTreeSet<u64> {
     let Some(group) = core.group(group.0) else {
         return BTreeSet::new();
     };
@@ -186,22 +195,24 @@ fn voters_of(core: &Core, group: MetaGroupId) -> BTreeSet<u64> {
         .collect()
 }
 
-/// Evaluates `read` on the group's local table, which may lag.
-async fn check_table(
-    core: &Core,
+/// Evaluates `read` on the group's local table, which may lag. Returns `None` if the group is not
+/// hosted here or the read fails.
+async fn evaluate_on_local_table(
+    core: &ReplicaCore,
     group: MetaGroupId,
     read: impl FnOnce(&dyn Table) -> Result<bool, TableError> + Send + 'static,
 ) -> Option<bool> {
-    let machine = core.group(group.0)?.state_machine.clone();
-    tokio::task::spawn_blocking(move || machine.read(|table, _| read(table)))
+    let state_machine = core.group(group.0)?.state_machine.clone();
+    tokio::task::spawn_blocking(move || state_machine.read(|table, _| read(table)))
         .await
         .ok()?
         .ok()
 }
 
-/// Commits several copies of a batch command at once, so that their log entries share a flush;
-/// otherwise a large group would mostly wait for disks. Commands past the last row do nothing.
-async fn commit_batches(core: &Core, group: MetaGroupId, command: IndexCommand) -> bool {
+/// Commits several instances of a batch command at once, so that their log entries share a flush.
+/// Otherwise the split of a large group would spend most of its time waiting for flushes. Surplus
+/// commands, with no rows left to process, do nothing. Returns whether any command was committed.
+async fn commit_batches(core: &ReplicaCore, group: MetaGroupId, command: IndexCommand) -> bool {
     let id = CommandId {
         lease: LeaseId(0),
         sequence: 0,
@@ -215,8 +226,8 @@ async fn commit_batches(core: &Core, group: MetaGroupId, command: IndexCommand) 
         return false;
     };
     let envelope = Bytes::from(envelope);
-    let commits = (0..PIPELINE_DEPTH).map(|_| group.commit_local(envelope.clone()));
-    join_all(commits).await.iter().any(Result::is_ok)
+    let commit_futures = (0..PIPELINE_DEPTH).map(|_| group.commit_local(envelope.clone()));
+    join_all(commit_futures).await.iter().any(Result::is_ok)
 }
 
 /// Sends a command to the leader of group 0. Errors are ignored: a later pass resends a command
@@ -226,7 +237,7 @@ async fn commit_cluster_command(metadata: &Metadata, command: ClusterCommand) {
 }
 
 /// Starts splitting the largest group that this replica leads, if it exceeds the object limit.
-async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
+async fn split_largest_group(core: &ReplicaCore, metadata: &Metadata, view: &ClusterView) {
     let Some(objects_max) = view.splits.objects_max else {
         return;
     };
@@ -234,10 +245,10 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
         return;
     }
     // Older processes cannot locate keys that a split has moved.
-    let required_level = CLUSTER_COMMANDS.level_of(&ClusterCommand::SplitGroup {
+    let required_level = CLUSTER_COMMAND_COUNTS.level_of(&ClusterCommand::SplitGroup {
         group: MetaGroupId(1),
     });
-    if check_table(core, MetaGroupId(0), move |table| {
+    if evaluate_on_local_table(core, MetaGroupId(0), move |table| {
         Ok(cluster_level(table)? >= required_level)
     })
     .await
@@ -245,20 +256,22 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
     {
         return;
     }
-    let mut largest = None;
+    let mut largest_group = None;
     for group in &view.overview.index_groups {
         let led_group = core.group(group.0).filter(|_| core.is_leader(group.0));
-        let Some(machine) = led_group.map(|group| group.state_machine.clone()) else {
+        let Some(state_machine) = led_group.map(|group| group.state_machine.clone()) else {
             continue;
         };
         let count_task =
-            tokio::task::spawn_blocking(move || machine.read(|table, _| object_count(table)));
-        let Ok(Ok(count)) = count_task.await else {
+            tokio::task::spawn_blocking(move || state_machine.read(|table, _| object_count(table)));
+        let Ok(Ok(group_object_count)) = count_task.await else {
             return;
         };
-        largest = largest.max(Some((count, *group)));
+        largest_group = largest_group.max(Some((group_object_count, *group)));
     }
-    if let Some((object_count, group)) = largest.filter(|(objects, _)| *objects > objects_max) {
+    if let Some((object_count, group)) =
+        largest_group.filter(|(object_count, _)| *object_count > objects_max)
+    {
         tracing::info!(
             %group,
             objects = object_count,

@@ -1,10 +1,10 @@
 //! A replica's part in splitting a metadata group.
 //!
 //! Every replica copies the parent group, and replays the parent's commits into the copy
-//! ([`copy`]). At the log entry (a fence) that divides the keys, the copy becomes the child group
-//! ([`follow`]). The copy is identical on every replica and ends at the same entry, so each replica
-//! starts the child independently. A replica without a copy starts the child empty and fetches its
-//! state from the others. Steps that must happen only once are taken by the leaders ([`lead`]).
+//! ([`copy`]). At the log entry that divides the keys (the split fence), the copy becomes the child
+//! group ([`follow`]). All copies are identical at that entry, so each replica can start the child
+//! independently. A replica without a copy starts the child empty and fetches its state from the
+//! others. Steps that must happen only once are taken by the leaders ([`lead`]).
 
 mod copy;
 mod factory;
@@ -16,7 +16,7 @@ pub(super) use follow::run as follow;
 pub(super) use lead::run as lead;
 
 use crate::raft::Group;
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use parking_lot::Mutex;
 use tenfour_metadata_client::api::cluster::SplitPhase;
 use tenfour_types::MetaGroupId;
@@ -27,12 +27,13 @@ const FREE_BYTES_MIN: u64 = 512 << 20;
 /// The part of the parent's log that the copy needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum LogRequirement {
-    /// The entire log: a copy is being created, or the disk has not been checked for one yet.
+    /// The entire log: a copy is being created, or the disk has not been checked for an existing
+    /// copy yet.
     #[default]
     All,
     /// The entries after the copy's last checkpoint. The fields are parent, child and checkpoint
     /// index.
-    After(MetaGroupId, MetaGroupId, u64),
+    EntriesAfter(MetaGroupId, MetaGroupId, u64),
     /// No entries: creating the copy failed. The next attempt starts from a new snapshot.
     Nothing,
 }
@@ -50,7 +51,7 @@ impl SplitLogPin {
     fn pinned_after(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
             LogRequirement::Nothing => None,
-            LogRequirement::After(pinned_parent, pinned_child, checkpoint_index)
+            LogRequirement::EntriesAfter(pinned_parent, pinned_child, checkpoint_index)
                 if (pinned_parent, pinned_child) == (parent, child) =>
             {
                 Some(checkpoint_index)
@@ -60,11 +61,16 @@ impl SplitLogPin {
     }
 }
 
-/// Returns the index after which a group's log must be retained for a split's copy, if any. The pin
-/// lasts until the child has started on this replica. While the split relies on this replica's
-/// copy, the log stays pinned even if the disk is nearly full: the replica must first tell group 0
-/// that it no longer has a copy.
-pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
+/// Returns the index after which a group's log must be retained (pinned) for a split's copy, if
+/// any. The pin lasts until the child has started on this replica.
+///
+/// A nearly full disk releases the pin only if the split does not rely on this replica's copy.
+/// Otherwise the replica must first tell group 0 that it no longer has a copy.
+pub(super) fn pinned_log_index(
+    core: &ReplicaCore,
+    group: &Group,
+    free_disk_bytes: u64,
+) -> Option<u64> {
     if group.id.0 == 0 {
         return None;
     }
@@ -94,7 +100,7 @@ mod tests {
         let (log_pin, [parent, other_parent, child]) =
             (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
         assert_eq!(log_pin.pinned_after(parent, child), Some(0));
-        log_pin.set(LogRequirement::After(parent, child, 70));
+        log_pin.set(LogRequirement::EntriesAfter(parent, child, 70));
         assert_eq!(
             (
                 log_pin.pinned_after(parent, child),

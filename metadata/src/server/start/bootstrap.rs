@@ -1,10 +1,12 @@
 //! Cluster bootstrap.
 //!
-//! One replica, configured to do so, bootstraps a new cluster after *all* its peers have confirmed
-//! that they know of no existing cluster, since an unreachable peer might know of one. This happens
-//! only once (see `bootstrap_marker`). The first entry of every group includes the members'
-//! incarnations, so a replica that later loses its store is never mistaken for the original member.
-//! Initial leaders are spread across the replicas.
+//! One replica is configured to bootstrap a new cluster. It first needs *all* its peers to confirm
+//! that they know of no existing cluster, since an unreachable peer might know of one. Bootstrap
+//! happens only once (see `bootstrap_marker`).
+//!
+//! The first entry of every group includes the members' incarnations, so that a replica that later
+//! loses its store is never mistaken for the original member. Initial leaders are spread across the
+//! replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
@@ -12,7 +14,7 @@ use crate::server::greeting::{GREET_TIMEOUT, RETRY_INTERVAL, greet};
 use crate::server::start::bootstrap_marker::{self, EmptyStoreOutcome};
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, check_for_lost_store};
-use crate::server::{Core, InitialiseError, MetadataServerConfig, levels};
+use crate::server::{InitialiseError, MetadataServerConfig, ReplicaCore, levels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,7 +32,7 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs after the groups have started. Bootstraps the cluster if configured, and fails if the
 /// replica's id belongs to another incarnation.
 pub(in crate::server) async fn run(
-    core: &Arc<Core>,
+    core: &Arc<ReplicaCore>,
     config: &MetadataServerConfig,
     is_bootstrapped: bool,
     policy: EmptyStorePolicy,
@@ -59,7 +61,7 @@ pub(in crate::server) async fn run(
     }
     let members = collect_initial_members(core, config).await?;
     bootstrap_marker::require_root_user(config)?;
-    core.initialise(0, members)
+    core.initialise_group(0, members)
         .await
         .map_err(|error| StartError::Raft(error.to_string()))?;
     spawn_bootstrap(core, config, tasks);
@@ -67,10 +69,10 @@ pub(in crate::server) async fn run(
 }
 
 /// Returns the members in group 0's first entry, waiting until Raft has loaded it.
-async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
+async fn initial_members(core: &ReplicaCore) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
-    let membership_wait = metrics.wait_for(|current| {
-        current
+    let membership_wait = metrics.wait_for(|current_metrics| {
+        current_metrics
             .membership_config
             .membership()
             .nodes()
@@ -88,9 +90,10 @@ async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
         .collect()
 }
 
-/// Greets every peer. All must respond, and none may belong to a cluster.
+/// Greets every peer, and returns the members of the new cluster. Fails unless all peers respond
+/// and none belongs to a cluster.
 async fn collect_initial_members(
-    core: &Core,
+    core: &ReplicaCore,
     config: &MetadataServerConfig,
 ) -> Result<BTreeMap<u64, Replica>, StartError> {
     let deadline = Instant::now() + PEER_GREETING_TIMEOUT.scaled();
@@ -108,7 +111,8 @@ async fn collect_initial_members(
         }
         let (incarnation, greeting) = loop {
             match greet(&core.identity, address).await {
-                // In an existing cluster, a replica that has rejoined has a different id.
+                // Accept a different id from a bootstrapped peer, which may have rejoined under a
+                // new id.
                 Ok(response) if response.id == id || response.greeting.is_bootstrapped => {
                     break (response.incarnation, response.greeting);
                 }
@@ -132,7 +136,7 @@ async fn collect_initial_members(
         if let Some((_, member_incarnation)) = greeting
             .members
             .iter()
-            .find(|(member, _)| *member == core.id)
+            .find(|(member_id, _)| *member_id == core.id)
             && *member_incarnation != core.incarnation
         {
             return Err(StartError::LostStore { id: core.id });
@@ -145,7 +149,7 @@ async fn collect_initial_members(
         }
         if greeting.index_group_count != config.index_group_count {
             return Err(StartError::Config(format!(
-                "replica {id} is configured with {} metadata groups for objects",
+                "replica {id} is configured with {} metadata groups for objects, but this replica is configured with a different number",
                 greeting.index_group_count
             )));
         }
@@ -162,7 +166,11 @@ async fn collect_initial_members(
 
 /// Spawns the rest of the bootstrap: initializing metadata groups 1..n on different replicas, and
 /// committing the cluster's first command.
-fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
+fn spawn_bootstrap(
+    core: &Arc<ReplicaCore>,
+    config: &MetadataServerConfig,
+    tasks: &mut JoinSet<()>,
+) {
     let command = ClusterCommand::Bootstrap {
         cluster: config.cluster,
         index_groups: config.index_group_count,
@@ -171,9 +179,9 @@ fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut 
     let core = Arc::clone(core);
     tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
         let members = initial_members(&core).await;
-        while let Err(reason) = finish_bootstrap(&core, &members, &command).await {
+        while let Err(error) = finish_bootstrap(&core, &members, &command).await {
             tracing::warn!(
-                why = reason.to_string(),
+                why = error.to_string(),
                 "cluster bootstrap is not complete yet; will retry"
             );
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -194,14 +202,14 @@ enum BootstrapError {
     Metadata(#[from] MetadataError),
     #[error(transparent)]
     Command(#[from] ClusterRejection),
-    #[error("{}", .0.as_deref().unwrap_or("a peer rejected the request"))]
+    #[error("{}", .0.as_deref().unwrap_or("another replica rejected the request to initialize a metadata group"))]
     PeerRejected(Option<String>),
-    #[error("a replica did not respond")]
+    #[error("a metadata replica did not report its feature level")]
     ReplicaUnreachable,
 }
 
 async fn finish_bootstrap(
-    core: &Core,
+    core: &ReplicaCore,
     members: &BTreeMap<u64, Replica>,
     command: &ClusterCommand,
 ) -> Result<(), BootstrapError> {
@@ -229,7 +237,7 @@ async fn finish_bootstrap(
                     return Err(BootstrapError::PeerRejected(response.decode()));
                 }
             }
-            _ => core.initialise(group.0, members.clone()).await?,
+            _ => core.initialise_group(group.0, members.clone()).await?,
         }
     }
     let metadata = Metadata::unconnected(&MetadataConfig {
@@ -239,12 +247,17 @@ async fn finish_bootstrap(
         timeout: BOOTSTRAP_TIMEOUT,
     });
     // Raise the level first, so that no client sees the new cluster at an unnecessarily old level.
-    let level = levels::lowest_level(core, members)
+    let feature_level = levels::lowest_level(core, members)
         .await
         .ok_or(BootstrapError::ReplicaUnreachable)?;
-    if level > Level::FIRST {
+    if feature_level > Level::FIRST {
         let result = metadata
-            .cluster_command_with_id(None, ClusterCommand::RaiseLevel { level })
+            .cluster_command_with_id(
+                None,
+                ClusterCommand::RaiseLevel {
+                    level: feature_level,
+                },
+            )
             .await;
         result??;
     }

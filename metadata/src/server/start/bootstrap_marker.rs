@@ -1,16 +1,17 @@
-//! Bootstrap markers: files that record that the cluster was bootstrapped. They are outside the
-//! replicas' stores, which may all be lost at once.
+//! Bootstrap markers: files that record that the cluster was bootstrapped. They are kept outside
+//! the replicas' stores, because all stores may be lost at once.
 //!
 //! An unmounted disk looks like a new disk, so all replicas may start without knowing of the
-//! cluster. Each member therefore writes markers to separate locations, and never bootstraps a
-//! cluster with that id while a marker exists. The process configures one marker next to the data
-//! directory and one next to its configuration file, since either location may be read-only or on
-//! the missing disk. Thus the `bootstrap` option takes effect only once, even if it is left in a
-//! replica's configuration.
+//! cluster. To prevent a second bootstrap, each member writes markers that contain the cluster id.
+//! A replica never bootstraps a cluster with that id while a marker exists. The `bootstrap` option
+//! thus takes effect only once, even if it is left in a replica's configuration.
+//!
+//! There is one marker next to the data directory and one next to the configuration file, since
+//! either location may be read-only or on the missing disk.
 
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, PeerVerdict, query_peers};
-use crate::server::{Core, MetadataServerConfig};
+use crate::server::{MetadataServerConfig, ReplicaCore};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -21,22 +22,22 @@ use tokio::time::timeout;
 
 /// How long to wait for the remaining replicas once one has reported an existing cluster.
 const PEERS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// When all replicas respond and are empty, how long to wait for one of them to bootstrap the
-/// cluster again.
+/// How long to wait for another replica to bootstrap the cluster again, after all replicas have
+/// responded that they are empty.
 const REBOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Writes the markers to all writable locations once this replica belongs to a cluster.
 pub(in crate::server) async fn write_when_bootstrapped(
-    core: Arc<Core>,
+    core: Arc<ReplicaCore>,
     config: MetadataServerConfig,
 ) {
-    let mut applied = core.cluster_group().state_machine.subscribe_applied();
+    let mut applied_index_receiver = core.cluster_group().state_machine.subscribe_applied();
     while !core
         .cluster
         .local_view()
         .is_ok_and(|view| view.overview.cluster.is_some())
     {
-        if applied.changed().await.is_err() {
+        if applied_index_receiver.changed().await.is_err() {
             return;
         }
     }
@@ -50,8 +51,9 @@ pub(in crate::server) async fn write_when_bootstrapped(
 
 fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
     let try_write = |path: &PathBuf| {
-        let exists = fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
-        let result = if exists {
+        let is_already_written =
+            fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
+        let result = if is_already_written {
             Ok(())
         } else {
             write_marker(path, cluster)
@@ -82,7 +84,8 @@ pub(in crate::server) fn has_marker(config: &MetadataServerConfig) -> bool {
     !existing_markers(config).is_empty()
 }
 
-/// Why the store of an already bootstrapped cluster is empty, in the cases where it was not lost.
+/// Why this replica's store is empty although the cluster exists, in the cases where the store was
+/// not lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::server) enum EmptyStoreOutcome {
     /// The cluster has just been bootstrapped with this replica as a member.
@@ -91,11 +94,11 @@ pub(in crate::server) enum EmptyStoreOutcome {
     NotMember,
 }
 
-/// Determines why the data directory is empty although a marker exists: this is a new replica on a
-/// reused machine, its store was lost, or all replicas' stores were lost. Waits indefinitely for
-/// the peers, and does not serve meanwhile.
+/// Determines why the data directory is empty although a marker exists. There are three cases: this
+/// is a new replica on a reused machine, its store was lost, or all replicas' stores were lost.
+/// Waits indefinitely for the peers, and serves no requests meanwhile.
 pub(in crate::server) async fn resolve_empty_store(
-    core: &Core,
+    core: &ReplicaCore,
     config: &MetadataServerConfig,
     policy: EmptyStorePolicy,
 ) -> Result<EmptyStoreOutcome, StartError> {
@@ -126,8 +129,8 @@ pub(in crate::server) async fn resolve_empty_store(
             Ok(EmptyStoreOutcome::NotMember)
         }
         PeerVerdict::NoCluster => {
-            // Another replica whose markers were removed may bootstrap the cluster again, including
-            // this one.
+            // If an operator removed another replica's markers, that replica may bootstrap the
+            // cluster again, with this replica as a member.
             let max_wait = if config.bootstrap {
                 Duration::ZERO
             } else {
@@ -146,10 +149,10 @@ pub(in crate::server) async fn resolve_empty_store(
 }
 
 /// Resolves once this replica is a member of the cluster.
-async fn wait_until_member(core: &Core) {
+async fn wait_until_member(core: &ReplicaCore) {
     let mut metrics = core.cluster_group().raft.metrics();
-    let membership_wait = metrics.wait_for(|current| {
-        current
+    let membership_wait = metrics.wait_for(|current_metrics| {
+        current_metrics
             .membership_config
             .membership()
             .get_node(&core.id)
@@ -160,13 +163,14 @@ async fn wait_until_member(core: &Core) {
     }
 }
 
-/// Rejects a bootstrap without a root user, since the cluster could never get one. If a marker
-/// exists, the cluster already has its root user, even if this replica has not applied that entry.
+/// Rejects a bootstrap without a root user, since none could be added later. If a marker exists,
+/// the cluster already has its root user, even if this replica has not applied the entry that
+/// created the user.
 pub(in crate::server) fn require_root_user(
     config: &MetadataServerConfig,
 ) -> Result<(), StartError> {
-    let is_missing = config.root_user.is_none() && existing_markers(config).is_empty();
-    if is_missing {
+    let is_root_user_missing = config.root_user.is_none() && existing_markers(config).is_empty();
+    if is_root_user_missing {
         Err(StartError::NoRootUser)
     } else {
         Ok(())
@@ -186,7 +190,7 @@ fn existing_markers(config: &MetadataServerConfig) -> Vec<PathBuf> {
 /// Returns whether `path` may be a marker. Unreadable and partially written files count as markers.
 fn may_be_marker(path: &Path, cluster: ClusterId) -> bool {
     match fs::read(path) {
-        Ok(text) => marker_text(cluster).as_bytes().starts_with(&text),
+        Ok(contents) => marker_text(cluster).as_bytes().starts_with(&contents),
         Err(error) => error.kind() != ErrorKind::NotFound,
     }
 }

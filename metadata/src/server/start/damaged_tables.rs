@@ -2,15 +2,17 @@
 //!
 //! A replica that detects corruption keeps running while it is needed for a quorum, since most of
 //! its data is still readable. Once the other replicas have a quorum without it, the replica stops,
-//! and fetches the group's tables from the leader at its next start. Its votes and log are intact,
-//! so it keeps its identity. The leader's copy contains only committed state, and is no older than
-//! this replica's last purged log entry.
+//! and fetches the group's tables from the leader at its next start.
+//!
+//! The replica keeps its identity, since its votes and log are intact. The leader's copy is
+//! consistent with that log: the copy contains only committed state, and is no older than this
+//! replica's last purged log entry.
 
 use crate::raft::tables_dir;
 use crate::raft_types::SnapshotStream;
 use crate::server::start::error::DAMAGED_TABLES_HELP;
 use crate::server::start::rejoin::describe_missing_quorum;
-use crate::server::{Core, MONITOR_INTERVAL, MetadataServerConfig};
+use crate::server::{MONITOR_INTERVAL, MetadataServerConfig, ReplicaCore};
 use crate::table::{FjallStore, TableError};
 use bytes::Bytes;
 use std::fmt::Display;
@@ -22,21 +24,23 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
 
-/// How long to wait for the others to have a leader before starting with the damaged tables.
+/// How long to wait for the other replicas to have a leader, before starting with the damaged
+/// tables instead.
 const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum random pause between quorum checks, so that replicas with damaged tables stop one at a
 /// time.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// Maximum random pause after a start that failed to fetch the tables: the others may have
-/// restarted for the same reason, or the disk may be full.
+/// Maximum random delay before the replica stops again, if the last start failed to fetch the
+/// tables. The fetch may have failed because the other replicas were restarting with damage too, or
+/// because the disk is full.
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of snapshot chunks queued for installation.
 const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// Watches for damaged tables, and then stops this replica as soon as the others have a majority
 /// without it.
-pub(in crate::server) async fn run(core: Arc<Core>) {
+pub(in crate::server) async fn run(core: Arc<ReplicaCore>) {
     let random_pause =
         |max_pause| tokio::time::sleep(rand::random_range(Duration::ZERO..max_pause).scaled());
     let mut log_limiter = LogLimiter::default();
@@ -67,15 +71,15 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         let Some(quorum_problem) = quorum_problem else {
             return core.fail(format!(
                 "the tables of metadata group {group} are damaged ({reason}); the replica will \
-                 fetch them from the others when it restarts"
+                 fetch them from the other replicas when it restarts"
             ));
         };
-        if let Some(suppressed) = log_limiter.admit(&quorum_problem, Instant::now()) {
+        if let Some(suppressed_count) = log_limiter.admit(&quorum_problem, Instant::now()) {
             tracing::error!(
                 %group,
                 why = reason,
                 missing = quorum_problem,
-                left_out = suppressed,
+                left_out = suppressed_count,
                 "this replica's tables are damaged: some objects cannot be read. \
                  {DAMAGED_TABLES_HELP}"
             );
@@ -85,21 +89,21 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 }
 
 /// Returns the first group with damaged tables, and a description of the damage.
-fn first_damaged_group(core: &Core) -> Option<(MetaGroupId, String)> {
+fn first_damaged_group(core: &ReplicaCore) -> Option<(MetaGroupId, String)> {
     core.groups
         .iter()
-        .find_map(|group| Some((group.id, group.state_machine.tables().damage()?)))
+        .find_map(|group| Some((group.id, group.state_machine.tables().repairable_damage()?)))
 }
 
 /// Adds any table damage to a fatal error's `reason`, as a possible cause.
-pub(in crate::server) fn explain_failure(core: &Core, reason: String) -> String {
+pub(in crate::server) fn explain_failure(core: &ReplicaCore, reason: String) -> String {
     let Some((group, damage)) = first_damaged_group(core) else {
         return reason;
     };
     let help = match core.peers.len() {
         1 => DAMAGED_TABLES_HELP,
         _ => {
-            "The replica will fetch them from the others when it restarts, once a majority is \
+            "The replica will fetch them from the other replicas when it restarts, once a majority is \
              reachable"
         }
     };
@@ -122,7 +126,7 @@ pub(in crate::server) async fn fetch_from_peers(
             Err(error) => Err(error),
         };
         match export_result {
-            Ok(export) => return install(config, export).await,
+            Ok(export) => return install_export(config, export).await,
             Err(error) if Instant::now() > deadline => return Err(unavailable_error(&error)),
             Err(_) => tokio::time::sleep(RETRY_INTERVAL.scaled()).await,
         }
@@ -135,18 +139,21 @@ fn peers_client(cluster: ClusterId, key: &ClusterKey, peers: Vec<HostPort>) -> O
     (!config.peers.is_empty()).then(|| Metadata::unconnected(&config))
 }
 
-async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<(), TableError> {
+async fn install_export(
+    config: &MetadataServerConfig,
+    mut export: Export,
+) -> Result<(), TableError> {
     let group = export.group;
     tracing::warn!(
         %group,
         "replacing this replica's damaged tables with a copy from another replica"
     );
-    let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let (chunk_sender, chunk_receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let dir = tables_dir(&config.dir, group.0);
     let install_task = tokio::task::spawn_blocking(move || {
         FjallStore::replace(
             &dir,
-            &mut *SnapshotStream::from_chunks(chunks).into_reader()?,
+            &mut *SnapshotStream::from_chunks(chunk_receiver).into_reader()?,
         )
     });
     while let Some(chunk) = export.next_chunk().await.transpose() {
@@ -155,13 +162,13 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
             .map(Bytes::from)
             .map_err(|error| io::Error::other(error.to_string()));
         // If the channel is closed, the installer's result has the reason.
-        if sender.send(chunk).await.is_err() || has_failed {
+        if chunk_sender.send(chunk).await.is_err() || has_failed {
             break;
         }
     }
-    drop(sender);
+    drop(chunk_sender);
     let summary = install_task.await.map_err(io::Error::other)??;
-    tracing::warn!(%group, rows = summary.rows, "replaced the damaged tables");
+    tracing::warn!(%group, rows = summary.rows, "replaced the damaged tables of a metadata group");
     Ok(())
 }
 
@@ -203,15 +210,17 @@ mod tests {
         FjallStore::replace(&tables_path, &mut &snapshot[..]).unwrap();
         // Corrupt the keyspace of small state rows, which every command reads.
         let state_tables_dir = tables_path.join("gen-2/keyspaces/2/tables");
-        let file = std::fs::read_dir(&state_tables_dir)
+        let table_file_path = std::fs::read_dir(&state_tables_dir)
             .unwrap()
             .next()
             .unwrap()
             .unwrap()
             .path();
-        let mut bytes = std::fs::read(&file).unwrap();
-        bytes[60..68].iter_mut().for_each(|byte| *byte ^= 0xff);
-        std::fs::write(&file, &bytes).unwrap();
+        let mut corrupted_bytes = std::fs::read(&table_file_path).unwrap();
+        corrupted_bytes[60..68]
+            .iter_mut()
+            .for_each(|byte| *byte ^= 0xff);
+        std::fs::write(&table_file_path, &corrupted_bytes).unwrap();
 
         for _ in 0..2 {
             let server = start(1, &peers, dir.path()).await;
@@ -228,7 +237,7 @@ mod tests {
                 "{reason}"
             );
             timeout(TIMEOUT, server.shutdown()).await.unwrap();
-            assert_eq!(std::fs::read(&file).unwrap(), bytes);
+            assert_eq!(std::fs::read(&table_file_path).unwrap(), corrupted_bytes);
         }
     }
 }

@@ -15,7 +15,8 @@ pub(in crate::server) struct ReplicaDirectory {
     pub(in crate::server) identity: Identity,
     pub(in crate::server) database: Arc<Database>,
     pub(in crate::server) writer: Writer,
-    /// The groups created at bootstrap, and those created by splits and started here.
+    /// The groups created at bootstrap, and those created by splits that have started on this
+    /// replica.
     pub(in crate::server) groups: Vec<OpenGroup>,
     /// The groups that have moved off this replica.
     pub(in crate::server) departed_groups: BTreeSet<u16>,
@@ -71,8 +72,9 @@ impl ReplicaDirectory {
         let group_numbers: Vec<u16> = (0..=identity.index_groups)
             .chain(split_groups.copied())
             .collect();
-        // A group that has moved back to this replica has tables or a log again. The replica may
-        // have acknowledged entries in that log, even if the tables are missing.
+        // A group with a departure record has left, unless it has since moved back, in which case
+        // it has tables or a log. A log alone counts as hosting the group, because the replica may
+        // have acknowledged entries in it.
         let has_left = |group: &u16| {
             let Some(log_state) = log_states.get(group) else {
                 return false;
@@ -94,17 +96,17 @@ impl ReplicaDirectory {
                 dir: dir.to_owned(),
                 reason,
             };
-            let result = open_tables(group, &database, dir, log_state.last_purged);
-            let (machine, applied) =
+            let result = open_state_machine(group, &database, dir, log_state.last_purged);
+            let (state_machine, last_applied) =
                 result.map_err(|error| match error {
                     StartError::Table(
                         TableError::Damaged(reason) | TableError::Corrupt(reason),
                     ) if group.0 > 0 => damaged_tables_error(reason),
                     error => error,
                 })?;
-            if let Some(reason) = machine
+            if let Some(reason) = state_machine
                 .tables()
-                .damage()
+                .repairable_damage()
                 .filter(|_| !tolerated_damaged_groups.contains(&group))
             {
                 return Err(damaged_tables_error(reason));
@@ -113,8 +115,8 @@ impl ReplicaDirectory {
             groups.push(OpenGroup {
                 group,
                 log,
-                machine,
-                applied,
+                machine: state_machine,
+                applied: last_applied,
             });
         }
         Ok(Self {
@@ -127,24 +129,24 @@ impl ReplicaDirectory {
     }
 }
 
-/// Opens a group's tables, checks that the log continues from them, and returns them with their
-/// last applied entry. Blocks.
-fn open_tables(
+/// Opens a group's state machine, and checks that no log entry after its last applied one has been
+/// purged. Also returns the id of the last applied entry. Blocks.
+fn open_state_machine(
     group: MetaGroupId,
     database: &Arc<Database>,
     dir: &Path,
     last_purged: Option<LogId>,
 ) -> Result<(StateMachine, Option<LogId>), StartError> {
-    let machine = StateMachine::open(group, Tables::open(group.0, database, dir)?, dir)?;
-    let applied = machine.last_applied()?;
-    if applied.map(|id| id.index) >= last_purged.map(|id| id.index) {
-        return Ok((machine, applied));
+    let state_machine = StateMachine::open(group, Tables::open(group.0, database, dir)?, dir)?;
+    let last_applied = state_machine.last_applied()?;
+    if last_applied.map(|id| id.index) >= last_purged.map(|id| id.index) {
+        return Ok((state_machine, last_applied));
     }
     let reason = "they are older than the start of the retained log";
     Err(match group.0 {
         0 => StoreError::Damaged {
             dir: dir.to_owned(),
-            reason: format!("the tables of group 0: {reason}"),
+            reason: format!("in the tables of metadata group 0, {reason}"),
         }
         .into(),
         _ => TableError::Damaged(reason.to_owned()).into(),

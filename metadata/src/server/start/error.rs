@@ -44,11 +44,11 @@ pub enum StartError {
         reason: String,
     },
     /// A Raft core failed to start.
-    #[error("failed to start Raft: {0}")]
+    #[error("failed to start a metadata Raft group: {0}")]
     Raft(String),
     /// Bootstrap was requested, but a cluster already exists.
     #[error(
-        "cannot bootstrap a new cluster: replica {peer} at {address} already belongs to one. \
+        "cannot bootstrap a new cluster: replica {peer} at {address} already belongs to a cluster. \
          Start without bootstrap, or give the replicas new directories"
     )]
     ClusterExists {
@@ -61,7 +61,7 @@ pub enum StartError {
         "this cluster was already bootstrapped, but no replica has its data; refusing to replace \
          it with an empty cluster. Check that the disks of the metadata service are mounted. If \
          they are lost, restore a backup with `tenfour admin restore-metadata`. A new cluster \
-         needs a new id; to bootstrap this one again, empty, remove its bootstrap markers: {}",
+         needs a new id; to bootstrap this one again as an empty cluster, remove its bootstrap markers: {}",
         markers.iter().map(|marker| marker.display().to_string()).collect::<Vec<_>>().join(" and ")
     )]
     AlreadyBootstrapped {
@@ -108,9 +108,9 @@ impl StartError {
         )
     }
 
-    /// Returns whether the replica's store is missing or damaged, so that it must not return under
-    /// its id. For a replica configured as part of an existing cluster, an empty store counts as
-    /// lost.
+    /// Returns whether the replica's store is missing or damaged, in which case the replica must
+    /// not rejoin under its old id. For a replica configured as part of an existing cluster, an
+    /// empty store counts as lost.
     pub(super) fn is_store_lost(&self) -> bool {
         match self {
             Self::LostStore { .. }

@@ -1,6 +1,6 @@
 //! Determines whether a replica's empty store is new or lost, by querying the other replicas.
 
-use crate::server::Core;
+use crate::server::ReplicaCore;
 use crate::server::greeting::{GREET_TIMEOUT, wait_for_greeting};
 use crate::server::start::error::StartError;
 use futures::StreamExt;
@@ -22,10 +22,11 @@ pub(super) enum EmptyStorePolicy {
     Replacement,
 }
 
-/// Fails if the empty directory has a member's id. If the peers do not respond in time, startup
-/// proceeds and the check continues in the background; they would reject this incarnation anyway.
+/// Fails if the store is empty but its replica id belongs to a member. If the peers do not respond
+/// in time, startup proceeds and the check continues in the background. That is safe, because the
+/// peers would reject this incarnation anyway.
 pub(super) async fn check_for_lost_store(
-    core: &Arc<Core>,
+    core: &Arc<ReplicaCore>,
     policy: EmptyStorePolicy,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
@@ -33,14 +34,14 @@ pub(super) async fn check_for_lost_store(
         Some(true) => Err(StartError::LostStore { id: core.id }),
         Some(false) => Ok(()),
         None => {
-            let check = retry_lost_store_check(Arc::clone(core), policy);
-            tasks.spawn(Arc::clone(core).supervise("lost store check", check));
+            let check_future = retry_lost_store_check(Arc::clone(core), policy);
+            tasks.spawn(Arc::clone(core).supervise("lost store check", check_future));
             Ok(())
         }
     }
 }
 
-async fn retry_lost_store_check(core: Arc<Core>, policy: EmptyStorePolicy) {
+async fn retry_lost_store_check(core: Arc<ReplicaCore>, policy: EmptyStorePolicy) {
     loop {
         match was_store_lost(&core, policy).await {
             Some(true) => return core.fail(StartError::LostStore { id: core.id }.to_string()),
@@ -50,9 +51,10 @@ async fn retry_lost_store_check(core: Arc<Core>, policy: EmptyStorePolicy) {
     }
 }
 
-/// Returns whether a peer knows this id with another incarnation, or `None` if that cannot be
-/// determined yet. The local membership, once it includes this replica, overrides the peers.
-pub(super) async fn was_store_lost(core: &Core, policy: EmptyStorePolicy) -> Option<bool> {
+/// Returns whether a peer knows this replica's id with another incarnation, or `None` if that
+/// cannot be determined yet. Returns `Some(false)` without asking the peers once the local
+/// membership includes this replica.
+pub(super) async fn was_store_lost(core: &ReplicaCore, policy: EmptyStorePolicy) -> Option<bool> {
     if core.member(core.id).is_some() {
         return Some(false);
     }
@@ -81,22 +83,22 @@ pub(super) enum PeerVerdict {
 /// Waits until a peer knows this id, or all peers have responded. Once a peer reports a cluster,
 /// waits at most `grace_period` for each further response.
 pub(super) async fn query_peers(
-    core: &Core,
+    core: &ReplicaCore,
     policy: EmptyStorePolicy,
     grace_period: Duration,
 ) -> PeerVerdict {
     // Query concurrently, so that an unresponsive peer does not delay the others.
-    let mut greetings: FuturesUnordered<_> = core
+    let mut greeting_futures: FuturesUnordered<_> = core
         .other_peers
         .iter()
         .map(|address| wait_for_greeting(&core.identity, address))
         .collect();
     let (mut verdict, mut timeout) = (PeerVerdict::NoCluster, Duration::MAX);
-    while let Ok(Some(greeting)) = tokio::time::timeout(timeout, greetings.next()).await {
+    while let Ok(Some(greeting)) = tokio::time::timeout(timeout, greeting_futures.next()).await {
         if let Some((_, incarnation)) = greeting
             .members
             .iter()
-            .find(|(member, _)| *member == core.id)
+            .find(|(member_id, _)| *member_id == core.id)
         {
             let is_same_incarnation = *incarnation == core.incarnation;
             return if is_same_incarnation {

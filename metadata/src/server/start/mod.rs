@@ -21,8 +21,8 @@ use crate::server::service::export::Exports;
 use crate::server::service::peers::IncomingSnapshots;
 use crate::server::splits::{self, GroupFactory};
 use crate::server::{
-    Core, MONITOR_INTERVAL, MetadataServer, MetadataServerConfig, levels, locations, service,
-    shrink,
+    MONITOR_INTERVAL, MetadataServer, MetadataServerConfig, ReplicaCore, levels, locations,
+    service, shrink,
 };
 use crate::state::cluster_level;
 use crate::store::{Database, Identity, Writer};
@@ -62,7 +62,7 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
     }
     match start_with_table_repair(config.clone(), EmptyStorePolicy::AlwaysLost).await {
         Err(error) if error.is_store_lost() => {
-            tracing::warn!(%error, "the replica's store was lost");
+            tracing::warn!(%error, "this metadata replica's store was lost");
             rejoin::reset_with_new_id(&mut config, configured_id).await?;
             start_with_table_repair(config, EmptyStorePolicy::Replacement).await
         }
@@ -130,22 +130,22 @@ async fn start_once(
         database,
         writer,
         groups: mut open_groups,
-        departed_groups: departed,
+        departed_groups,
     } = replica_dir;
     let cluster_group = open_groups
         .first()
-        .ok_or_else(|| io::Error::other("the replica has no groups"))?;
+        .ok_or_else(|| io::Error::other("the replica's directory contains no metadata groups"))?;
     let (machine, is_bootstrapped) = (
         cluster_group.machine.clone(),
         cluster_group.log.is_initialised(),
     );
-    let (current_level, max_level) = (
+    let (cluster_feature_level, max_level) = (
         machine.read(|table, _| cluster_level(table))?,
         Level::process_max(),
     );
-    if current_level > max_level {
+    if cluster_feature_level > max_level {
         return Err(StartError::UnsupportedFeatureLevel {
-            cluster_level: current_level,
+            cluster_level: cluster_feature_level,
             max_level,
         });
     }
@@ -174,11 +174,13 @@ async fn start_once(
     ));
     let cluster_query_handler: ClusterQueryHandler = {
         let cluster = Arc::clone(&cluster);
-        Arc::new(move |table: &dyn Table, applied, query: ClusterQuery| {
-            cluster.evaluate_query(table, applied, query)
-        })
+        Arc::new(
+            move |table: &dyn Table, applied_index, query: ClusterQuery| {
+                cluster.evaluate_query(table, applied_index, query)
+            },
+        )
     };
-    // The factory holds group 0's tables, which a failed start must release.
+    // The factory keeps group 0's tables open, so it must be dropped if the start fails.
     let factory = Arc::new(GroupFactory {
         replica: config.id,
         timing: config.timing,
@@ -205,7 +207,7 @@ async fn start_once(
                 .map_err(|error| StartError::Raft(error.to_string()))?,
         );
     }
-    let group_numbers = (1..=identity.index_groups).chain(departed.iter().copied());
+    let group_numbers = (1..=identity.index_groups).chain(departed_groups.iter().copied());
     let group_numbers: BTreeSet<u16> = group_numbers
         .chain(started_groups.iter().map(|group| group.id.0))
         .collect();
@@ -214,16 +216,16 @@ async fn start_once(
         .filter(|group| *group > 0)
         .map(MetaGroupId)
         .collect();
-    let groups = Groups::new(started_groups.remove(0), started_groups, departed);
-    let core = Arc::new(Core {
+    let groups = Groups::new(started_groups.remove(0), started_groups, departed_groups);
+    let core = Arc::new(ReplicaCore {
         id: config.id,
         incarnation: identity.incarnation,
         peers: config.peers.clone(),
         other_peers: config.other_peers(),
         heartbeat_timeouts: HeartbeatTimeouts {
-            down_after: config.node_down_after.scaled(),
+            down_timeout: config.node_down_after.scaled(),
             out_after: config.node_out_after.map(Scaled::scaled),
-            gateway_out_after: config.gateway_out_after.map(Scaled::scaled),
+            lease_timeout: config.gateway_out_after.map(Scaled::scaled),
         },
         identity: link_identity,
         hello,
@@ -248,7 +250,7 @@ async fn start_once(
     ));
     tasks.spawn(supervise(
         "group monitor",
-        Box::pin(monitor(
+        Box::pin(monitor_groups(
             Arc::clone(&core),
             Arc::clone(&database),
             writer.clone(),
@@ -263,7 +265,7 @@ async fn start_once(
     ));
     tasks.spawn(supervise(
         "group 0 view updater",
-        Box::pin(Arc::clone(&core.cluster).watch_applied()),
+        Box::pin(Arc::clone(&core.cluster).publish_applied_versions()),
     ));
     tasks.spawn(supervise(
         "failure detector",
@@ -345,22 +347,27 @@ fn validate_config(config: &MetadataServerConfig) -> Result<(), StartError> {
 
 /// Detects failed groups and stores, triggers checkpoints and log purges, completes interrupted
 /// membership changes, and expires abandoned snapshots.
-async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: PathBuf) {
+async fn monitor_groups(
+    core: Arc<ReplicaCore>,
+    database: Arc<Database>,
+    writer: Writer,
+    dir: PathBuf,
+) {
     let writer_failure = writer.failure();
     drop(writer);
-    let mut joint_consensus = JointConsensusMonitor::default();
+    let mut joint_consensus_monitor = JointConsensusMonitor::default();
     let mut ticks = tokio::time::interval(MONITOR_INTERVAL.scaled());
     loop {
         let failure = tokio::select! {
             reason = writer_failure.wait() => Some(reason.to_string()),
             _ = ticks.tick() => core.groups.iter().find_map(|group| group.fatal_error()),
         };
-        // Checked even when idle. A missing directory takes precedence, since it explains any other
-        // failure.
+        // Check the directory even if nothing has failed. A missing directory is reported first,
+        // since it explains any other failure.
         let dir_error = database
             .check_dir_exists()
             .err()
-            .map(|reason| reason.to_string());
+            .map(|error| error.to_string());
         if let Some(reason) = dir_error.or(failure) {
             return core.fail(damaged_tables::explain_failure(&core, reason));
         }
@@ -372,7 +379,7 @@ async fn monitor(core: Arc<Core>, database: Arc<Database>, writer: Writer, dir: 
             let pinned_index = splits::pinned_log_index(&core, &group, free_bytes);
             group.checkpoint_if_due(pinned_index).await;
         }
-        joint_consensus.poll(&core, Instant::now());
-        core.incoming_snapshots.expire(Instant::now());
+        joint_consensus_monitor.poll(&core, Instant::now());
+        core.incoming_snapshots.drop_expired(Instant::now());
     }
 }

@@ -1,19 +1,20 @@
 //! Rejoins the cluster after the replica's store was lost or damaged. The replica returns under a
-//! new id, with an empty directory, and as a learner before it votes.
+//! new id and with an empty directory. It is a learner until it has caught up.
 //!
 //! The lost store's votes and acknowledgements are unknown, so the old id is never reused. The
-//! other replicas hold every acknowledged write as long as they form a majority of every group;
-//! they add the new replica and remove the old one. Nothing is moved aside until that majority has
-//! responded, since otherwise the damaged store may hold the last copy of some data.
+//! other replicas add the new replica and remove the old one. As long as the other replicas form a
+//! majority of every group, they hold every acknowledged write. The old store is not moved aside
+//! until that majority has responded, since the old store might otherwise hold the last copy of
+//! some data.
 //!
-//! The most recent old store is kept in the directory's `lost/`. The directory also records its
-//! configured replica id, because a copy of the directory on another machine would duplicate the
-//! original replica, and must not vote.
+//! The most recent old store is kept in the `lost/` subdirectory. The data directory also records
+//! which configured replica id it belongs to, so that a directory that was copied to another
+//! machine is detected. Such a copy would duplicate the original replica, and must not vote.
 
 use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
 use crate::server::start::lost_store::{EmptyStorePolicy, was_store_lost};
-use crate::server::{Core, MetadataServerConfig};
+use crate::server::{MetadataServerConfig, ReplicaCore};
 use crate::store::Identity;
 use std::fs;
 use std::io::{self, Write};
@@ -44,7 +45,7 @@ pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured_id: u64,
 ) -> Result<(), StartError> {
-    let id = wait_for_unused_id(config).await?;
+    let new_id = wait_for_unused_id(config).await?;
     let dir = config.dir.clone();
     let move_old_store = move || {
         move_aside(&dir)
@@ -56,25 +57,25 @@ pub(in crate::server) async fn reset_with_new_id(
         .map_err(io::Error::other)??;
     tracing::warn!(
         was = config.id,
-        id,
-        "the store was lost; rejoining the cluster under a new replica id"
+        id = new_id,
+        "this metadata replica's store was lost; rejoining the cluster under a new replica id"
     );
     config.bootstrap = false;
-    set_replica_id(config, id);
+    set_replica_id(config, new_id);
     Ok(())
 }
 
-/// Switches `config` to the directory's id if the replica has rejoined under a new one, and returns
-/// whether it did.
+/// If the replica has rejoined under a new id, switches `config` to the id stored in its directory.
+/// Returns whether it did.
 ///
-/// This also applies without `replace_lost`, provided that the directory records this replica's
-/// configured id, and the configuration does not assign the stored id to another peer. Any other
-/// directory is rejected later. Earlier versions did not record the configured id; it is written to
-/// the directory if `replace_lost` is set.
+/// Without `replace_lost`, the id is adopted only if the directory records this replica's
+/// configured id, and the configuration does not assign the stored id to another peer. A directory
+/// whose id is not adopted is rejected later in startup. Earlier versions did not record the
+/// configured id; with `replace_lost`, it is written now.
 pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
     let stored_identity = Identity::read_unchecked(&config.dir)
         .filter(|stored_identity| stored_identity.cluster == config.cluster);
-    let Some(id) = stored_identity
+    let Some(stored_id) = stored_identity
         .map(|stored_identity| stored_identity.replica)
         .filter(|id| *id != config.id)
     else {
@@ -82,7 +83,7 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
     };
     let (recorded_id, is_other_peer) = (
         read_configured_id(&config.dir),
-        config.peers.contains_key(&id),
+        config.peers.contains_key(&stored_id),
     );
     let is_own_directory = match recorded_id {
         Some(recorded_id) => recorded_id == config.id && (config.replace_lost || !is_other_peer),
@@ -100,7 +101,7 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
             "failed to record the configured replica id in the directory: keep `replace_lost` set"
         );
     }
-    set_replica_id(config, id);
+    set_replica_id(config, stored_id);
     true
 }
 
@@ -162,15 +163,15 @@ async fn wait_for_unused_id(config: &MetadataServerConfig) -> Result<u64, StartE
 /// Describes the first group that has no majority, if any. Learners and removed replicas do not
 /// count.
 pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
-    let caught_up_voters = |group: &GroupStatus| status.count_voters(group).0;
-    let group = status
+    let caught_up_voter_count = |group: &GroupStatus| status.count_voters(group).0;
+    let group_status = status
         .groups()
-        .find(|group| caught_up_voters(group) <= group.voters.len() / 2)?;
+        .find(|group| caught_up_voter_count(group) <= group.voters.len() / 2)?;
     Some(format!(
         "{} of {} voters of {} are reachable and up to date",
-        caught_up_voters(group),
-        group.voters.len(),
-        group.group
+        caught_up_voter_count(group_status),
+        group_status.voters.len(),
+        group_status.group
     ))
 }
 
@@ -202,7 +203,8 @@ fn move_aside(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => fs::create_dir(&lost_dir)?,
     }
-    // Move the identity last, so that the start after a crash here detects the lost store again.
+    // Move the identity file last, so that the next start detects the lost store again if this
+    // process crashes midway.
     let (identity_files, other_entries): (Vec<_>, Vec<_>) = store_entries
         .into_iter()
         .partition(|entry| Identity::is_identity_file(&entry.file_name()));
@@ -212,13 +214,14 @@ fn move_aside(dir: &Path) -> io::Result<()> {
     fs::File::open(dir)?.sync_all()
 }
 
-fn has_group(core: &Core, group: MetaGroupId) -> bool {
+fn is_known_group(core: &ReplicaCore, group: MetaGroupId) -> bool {
     let is_known = |view: Arc<ClusterView>| view.overview.index_groups.contains(&group);
     core.group(group.0).is_some() || core.cluster.local_view().is_ok_and(is_known)
 }
 
-/// Asks every group to admit this replica in place of the member whose address it has. Idempotent.
-pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
+/// Asks every group to admit this replica in place of the lost member that had the same address.
+/// Idempotent.
+pub(in crate::server) async fn rejoin_groups(core: Arc<ReplicaCore>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
         cluster_key: core.identity.key.clone(),
@@ -233,7 +236,9 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
     });
     let mut next_group = 0;
     // Group 0 comes first, since it knows which groups were created by splits.
-    while let Some(group) = Some(MetaGroupId(next_group)).filter(|group| has_group(&core, *group)) {
+    while let Some(group) =
+        Some(MetaGroupId(next_group)).filter(|group| is_known_group(&core, *group))
+    {
         let mut last_logged_reason = String::new();
         loop {
             let result = metadata.rejoin_group(group, core.id).await;
@@ -248,7 +253,7 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
                 tracing::warn!(
                     %group,
                     why = reason,
-                    "this replica has not been readmitted to the group yet; will retry"
+                    "this replica has not been readmitted to the metadata group yet; will retry"
                 );
                 last_logged_reason = reason;
             }
@@ -256,7 +261,10 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
         }
         next_group += 1;
     }
-    tracing::info!(id = core.id, "this replica has rejoined all groups");
+    tracing::info!(
+        id = core.id,
+        "this replica has rejoined all metadata groups"
+    );
 }
 
 #[cfg(test)]
@@ -277,8 +285,8 @@ mod tests {
             applied_index: 9,
             purged_index: 0,
         };
-        let quorum_problem = |index_voters: &[u64]| {
-            let groups = vec![group_status(0, &[1, 2, 3]), group_status(1, index_voters)];
+        let quorum_problem_with = |group_1_voters: &[u64]| {
+            let groups = vec![group_status(0, &[1, 2, 3]), group_status(1, group_1_voters)];
             let replica_status = |replica| {
                 (
                     ([127, 0, 0, 1], 9).into(),
@@ -293,9 +301,9 @@ mod tests {
                 unreachable: Vec::new(),
             })
         };
-        assert_eq!(quorum_problem(&[1, 2, 3]), None);
+        assert_eq!(quorum_problem_with(&[1, 2, 3]), None);
         assert_eq!(
-            quorum_problem(&[2, 3, 4]).unwrap(),
+            quorum_problem_with(&[2, 3, 4]).unwrap(),
             "1 of 3 voters of mg1 are reachable and up to date"
         );
     }

@@ -1,9 +1,9 @@
 //! Numbering and retention of metadata backups. Numbers are never reused, so stripes of different
 //! backups cannot be confused.
 //!
-//! An incremental backup is kept as long as its full backup, and a full backup is kept while any
-//! incremental backup needs it. From feature level 3 on, the oldest backups therefore expire
-//! together, up to the next full backup. Invariant: the last restorable backup is never removed.
+//! An incremental backup can be restored only with the full backup that it depends on. From feature
+//! level 3 on, a full backup and its incremental backups therefore expire together. Invariant: the
+//! last restorable backup is never removed.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -20,7 +20,7 @@ pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::BACKUPS))?.unwrap_or_default())
 }
 
-/// Returns the backups with their dependencies on full backups.
+/// Returns all backups, together with the record of which ones are full backups.
 pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
     let full_backups =
         rows::get(table, Space::State, &keys::state(tag::FULL_BACKUPS))?.unwrap_or_default();
@@ -40,10 +40,10 @@ pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, Tabl
     )
 }
 
-/// Records in restored tables the older, complete backups that the restored state depends on, if
-/// they are not listed yet. Abandons any backup that was in progress, and ends the backup series,
-/// so that no later incremental backup builds on it.
-pub fn restore_series(
+/// After a restore, adds any missing `required_backups` (the older backups that the restored one
+/// depends on) to the retained list. Also abandons any backup that was in progress, and ends the
+/// backup series, so that no later incremental backup builds on that series.
+pub fn reset_series_after_restore(
     table: &mut dyn TableMut,
     required_backups: &[BackupInfo],
 ) -> Result<(), TableError> {
@@ -53,13 +53,13 @@ pub fn restore_series(
     } = backup_series(table)?;
     if full_backups != FullBackups::default() {
         (full_backups.last_started, full_backups.series) = (0, 0);
-        save_full(table, &full_backups)?;
+        save_full_backups(table, &full_backups)?;
     }
     let missing_backups = required_backups.iter().filter(|required_backup| {
         stored_backups
             .retained
             .iter()
-            .all(|kept_backup| kept_backup.number != required_backup.number)
+            .all(|retained_backup| retained_backup.number != required_backup.number)
     });
     let missing_backups: Vec<BackupInfo> = missing_backups.cloned().collect();
     stored_backups.retained.splice(..0, missing_backups);
@@ -70,7 +70,10 @@ pub(super) fn save(table: &mut dyn TableMut, backups: &Backups) -> Result<(), Ta
     rows::put(table, Space::State, keys::state(tag::BACKUPS), backups)
 }
 
-fn save_full(table: &mut dyn TableMut, full_backups: &FullBackups) -> Result<(), TableError> {
+fn save_full_backups(
+    table: &mut dyn TableMut,
+    full_backups: &FullBackups,
+) -> Result<(), TableError> {
     rows::put(
         table,
         Space::State,
@@ -82,49 +85,50 @@ fn save_full(table: &mut dyn TableMut, full_backups: &FullBackups) -> Result<(),
 /// Allocates the next backup number if `last_number` is the last one allocated, so that only one of
 /// several concurrent callers succeeds.
 pub(super) fn start(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     last_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let mut stored_backups = backups(cluster.table)?;
+    let mut stored_backups = backups(txn.table)?;
     if stored_backups.last_started != last_number {
         return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
     stored_backups.last_started += 1;
-    save(cluster.table, &stored_backups)?;
+    save(txn.table, &stored_backups)?;
     Ok(Ok(ClusterSuccess::Backup(stored_backups.last_started)))
 }
 
-/// Like `start`, for a full backup, which stays valid even if later backups finish first. Abandons
-/// any earlier unfinished full backup.
+/// Like `start`, for a full backup. A full backup stays valid even if later backups finish first.
+/// Abandons any earlier unfinished full backup.
 pub(super) fn start_full(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     last_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let reply = start(cluster, last_number)?;
+    let reply = start(txn, last_number)?;
     if let Ok(ClusterSuccess::Backup(number)) = reply {
         let BackupSeries {
             backups,
             full: mut full_backups,
-        } = backup_series(cluster.table)?;
+        } = backup_series(txn.table)?;
         (full_backups.last_started, full_backups.started_after) =
             (number, backups.highest_number());
-        save_full(cluster.table, &full_backups)?;
+        save_full_backups(txn.table, &full_backups)?;
     }
     Ok(reply)
 }
 
-/// Records a completed backup. Rejects a backup that a later one has superseded, since deletion of
-/// its chunks may have started.
+/// Records a completed backup. Rejects the backup if a later one has superseded it, since deletion
+/// of its chunks may already have started.
 pub(super) fn finish(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     backup: &BackupInfo,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
         backups: mut stored_backups,
         full: full_backups,
-    } = backup_series(cluster.table)?;
-    // If any full backups are recorded, the cluster has reached feature level 3 since this backup
-    // started, and incremental backups may depend on the backups that this function would expire.
+    } = backup_series(txn.table)?;
+    // A recorded full backup shows that the cluster reached feature level 3 while this backup ran.
+    // Reject this backup in that case, because the count-based expiry below could remove the base
+    // of an incremental backup.
     let has_full_backups = !full_backups.retained.is_empty();
     if has_full_backups
         || stored_backups.highest_number() >= backup.number
@@ -138,19 +142,20 @@ pub(super) fn finish(
         .len()
         .saturating_sub(BACKUPS_RETAINED);
     stored_backups.retained.drain(..surplus_count);
-    save(cluster.table, &stored_backups)?;
+    save(txn.table, &stored_backups)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Like `finish`, for level 3 and later, where the backup may be incremental.
+/// Like `finish`, for feature level 3 and later, where the backup may be incremental. `lost_disks`
+/// is `Some` only for a full backup.
 pub(super) fn finish_in_series(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     finished_backup: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries {
         backups: mut stored_backups,
         full: mut full_backups,
-    } = backup_series(cluster.table)?;
+    } = backup_series(txn.table)?;
     let FinishedBackup {
         backup,
         series,
@@ -163,7 +168,7 @@ pub(super) fn finish_in_series(
                 && stored_backups
                     .retained
                     .iter()
-                    .all(|kept_backup| kept_backup.number != backup.number)
+                    .all(|retained_backup| retained_backup.number != backup.number)
         }
         None => {
             backup.number > stored_backups.highest_number()
@@ -174,7 +179,7 @@ pub(super) fn finish_in_series(
     if !is_valid || backup.number > stored_backups.last_started {
         return Ok(Err(ClusterRejection::BackupSuperseded));
     }
-    if let Some(lost) = lost_disks {
+    if let Some(lost_disk_ids) = lost_disks {
         let BackupInfo {
             number,
             taken_ms,
@@ -186,21 +191,22 @@ pub(super) fn finish_in_series(
             started_after: full_backups.started_after,
             taken_ms,
             bytes,
-            lost_disks: lost.clone(),
+            lost_disks: lost_disk_ids.clone(),
         });
     }
-    // A full backup is older than the incremental backups taken while it was being stored.
-    let applied_total = |backup: &BackupInfo| {
+    // Keep the backup with the newest data last. A full backup has older data than the incremental
+    // backups that were taken while it was being stored.
+    let sum_of_log_indexes = |backup: &BackupInfo| {
         backup
             .applied
             .iter()
-            .map(|(_, applied)| u128::from(*applied))
+            .map(|(_, applied_index)| u128::from(*applied_index))
             .sum::<u128>()
     };
     let is_newest = full_backups.series != *series
-        || stored_backups
-            .newest()
-            .is_none_or(|newest| applied_total(newest) <= applied_total(backup));
+        || stored_backups.newest().is_none_or(|newest_backup| {
+            sum_of_log_indexes(newest_backup) <= sum_of_log_indexes(backup)
+        });
     full_backups.series = *series;
     stored_backups.retained.push(backup.clone());
     if !is_newest {
@@ -214,24 +220,24 @@ pub(super) fn finish_in_series(
     }
     let expired_count = count_expired(&full_backups.retained, *keep_from_ms);
     full_backups.retained.drain(..expired_count);
-    if let Some(oldest) = full_backups.retained.first().filter(|_| expired_count > 0) {
+    if let Some(oldest_full_backup) = full_backups.retained.first().filter(|_| expired_count > 0) {
         stored_backups
             .retained
-            .retain(|kept_backup| kept_backup.number > oldest.started_after);
+            .retain(|retained_backup| retained_backup.number > oldest_full_backup.started_after);
     }
-    save(cluster.table, &stored_backups)?;
-    save_full(cluster.table, &full_backups)?;
+    save(txn.table, &stored_backups)?;
+    save_full_backups(txn.table, &full_backups)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns how many of the oldest full backups are not needed to restore to `keep_from_ms` or
 /// later. At least `FULL_BACKUPS_RETAINED_MIN` and at most `FULL_BACKUPS_RETAINED_MAX` full backups remain.
 fn count_expired(full_backups: &[FullBackup], keep_from_ms: u64) -> usize {
-    let expired_by_time = full_backups
+    let count_expired_by_age = full_backups
         .iter()
         .rposition(|full_backup| full_backup.taken_ms <= keep_from_ms)
         .unwrap_or(0);
-    expired_by_time
+    count_expired_by_age
         .max(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MAX))
         .min(full_backups.len().saturating_sub(FULL_BACKUPS_RETAINED_MIN))
 }

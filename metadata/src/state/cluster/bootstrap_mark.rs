@@ -1,5 +1,5 @@
-//! The state mark ([`StateMark`]): an id of the metadata service's current state, by which nodes
-//! detect that this state was reset or restored.
+//! The state mark ([`StateMark`]): an id that changes whenever the metadata is reset or restored,
+//! so that nodes can detect this.
 //!
 //! Invariant: the mark is replaced by compare-and-swap, so one of several concurrent requests wins,
 //! and all of them receive the winning mark.
@@ -17,16 +17,17 @@ pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
 /// Sets the mark if none exists or the current one is `expected_mark`, and returns the resulting
 /// mark.
 pub(super) fn set_mark(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     expected_mark: Option<u128>,
     new_mark: StateMark,
 ) -> Result<ClusterReply, TableError> {
-    let current = load(cluster.table)?;
-    if let Some(current) = current.filter(|current| Some(current.mark) != expected_mark) {
-        return Ok(Ok(ClusterSuccess::StateMark(current)));
+    let current_mark = load(txn.table)?;
+    if let Some(existing_mark) = current_mark.filter(|current| Some(current.mark) != expected_mark)
+    {
+        return Ok(Ok(ClusterSuccess::StateMark(existing_mark)));
     }
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::state(tag::STATE_MARK),
         &new_mark,

@@ -2,7 +2,7 @@
 //! change log.
 
 use super::buckets::BucketRow;
-use super::entries::{TAGS, row_key};
+use super::entries::{CONFIG_ENTRY_TAGS, row_key};
 use super::{Counters, identities, parse_key_number, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{Config, ConfigBatch, ConfigEntry, ConfigKey, User};
 use tenfour_types::{BucketId, ConfigVersion};
 
-/// A batch ends with the first entry or version that reaches this size.
+/// Target size of a batch. A batch ends with the entry or version that brings it to this size.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Returns the whole config: buckets, users and slots.
+/// Returns the whole config: buckets, users, and the assignment of key slots to metadata groups.
 pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     Ok(Arc::new(Config::default().apply_batch(read_page(
         table,
@@ -24,25 +24,25 @@ pub fn cluster_config(table: &dyn Table) -> Result<Arc<Config>, TableError> {
     )?)))
 }
 
-/// Returns the current config, built incrementally from the given config if the change log still
-/// covers its version.
-pub fn cluster_config_after(
+/// Returns the current config. It is built incrementally from `base_config` if the change log still
+/// covers that version.
+pub fn update_cluster_config(
     table: &dyn Table,
-    base: &Arc<Config>,
+    base_config: &Arc<Config>,
 ) -> Result<Arc<Config>, TableError> {
-    match read_updates(table, base.version, usize::MAX)? {
-        Some(batch) if batch.version == base.version => Ok(Arc::clone(base)),
-        Some(batch) => Ok(Arc::new(Config::clone(base).apply_batch(batch))),
+    match read_updates(table, base_config.version, usize::MAX)? {
+        Some(batch) if batch.version == base_config.version => Ok(Arc::clone(base_config)),
+        Some(batch) => Ok(Arc::new(Config::clone(base_config).apply_batch(batch))),
         None => cluster_config(table),
     }
 }
 
-/// Returns a page of the entries after `after`, or the first page.
+/// Returns the page of entries after `start_after`, or the first page if that is `None`.
 pub fn config_page(
     table: &dyn Table,
-    after: Option<&ConfigKey>,
+    start_after: Option<&ConfigKey>,
 ) -> Result<ConfigBatch, TableError> {
-    read_page(table, after, BATCH_BYTES)
+    read_page(table, start_after, BATCH_BYTES)
 }
 
 /// Returns the entries that changed after the given version, or `None` if the change log no longer
@@ -54,7 +54,7 @@ pub fn config_updates(
     read_updates(table, base_version, BATCH_BYTES)
 }
 
-/// Returns a final batch that has only the current version and the slots.
+/// Returns a final batch that has only the current version and the key slot assignment.
 pub fn config_slots(table: &dyn Table) -> Result<ConfigBatch, TableError> {
     Ok(ConfigBatch {
         entries: vec![slots_entry(table)?],
@@ -79,30 +79,33 @@ fn slots_entry(table: &dyn Table) -> Result<ConfigEntry, TableError> {
 
 fn read_page(
     table: &dyn Table,
-    after: Option<&ConfigKey>,
-    bytes_max: usize,
+    start_after: Option<&ConfigKey>,
+    max_bytes: usize,
 ) -> Result<ConfigBatch, TableError> {
-    let mut batch = if after.is_none() {
+    let mut batch = if start_after.is_none() {
         config_slots(table)?
     } else {
         empty_batch(table)?
     };
-    let after = after.filter(|key| **key != ConfigKey::Slots).map(row_key);
-    let mut bytes = 0;
-    for tag in TAGS
-        .into_iter()
-        .skip_while(|tag| after.as_ref().is_some_and(|key| key.first() != Some(tag)))
-    {
-        let start = match &after {
+    let start_after_key = start_after
+        .filter(|key| **key != ConfigKey::Slots)
+        .map(row_key);
+    let mut batch_bytes = 0;
+    for tag in CONFIG_ENTRY_TAGS.into_iter().skip_while(|tag| {
+        start_after_key
+            .as_ref()
+            .is_some_and(|key| key.first() != Some(tag))
+    }) {
+        let start_key = match &start_after_key {
             Some(key) if key.first() == Some(&tag) => [&key[..], &[0]].concat(),
             _ => vec![tag],
         };
-        rows::scan_prefix(table, Space::State, &[tag], &start, &mut |key, row| {
-            if bytes >= bytes_max {
+        rows::scan_prefix(table, Space::State, &[tag], &start_key, &mut |key, row| {
+            if batch_bytes >= max_bytes {
                 batch.is_last = false;
                 return Ok(ScanControl::Stop);
             }
-            bytes += key.len() + row.len();
+            batch_bytes += key.len() + row.len();
             batch.entries.push(decode(key, row)?);
             Ok(ScanControl::Continue)
         })?;
@@ -113,12 +116,12 @@ fn read_page(
 fn read_updates(
     table: &dyn Table,
     base_version: ConfigVersion,
-    bytes_max: usize,
+    max_bytes: usize,
 ) -> Result<Option<ConfigBatch>, TableError> {
     let mut batch = empty_batch(table)?;
     let newest_version = std::mem::replace(&mut batch.version, base_version);
-    let (mut seen_keys, mut bytes) = (BTreeSet::new(), 0);
-    while batch.version < newest_version && bytes < bytes_max {
+    let (mut seen_keys, mut batch_bytes) = (BTreeSet::new(), 0);
+    while batch.version < newest_version && batch_bytes < max_bytes {
         batch.version.0 += 1;
         let log_key = keys::state_number(tag::CONFIG_LOG, batch.version.0);
         let Some(changed_keys) = rows::get::<Vec<ConfigKey>>(table, Space::State, &log_key)? else {
@@ -130,7 +133,7 @@ fn read_updates(
         {
             let row_key = row_key(&key);
             let row = table.get(Space::State, &row_key)?;
-            bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
+            batch_bytes += row_key.len() + row.as_ref().map_or(0, Vec::len);
             batch.entries.push(match (key, row) {
                 (ConfigKey::Slots, _) => slots_entry(table)?,
                 (_, Some(row)) => decode(&row_key, &row)?,
@@ -145,7 +148,7 @@ fn read_updates(
     Ok((base_version <= newest_version).then_some(batch))
 }
 
-/// Decodes a row with one of [`TAGS`].
+/// Decodes a row whose key starts with one of [`CONFIG_ENTRY_TAGS`].
 fn decode(key: &[u8], row: &[u8]) -> Result<ConfigEntry, TableError> {
     Ok(match key.first() {
         Some(&tag::BUCKET_NAME) => {

@@ -1,4 +1,4 @@
-//! Writes the rows that make up the config. From feature level [`CONFIG_ENTRIES`] on, the rows are
+//! Writes the rows that make up the config. From feature level [`CONFIG_ENTRIES_LEVEL`] on, the rows are
 //! counted, and each version's keys are appended to a change log.
 
 use super::{ClusterTxn, parse_key_number};
@@ -7,11 +7,12 @@ use crate::state::rows;
 use crate::table::{ScanControl, Space, Table, TableError};
 use serde::Serialize;
 use tenfour_metadata_client::api::cluster::ConfigKey;
-use tenfour_types::level::CONFIG_ENTRIES;
+use tenfour_types::level::CONFIG_ENTRIES_LEVEL;
 use tenfour_types::limits::{CONFIG_ENTRIES_MAX, CONFIG_LOG_VERSIONS};
 
-/// The tags of all entries except the slots, in the order of [`ConfigKey`].
-pub(super) const TAGS: [u8; 4] = [
+/// The key tags of all config entries except the key slot assignment, in the order of
+/// [`ConfigKey`].
+pub(super) const CONFIG_ENTRY_TAGS: [u8; 4] = [
     tag::BUCKET_NAME,
     tag::SETTINGS,
     tag::USER,
@@ -33,10 +34,10 @@ fn entry_count(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 impl ClusterTxn<'_> {
-    /// Whether the config is logged, indexed and limited per entry (from feature level
-    /// `CONFIG_ENTRIES` on), rather than treated as a single message.
-    pub(super) fn tracks_entries(&self) -> bool {
-        self.level >= CONFIG_ENTRIES
+    /// Whether config entries are logged, indexed and limited individually, as they are from
+    /// feature level `CONFIG_ENTRIES_LEVEL` on. Before that, the config is treated as a single message.
+    pub(super) fn tracks_config_entries(&self) -> bool {
+        self.level >= CONFIG_ENTRIES_LEVEL
     }
 
     /// Writes an entry's row, or removes it. [`ClusterTxn::bump_config_version`] must follow.
@@ -46,7 +47,7 @@ impl ClusterTxn<'_> {
         row: Option<&T>,
     ) -> Result<(), TableError> {
         let row_key = row_key(&key);
-        if self.tracks_entries() {
+        if self.tracks_config_entries() {
             let existed = self.has_entry(&key)?;
             if existed != row.is_some() && key != ConfigKey::Slots {
                 let old_count = entry_count(self.table)?;
@@ -79,26 +80,27 @@ impl ClusterTxn<'_> {
         Ok(self.table.get(Space::State, &row_key(key))?.is_some())
     }
 
-    /// Whether writing these entries would exceed [`CONFIG_ENTRIES_MAX`]. Existing ones can always
-    /// be changed.
-    pub(super) fn would_exceed_limit(
+    /// Whether writing these entries would exceed [`CONFIG_ENTRIES_MAX`]. Existing entries can
+    /// always be changed.
+    pub(super) fn would_exceed_entry_limit(
         &self,
         keys: impl IntoIterator<Item = ConfigKey>,
     ) -> Result<bool, TableError> {
-        if !self.tracks_entries() {
+        if !self.tracks_config_entries() {
             return Ok(false);
         }
-        let mut new_entries = 0;
+        let mut new_entry_count = 0;
         for key in keys {
-            new_entries += u64::from(!self.has_entry(&key)?);
+            new_entry_count += u64::from(!self.has_entry(&key)?);
         }
-        Ok(new_entries > 0 && entry_count(self.table)? + new_entries > CONFIG_ENTRIES_MAX)
+        Ok(new_entry_count > 0 && entry_count(self.table)? + new_entry_count > CONFIG_ENTRIES_MAX)
     }
 
-    /// Counts the entries that were written before the level was raised.
-    pub(super) fn count_entries(&mut self) -> Result<(), TableError> {
+    /// Initializes the entry count with the entries that were written before the feature level was
+    /// raised.
+    pub(super) fn init_entry_count(&mut self) -> Result<(), TableError> {
         let mut count = 0u64;
-        for tag in TAGS {
+        for tag in CONFIG_ENTRY_TAGS {
             rows::scan_prefix(self.table, Space::State, &[tag], &[tag], &mut |_, _| {
                 count += 1;
                 Ok(ScanControl::Continue)
@@ -114,7 +116,7 @@ impl ClusterTxn<'_> {
 
     /// Logs the keys that changed in the current version, and trims the log.
     pub(super) fn log_changed_entries(&mut self) -> Result<(), TableError> {
-        if !self.tracks_entries() {
+        if !self.tracks_config_entries() {
             return Ok(());
         }
         let (version, changed_keys) = (

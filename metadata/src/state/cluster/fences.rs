@@ -9,21 +9,21 @@ use tenfour_metadata_client::api::cluster::{ClusterReply, ClusterSuccess};
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::MetaGroupId;
 
-/// Returns up to `limit` fences that `group` has not committed, in order. The driver commits each
-/// to the group as `IndexCommand::Fence`, and then reports the last one with
+/// Returns up to `limit` fences that `group` has not committed, in order. The leader of group 0
+/// commits each one to `group` as `IndexCommand::Fence`, and then reports the last one with
 /// `ClusterCommand::FenceDone`.
 pub fn pending_fences(
     table: &dyn Table,
     group: MetaGroupId,
     limit: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
-    let start = keys::state_number(tag::FENCE, last_committed(table, group)? + 1);
+    let start_key = keys::state_number(tag::FENCE, last_committed(table, group)? + 1);
     let mut fences = Vec::new();
     rows::scan_prefix(
         table,
         Space::State,
         &[tag::FENCE],
-        &start,
+        &start_key,
         &mut |key, value| {
             if fences.len() == limit {
                 return Ok(ScanControl::Stop);
@@ -40,27 +40,34 @@ pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u6
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
-/// Sets each metadata group's fence position from the group's own tables. Used when all tables come
-/// from one replica, whose groups may have applied different fences. Returns the first group that
-/// cannot resume, if any: a group that has a fence that group 0 lacks, or lacks fences that group 0
-/// has discarded.
+/// Sets each metadata group's last committed fence to the value found in that group's own tables.
+/// Used when restoring from one replica, whose groups may have applied different fences.
+///
+/// Returns the first group that cannot resume, if any. Such a group is either ahead of group 0, or
+/// needs fences that group 0 has already discarded.
 pub fn resume_fences(
     table: &mut dyn TableMut,
-    group_positions: &[(MetaGroupId, u64)],
+    committed_fences: &[(MetaGroupId, u64)],
 ) -> Result<Option<MetaGroupId>, TableError> {
     let last_fence = Counters::load(table)?.fence;
-    for &(group, committed_fence) in group_positions {
+    for &(group, committed_fence) in committed_fences {
         let mut next_fence = committed_fence.saturating_add(1);
-        let start = keys::state_number(tag::FENCE, next_fence);
-        rows::scan_prefix(table, Space::State, &[tag::FENCE], &start, &mut |key, _| {
-            let is_contiguous = parse_key_number(key)? == next_fence;
-            next_fence += u64::from(is_contiguous);
-            Ok(if is_contiguous {
-                ScanControl::Continue
-            } else {
-                ScanControl::Stop
-            })
-        })?;
+        let start_key = keys::state_number(tag::FENCE, next_fence);
+        rows::scan_prefix(
+            table,
+            Space::State,
+            &[tag::FENCE],
+            &start_key,
+            &mut |key, _| {
+                let is_contiguous = parse_key_number(key)? == next_fence;
+                next_fence += u64::from(is_contiguous);
+                Ok(if is_contiguous {
+                    ScanControl::Continue
+                } else {
+                    ScanControl::Stop
+                })
+            },
+        )?;
         if next_fence != last_fence + 1 {
             return Ok(Some(group));
         }
@@ -74,36 +81,37 @@ pub fn resume_fences(
     Ok(None)
 }
 
-/// Records that `group` has committed all fences up to `number`, and discards those that all groups
-/// have committed.
+/// Records that `group` has committed all fences up to `fence_number`, and discards the fences that
+/// all groups have committed.
 pub(super) fn mark_committed(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,
-    number: u64,
+    fence_number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let group_count = splitting::group_count(cluster.table)?;
-    let number = number.min(cluster.counters.fence);
-    if !(1..=group_count).contains(&group.0) || number <= last_committed(cluster.table, group)? {
+    let group_count = splitting::group_count(txn.table)?;
+    let fence_number = fence_number.min(txn.counters.fence);
+    if !(1..=group_count).contains(&group.0) || fence_number <= last_committed(txn.table, group)? {
         return Ok(Ok(ClusterSuccess::Done));
     }
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::fence_done(group),
-        &number,
+        &fence_number,
     )?;
-    let mut committed_by_all = number;
+    let mut min_committed_fence = fence_number;
     for group in 1..=group_count {
-        committed_by_all = committed_by_all.min(last_committed(cluster.table, MetaGroupId(group))?);
+        min_committed_fence =
+            min_committed_fence.min(last_committed(txn.table, MetaGroupId(group))?);
     }
     let mut obsolete_keys = Vec::new();
     rows::scan_prefix(
-        cluster.table,
+        txn.table,
         Space::State,
         &[tag::FENCE],
         &[tag::FENCE],
         &mut |key, _| {
-            if parse_key_number(key)? > committed_by_all {
+            if parse_key_number(key)? > min_committed_fence {
                 return Ok(ScanControl::Stop);
             }
             obsolete_keys.push(key.to_vec());
@@ -111,14 +119,14 @@ pub(super) fn mark_committed(
         },
     )?;
     for key in obsolete_keys {
-        cluster.table.remove(Space::State, &key);
+        txn.table.remove(Space::State, &key);
     }
     Ok(Ok(ClusterSuccess::Done))
 }
 
 impl ClusterTxn<'_> {
-    /// Makes the response wait for all fences so far. Used when an earlier command has already made
-    /// the requested change, but its fences may still be pending.
+    /// Makes the response wait until all fences issued so far are committed. Used when an earlier
+    /// command has already made the requested change, but its fences may still be pending.
     pub(super) fn wait_for_all_fences(&mut self) {
         let Counters { fence, .. } = self.counters;
         self.awaited_fence = fence;

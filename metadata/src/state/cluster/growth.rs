@@ -1,10 +1,13 @@
 //! Cluster growth and shrinking: admits, drains, replaces and removes nodes, and moves slots a few
 //! at a time.
 //!
-//! Invariants: a disk gets slots only after it has been admitted. A draining disk keeps serving its
-//! shards. A node leaves the map only when no slot references its disks, as home or as source. The
-//! ids of a removed node and its disks are never reused, because an in-flight commit may still
-//! reference them.
+//! Invariants:
+//!
+//! - A disk gets slots only after it has been admitted.
+//! - A draining disk keeps serving its shards.
+//! - A node leaves the map only when no slot is assigned to its disks, or is still moving off them.
+//! - The ids of a removed node and its disks are never reused, because an in-flight commit may
+//!   still reference them.
 
 use super::ClusterTxn;
 use super::map::{load, publish};
@@ -19,11 +22,11 @@ use tenfour_placement::{ClusterMap, DiskState, NodeState, replace_node};
 use tenfour_types::{DiskId, Epoch, NodeId};
 
 /// Admits the nodes in a single epoch, making their disks eligible for slots. Also cancels a drain.
-pub(super) fn admit(
-    cluster: &mut ClusterTxn<'_>,
+pub(super) fn admit_nodes(
+    txn: &mut ClusterTxn<'_>,
     nodes: &[NodeId],
 ) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     for &node in nodes {
         let Some(node_info) = map.nodes.get(&node) else {
@@ -39,14 +42,14 @@ pub(super) fn admit(
             DiskState::Up,
         );
     }
-    reopen(cluster, &old_map, nodes)?;
-    publish(cluster, &old_map, map)
+    reopen_nodes(txn, &old_map, nodes)?;
+    publish(txn, &old_map, map)
 }
 
 /// Makes the metadata groups accept commits with shards on these nodes again, in case an unfinished
-/// removal closed their disks.
-pub(super) fn reopen(
-    cluster: &mut ClusterTxn<'_>,
+/// removal (see [`close`]) made them reject such commits.
+pub(super) fn reopen_nodes(
+    txn: &mut ClusterTxn<'_>,
     map: &ClusterMap,
     nodes: &[NodeId],
 ) -> Result<(), TableError> {
@@ -54,21 +57,18 @@ pub(super) fn reopen(
         .disks
         .iter()
         .filter(|(_, disk)| nodes.contains(&disk.node));
-    let disks: Vec<DiskId> = node_disks.map(|(id, _)| *id).collect();
-    if disks.is_empty() {
+    let disk_ids: Vec<DiskId> = node_disks.map(|(id, _)| *id).collect();
+    if disk_ids.is_empty() {
         Ok(())
     } else {
-        cluster.append_fence(&Fence::DisksOpened(disks))
+        txn.append_fence(&Fence::DisksOpened(disk_ids))
     }
 }
 
 /// Starts draining a node: it keeps serving its shards, gets no new slots, and loses its slots a
 /// few at a time.
-pub(super) fn drain(
-    cluster: &mut ClusterTxn<'_>,
-    node: NodeId,
-) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+pub(super) fn drain(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     if !map.nodes.contains_key(&node) {
         return Ok(Err(ClusterRejection::NoSuchNode));
@@ -82,17 +82,17 @@ pub(super) fn drain(
     if !has_eligible_disk(&map) {
         return Ok(Err(ClusterRejection::LastNode));
     }
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
 /// Moves the slots of `old_node` to `new_node`, which must not have been admitted yet. This admits
 /// `new_node` and drains `old_node`.
 pub(super) fn replace(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     old_node: NodeId,
     new_node: NodeId,
 ) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
     if !map.nodes.contains_key(&old_node) || !map.nodes.contains_key(&new_node) {
         return Ok(Err(ClusterRejection::NoSuchNode));
@@ -116,19 +116,16 @@ pub(super) fn replace(
         DiskState::Draining,
     );
     map.groups = replace_node(&map, old_node, new_node);
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
-/// Appends a fence after which commits with shards on this node are rejected. The node must be
-/// empty.
-pub(super) fn close(
-    cluster: &mut ClusterTxn<'_>,
-    node: NodeId,
-) -> Result<ClusterReply, TableError> {
-    let map = load(cluster.table)?;
-    Ok(match disks_if_empty(&map, node) {
-        Ok(disks) => {
-            cluster.append_fence(&Fence::DisksClosed(disks))?;
+/// Prepares a node's removal: appends a fence after which all metadata groups reject commits with
+/// shards on the node. The node must be empty.
+pub(super) fn close(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+    let map = load(txn.table)?;
+    Ok(match disks_of_empty_node(&map, node) {
+        Ok(disk_ids) => {
+            txn.append_fence(&Fence::DisksClosed(disk_ids))?;
             Ok(ClusterSuccess::Done)
         }
         Err(error) => Err(error),
@@ -136,28 +133,26 @@ pub(super) fn close(
 }
 
 /// Removes an empty node from the map permanently.
-pub(super) fn remove(
-    cluster: &mut ClusterTxn<'_>,
-    node: NodeId,
-) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+pub(super) fn remove(txn: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    let disks = match disks_if_empty(&map, node) {
-        Ok(disks) => disks,
+    let disk_ids = match disks_of_empty_node(&map, node) {
+        Ok(disk_ids) => disk_ids,
         Err(error) => return Ok(Err(error)),
     };
     map.nodes.remove(&node);
-    map.disks.retain(|id, _| !disks.contains(id));
-    rows::put(cluster.table, Space::State, keys::removed_node(node), &())?;
-    for disk in &disks {
-        rows::put(cluster.table, Space::State, keys::removed_disk(*disk), &())?;
+    map.disks.retain(|id, _| !disk_ids.contains(id));
+    rows::put(txn.table, Space::State, keys::removed_node(node), &())?;
+    for disk in &disk_ids {
+        rows::put(txn.table, Space::State, keys::removed_disk(*disk), &())?;
     }
-    cluster.append_fence(&Fence::DisksClosed(disks))?;
-    publish(cluster, &old_map, map)
+    txn.append_fence(&Fence::DisksClosed(disk_ids))?;
+    publish(txn, &old_map, map)
 }
 
-/// Returns the node's disks, provided that the node is out or drained and no slot references them.
-fn disks_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<DiskId>, ClusterRejection> {
+/// Returns the node's disks, provided that the node is out or draining and that no slot references
+/// its disks.
+fn disks_of_empty_node(map: &ClusterMap, node: NodeId) -> Result<Vec<DiskId>, ClusterRejection> {
     let node_info = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let node_disks = || map.disks.iter().filter(|(_, disk)| disk.node == node);
     if node_info.state != NodeState::Out
@@ -165,12 +160,12 @@ fn disks_if_empty(map: &ClusterMap, node: NodeId) -> Result<Vec<DiskId>, Cluster
     {
         return Err(ClusterRejection::NotDrained(node));
     }
-    let disks: Vec<DiskId> = node_disks().map(|(id, _)| *id).collect();
-    match map.slots_referencing(&disks) {
-        0 => Ok(disks),
-        slots => Err(ClusterRejection::NodeStillNeeded {
+    let disk_ids: Vec<DiskId> = node_disks().map(|(id, _)| *id).collect();
+    match map.count_slots_referencing(&disk_ids) {
+        0 => Ok(disk_ids),
+        slot_count => Err(ClusterRejection::NodeStillNeeded {
             node,
-            slots: slots as u32,
+            slots: slot_count as u32,
         }),
     }
 }
@@ -205,36 +200,34 @@ pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<DiskId>), Tabl
 
 /// Returns the ids encoded in the keys with this tag.
 fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
-    let mut numbers = Vec::new();
+    let mut ids = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, _| {
-        let number = key
+        let id = key
             .get(1..)
             .and_then(|bytes| bytes.try_into().ok())
             .map(u32::from_be_bytes);
-        numbers.push(
-            number.ok_or_else(|| {
-                TableError::Corrupt("invalid key of a removed node or disk".into())
-            })?,
+        ids.push(
+            id.ok_or_else(|| TableError::Corrupt("invalid key of a removed node or disk".into()))?,
         );
         Ok(ScanControl::Continue)
     })?;
-    Ok(numbers)
+    Ok(ids)
 }
 
 /// Applies one balancer step, planned against the map at `epoch`. Rejected if the map has changed
 /// since.
 pub(super) fn move_slots(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     epoch: Epoch,
     moves: &[SlotMove],
 ) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     if old_map.epoch != epoch {
         return Ok(Err(ClusterRejection::StaleMap));
     }
     let mut map = old_map.clone();
     for slot_move in moves {
-        let is_up = old_map
+        let is_destination_up = old_map
             .disks
             .get(&slot_move.to)
             .is_some_and(|disk| disk.state == DiskState::Up);
@@ -242,21 +235,21 @@ pub(super) fn move_slots(
             .groups
             .get_mut(slot_move.group.0 as usize)
             .and_then(|placement_group| placement_group.slots.get_mut(slot_move.index.get()));
-        if let Some(slot) =
-            slot.filter(|slot| is_up && slot.disk == slot_move.from && slot.sources.is_empty())
-        {
+        if let Some(slot) = slot.filter(|slot| {
+            is_destination_up && slot.disk == slot_move.from && slot.sources.is_empty()
+        }) {
             *slot = slot.moved_to(slot_move.to, &old_map);
         }
     }
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
 pub(super) fn set_rebalance_rate(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     rate: &RebalanceRate,
 ) -> Result<ClusterReply, TableError> {
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::state(tag::REBALANCE_RATE),
         rate,

@@ -14,14 +14,14 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::IDENTITIES_REVISION))?.unwrap_or_default())
 }
 
-/// Bumps the revision after access keys were changed outside an `IdentityChange`, so that
-/// concurrent identity changes are rejected and re-evaluated. Stores nothing while the revision is
-/// 0.
-pub(super) fn on_access_keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
-    match revision(cluster.table)? {
+/// Increments the revision after access keys were changed by a command other than an
+/// `IdentityChange`. Concurrent identity changes are then rejected, and their senders re-evaluate
+/// them. Does nothing if there has never been an identity change (revision 0).
+pub(super) fn on_access_keys_changed(txn: &mut ClusterTxn<'_>) -> Result<(), TableError> {
+    match revision(txn.table)? {
         0 => Ok(()),
         revision => rows::put(
-            cluster.table,
+            txn.table,
             Space::State,
             keys::state(tag::IDENTITIES_REVISION),
             &(revision + 1),
@@ -40,85 +40,84 @@ pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableE
 
 /// Removes a deleted user's quota, so that a later user with the same access key does not inherit
 /// it.
-pub(super) fn remove_quota(
-    cluster: &mut ClusterTxn<'_>,
-    access_key: &str,
-) -> Result<(), TableError> {
-    cluster.remove_entry(ConfigKey::Document(Quota::user_document(access_key)))
+pub(super) fn remove_quota(txn: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
+    txn.remove_entry(ConfigKey::Document(Quota::user_document(access_key)))
 }
 
 /// Applies an identity change atomically.
 pub(super) fn change(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<ClusterReply, TableError> {
-    let revision = revision(cluster.table)?;
+    let revision = revision(txn.table)?;
     if revision != change.revision {
         return Ok(Err(ClusterRejection::IdentitiesChanged));
     }
-    if let Some(error) = check_limits(cluster, change)? {
+    if let Some(error) = check_limits(txn, change)? {
         return Ok(Err(error));
     }
     for user in &change.put_users {
-        if let Err(error) = cluster.check_user(user)? {
+        if let Err(error) = txn.check_user(user)? {
             return Ok(Err(error));
         }
     }
     for user in &change.put_users {
-        cluster.save_user(user)?;
+        txn.save_user(user)?;
     }
     for access_key in &change.removed_users {
-        cluster.delete_user_rows(access_key)?;
+        txn.delete_user_rows(access_key)?;
     }
     for (name, text) in &change.documents {
         let row = text.as_ref().map(|text| (name, text));
-        cluster.set_entry(ConfigKey::Document(name.clone()), row.as_ref())?;
+        txn.set_entry(ConfigKey::Document(name.clone()), row.as_ref())?;
     }
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::state(tag::IDENTITIES_REVISION),
         &(revision + 1),
     )?;
-    cluster.bump_config_version()?;
+    txn.bump_config_version()?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 fn check_limits(
-    cluster: &ClusterTxn<'_>,
+    txn: &ClusterTxn<'_>,
     change: &IdentityChange,
 ) -> Result<Option<ClusterRejection>, TableError> {
     let added_documents = change
         .documents
         .iter()
         .filter_map(|(name, text)| Some((name, text.as_ref()?)));
-    let lengths = added_documents
+    let document_sizes = added_documents
         .clone()
         .map(|(name, text)| name.len() + text.len());
-    let is_too_large = lengths.clone().any(|bytes| bytes > IDENTITY_BYTES_MAX);
-    if cluster.tracks_entries() {
+    let is_too_large = document_sizes
+        .clone()
+        .any(|bytes| bytes > IDENTITY_BYTES_MAX);
+    if txn.tracks_config_entries() {
         if is_too_large {
             return Ok(Some(ClusterRejection::IdentityTooLarge));
         }
-        let documents = added_documents.map(|(name, _)| ConfigKey::Document(name.clone()));
-        let users = change
+        let document_keys = added_documents.map(|(name, _)| ConfigKey::Document(name.clone()));
+        let user_keys = change
             .put_users
             .iter()
             .map(|user| ConfigKey::User(user.access_key.clone()));
-        return Ok(cluster
-            .would_exceed_limit(documents.chain(users))?
+        return Ok(txn
+            .would_exceed_entry_limit(document_keys.chain(user_keys))?
             .then_some(ClusterRejection::TooManyBuckets));
     }
     let mut replaced_bytes = 0;
     for (name, _) in &change.documents {
         let document: Option<(String, String)> = rows::get(
-            cluster.table,
+            txn.table,
             Space::State,
             &keys::state_text(tag::IDENTITY_DOCUMENT, name),
         )?;
         replaced_bytes += document.map_or(0, |(name, text)| name.len() + text.len());
     }
-    let added_bytes = lengths.sum::<usize>().saturating_sub(replaced_bytes);
-    let fits = !is_too_large && settings::fits_in_message(cluster.table, added_bytes)?;
-    Ok((!fits).then_some(ClusterRejection::SettingTooLong))
+    let added_bytes = document_sizes.sum::<usize>().saturating_sub(replaced_bytes);
+    let is_within_limit = !is_too_large && settings::fits_in_message(txn.table, added_bytes)?;
+    Ok((!is_within_limit).then_some(ClusterRejection::SettingTooLong))
 }

@@ -1,7 +1,8 @@
 //! Tracks which replicas host each metadata group.
 //!
-//! A group's own log is authoritative for its voters; this is a copy used to locate the group.
-//! Until the first move there is no row, and every replica hosts every group.
+//! A group's own Raft log is authoritative for its voters. The *locations* in group 0 are a copy,
+//! used to find the group. Until the first group move there is no locations row, and every replica
+//! hosts every group.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -20,11 +21,11 @@ pub fn locations(table: &dyn Table) -> Result<Option<Locations>, TableError> {
 }
 
 pub(super) fn save(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     locations: &Locations,
 ) -> Result<ClusterReply, TableError> {
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::state(tag::LOCATIONS),
         locations,
@@ -32,25 +33,25 @@ pub(super) fn save(
     Ok(Ok(ClusterSuccess::Done))
 }
 
-/// Records a group's voters. Of two reports, the one from the later position in the group's log
-/// wins.
+/// Records a group's voters. Of two reports, the one with the higher `membership_index` wins.
 pub(super) fn record_location(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     replicas: &BTreeSet<u64>,
-    log_position: u64,
+    membership_index: u64,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut locations) = locations(cluster.table)? else {
+    let Some(mut locations) = locations(txn.table)? else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     if locations
         .groups
         .get(&group)
-        .is_some_and(|existing| existing.membership_index > log_position)
+        .is_some_and(|existing_location| existing_location.membership_index > membership_index)
     {
         return Ok(Ok(ClusterSuccess::Done));
     }
-    // A membership read before the move started must not finish the move.
+    // End the current move only if it was cancelled, or if these voters show that it has happened.
+    // A membership that was read before the move started must not end the move.
     let is_finished = |group_move: &mut GroupMove| {
         let is_done = !replicas.contains(&group_move.from) || replicas.contains(&group_move.to);
         group_move.group == group && (group_move.is_cancelled || is_done)
@@ -60,22 +61,22 @@ pub(super) fn record_location(
         group,
         Location {
             replicas: replicas.clone(),
-            membership_index: log_position,
+            membership_index,
         },
     );
-    save(cluster, &locations)
+    save(txn, &locations)
 }
 
 /// Enables or disables automatic group moves.
-pub(super) fn set_auto_balance(
-    cluster: &mut ClusterTxn<'_>,
-    enabled: bool,
+pub(super) fn set_auto_spread(
+    txn: &mut ClusterTxn<'_>,
+    is_enabled: bool,
 ) -> Result<ClusterReply, TableError> {
-    let locations = locations(cluster.table)?.unwrap_or_default();
+    let locations = locations(txn.table)?.unwrap_or_default();
     save(
-        cluster,
+        txn,
         &Locations {
-            is_auto_spread_enabled: enabled,
+            is_auto_spread_enabled: is_enabled,
             ..locations
         },
     )
@@ -88,16 +89,16 @@ pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, T
 
 /// Gives the child of a split the location of its parent.
 pub(super) fn inherit_parent_location(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
     child: MetaGroupId,
 ) -> Result<(), TableError> {
-    if let Some(mut locations) = locations(cluster.table)?
+    if let Some(mut locations) = locations(txn.table)?
         && let Some(location) = locations.groups.get(&parent).cloned()
     {
         locations.groups.insert(child, location);
         rows::put(
-            cluster.table,
+            txn.table,
             Space::State,
             keys::state(tag::LOCATIONS),
             &locations,
@@ -107,8 +108,6 @@ pub(super) fn inherit_parent_location(
 }
 
 /// Clears the locations: after a restore, every replica hosts every group again.
-pub(super) fn reset(cluster: &mut ClusterTxn<'_>) {
-    cluster
-        .table
-        .remove(Space::State, &keys::state(tag::LOCATIONS));
+pub(super) fn reset(txn: &mut ClusterTxn<'_>) {
+    txn.table.remove(Space::State, &keys::state(tag::LOCATIONS));
 }

@@ -1,12 +1,14 @@
-//! The cluster map. Every change creates a new epoch, and appends fences (ordered changes that
-//! every other metadata group commits) with that epoch and the moved slots.
+//! The cluster map. Every change creates a new epoch. The new epoch and the moved slots are
+//! announced by fences (ordered changes that every other metadata group commits).
 //!
 //! Slots move immediately when their disk is lost (poisoned, or its node marked out). Moves caused
 //! by adding or draining nodes, or by changes of weights and racks, happen in steps
 //! (`metadata/src/state/cluster/growth.rs`). A node that is only down keeps its slots. A moved slot
 //! counts as repaired only when repair reports completion for the epoch of the move or a later
-//! epoch. At the first feature level, every change moves all slots at once, as older replicas do,
-//! because all replicas must compute the same map.
+//! epoch.
+//!
+//! At the first feature level, every change moves all slots at once. Replicas of older releases do
+//! that, and all replicas must compute the same map.
 
 use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
@@ -26,25 +28,26 @@ pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
 }
 
 /// Whether all replicas support moving slots in steps.
-pub(super) fn supports_gradual_moves(cluster: &ClusterTxn<'_>) -> Result<bool, TableError> {
-    Ok(cluster_level(cluster.table)? > Level::FIRST)
+pub(super) fn supports_gradual_moves(txn: &ClusterTxn<'_>) -> Result<bool, TableError> {
+    Ok(cluster_level(txn.table)? > Level::FIRST)
 }
 
-/// Returns the placement groups after the immediate moves: lost slots are reassigned. At the first
-/// level, does a full rebalance if `needs_rebalance` is set, and nothing otherwise.
+/// Returns the placement groups with the slots of lost disks reassigned. At the first feature
+/// level, it instead rebalances all slots if `needs_rebalance` is set, and changes nothing if it is
+/// not.
 pub(super) fn plan_groups(
-    cluster: &ClusterTxn<'_>,
+    txn: &ClusterTxn<'_>,
     map: &ClusterMap,
     needs_rebalance: bool,
 ) -> Result<Vec<PlacementGroup>, TableError> {
-    Ok(match supports_gradual_moves(cluster)? {
+    Ok(match supports_gradual_moves(txn)? {
         true => refill(&map.groups, map),
         false if needs_rebalance => rebalance(&map.groups, map),
         false => map.groups.clone(),
     })
 }
 
-/// Records that repair found all shards of these slots at their home.
+/// Records that repair found all shards of these slots on `disk`, the slots' assigned disk.
 pub(super) fn mark_slots_repaired(
     cluster: &mut ClusterTxn<'_>,
     disk: DiskId,
@@ -73,7 +76,7 @@ pub(super) fn mark_slots_repaired(
 
 pub(super) fn build_groups(
     cluster: &mut ClusterTxn<'_>,
-    count: Option<u32>,
+    requested_count: Option<u32>,
 ) -> Result<ClusterReply, TableError> {
     let old_map = load(cluster.table)?;
     if !old_map.groups.is_empty() {
@@ -81,16 +84,16 @@ pub(super) fn build_groups(
     }
     // The count is limited because every gateway and node holds the whole map.
     let max_groups = group_count_max(cluster_level(cluster.table)?);
-    if count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
+    if requested_count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
     let mut map = old_map.clone();
-    let count = count.map_or_else(
+    let group_count = requested_count.map_or_else(
         || default_group_count(map.disks.len()),
         |count| count as usize,
     );
     map.node_losses = node_losses_at(cluster.level, &map);
-    map.groups = plan(&map, count);
+    map.groups = plan(&map, group_count);
     if map.groups.is_empty() {
         return Ok(Err(ClusterRejection::NoDisks));
     }
@@ -134,7 +137,7 @@ pub(super) fn set_node_losses(
 /// Stores `new_map` under a new epoch, unless nothing changed, and notifies the other metadata
 /// groups of the moved slots.
 pub(super) fn publish(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     old_map: &ClusterMap,
     mut new_map: ClusterMap,
 ) -> Result<ClusterReply, TableError> {
@@ -154,15 +157,15 @@ pub(super) fn publish(
         .collect();
     for slot_move in &slot_moves {
         let key = keys::slot_moved(slot_move.group, slot_move.index);
-        rows::put(cluster.table, Space::State, key, &epoch)?;
+        rows::put(txn.table, Space::State, key, &epoch)?;
     }
     for moves in slot_moves.chunks(MOVES_MAX) {
-        cluster.append_fence(&Fence::Moves {
+        txn.append_fence(&Fence::Moves {
             epoch,
             moves: moves.to_vec(),
         })?;
     }
-    cluster.append_fence(&Fence::Epoch(epoch))?;
-    rows::put(cluster.table, Space::State, keys::state(tag::MAP), &new_map)?;
+    txn.append_fence(&Fence::Epoch(epoch))?;
+    rows::put(txn.table, Space::State, keys::state(tag::MAP), &new_map)?;
     Ok(Ok(ClusterSuccess::Epoch(epoch)))
 }

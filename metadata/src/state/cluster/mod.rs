@@ -1,9 +1,10 @@
 //! State machine of the cluster configuration group (group 0): cluster identity, map, buckets,
 //! users and leases.
 //!
-//! A change that affects the other metadata groups appends fences: records, numbered without gaps,
+//! A change that affects the other metadata groups appends *fences*: consecutively numbered records
 //! that each of those groups commits in order. The server withholds the reply until every group has
-//! committed the change's fences, so a caller that has the reply may rely on the change everywhere.
+//! committed the change's fences. A caller that has the reply may therefore rely on the change in
+//! every group.
 
 mod backups;
 mod bootstrap_mark;
@@ -25,8 +26,10 @@ mod shares;
 mod splitting;
 mod users;
 
-pub use backups::{backup_series, backups, last_backup_before_restore, restore_series};
-pub use config::{cluster_config, cluster_config_after, config_page, config_slots, config_updates};
+pub use backups::{backup_series, backups, last_backup_before_restore, reset_series_after_restore};
+pub use config::{
+    cluster_config, config_page, config_slots, config_updates, update_cluster_config,
+};
 pub use fences::{pending_fences, resume_fences};
 pub use growth::{rebalance_rate, removed_ids, was_removed};
 pub use locations::locations;
@@ -49,7 +52,7 @@ use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{ClusterId, CommandId, ConfigVersion, LeaseId, Level, MetaGroupId};
 
 /// Number of command ids whose replies are kept for deduplication.
-const REPLIES_MAX: u64 = 4096;
+const RECORDED_REPLIES_MAX: u64 = 4096;
 
 /// Outcome of a cluster command.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,28 +75,29 @@ pub fn apply_cluster(
     {
         return Ok(recorded_outcome);
     }
-    let mut cluster = ClusterTxn::load(table)?;
-    let counters_before = cluster.counters;
-    let reply = cluster.apply_command(command)?;
+    let mut txn = ClusterTxn::load(table)?;
+    let counters_before = txn.counters;
+    let reply = txn.apply_command(command)?;
     if reply.is_err() {
-        // A rejection reveals state whose fences may not have reached every group yet.
-        cluster.wait_for_all_fences();
+        // A rejection may be caused by an earlier change that has not reached every group yet, so
+        // the reply must wait for that change's fences.
+        txn.wait_for_all_fences();
     }
     let outcome = ClusterOutcome {
         reply,
-        awaited_fence: cluster.awaited_fence,
+        awaited_fence: txn.awaited_fence,
     };
     if let Some(id) = id {
-        cluster.record_reply(id, &outcome)?;
+        txn.record_reply(id, &outcome)?;
     }
-    if cluster.counters != counters_before {
-        cluster.counters.save(cluster.table)?;
+    if txn.counters != counters_before {
+        txn.counters.save(txn.table)?;
     }
     Ok(outcome)
 }
 
-/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the last-heard
-/// times.
+/// The part of `ClusterStatus` that comes from group 0's tables. The server adds the heartbeat
+/// data.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterOverview {
     /// `None` before bootstrap.
@@ -106,7 +110,7 @@ pub struct ClusterOverview {
     pub last_fence: u64,
     /// The last fence that each of metadata groups 1..n has committed.
     pub committed_fences: Vec<(MetaGroupId, u64)>,
-    /// Identifies this metadata state to the nodes.
+    /// Identifies this metadata state, so that nodes can detect a reset or restore.
     pub state_mark: Option<StateMark>,
     /// The feature level, which determines what may be sent and stored.
     pub level: Level,
@@ -118,16 +122,17 @@ pub struct ClusterOverview {
 
 /// Returns the cluster's identity, leases and fence progress.
 pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError> {
-    let index_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?)
+    let object_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?)
         .map(MetaGroupId)
         .collect();
     let last_fence = Counters::load(table)?.fence;
-    let last_committed = |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
-    let fences_done = index_groups
+    let read_last_committed =
+        |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
+    let committed_fences = object_groups
         .iter()
-        .map(last_committed)
+        .map(read_last_committed)
         .collect::<Result<Vec<_>, TableError>>()?;
-    let fences_pending = fences_done
+    let groups_with_pending_fences = committed_fences
         .iter()
         .filter(|(_, last_committed)| *last_committed < last_fence)
         .map(|(group, _)| *group)
@@ -138,7 +143,7 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
         Ok(())
     })?;
     let cluster = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
-    let (state_mark, level, scrub) = (
+    let (state_mark, feature_level, scrub_request_number) = (
         bootstrap_mark::load(table)?,
         cluster_level(table)?,
         last_scrub_request(table)?,
@@ -146,14 +151,14 @@ pub fn cluster_overview(table: &dyn Table) -> Result<ClusterOverview, TableError
     let time_ms = settings::cluster_time_ms(table)?;
     Ok(ClusterOverview {
         cluster,
-        index_groups,
+        index_groups: object_groups,
         leases,
-        groups_with_pending_fences: fences_pending,
+        groups_with_pending_fences,
         last_fence,
-        committed_fences: fences_done,
+        committed_fences,
         state_mark,
-        level,
-        last_scrub_request: scrub,
+        level: feature_level,
+        last_scrub_request: scrub_request_number,
         time_ms,
     })
 }
@@ -173,18 +178,18 @@ struct ClusterTxn<'a> {
     counters: Counters,
     awaited_fence: u64,
     level: Level,
-    /// Entries written since the last config version.
+    /// Keys of the config entries written since the last config version.
     changed_keys: BTreeSet<ConfigKey>,
 }
 
 impl<'a> ClusterTxn<'a> {
     fn load(table: &'a mut dyn TableMut) -> Result<Self, TableError> {
-        let (counters, level) = (Counters::load(table)?, cluster_level(table)?);
+        let (counters, feature_level) = (Counters::load(table)?, cluster_level(table)?);
         Ok(Self {
             table,
             counters,
             awaited_fence: 0,
-            level,
+            level: feature_level,
             changed_keys: BTreeSet::new(),
         })
     }
@@ -217,7 +222,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SetNodeState { node, state } => {
                 nodes::set_node_state(self, *node, *state)
             }
-            ClusterCommand::PoisonDisk { disk } => nodes::poison(self, *disk),
+            ClusterCommand::PoisonDisk { disk } => nodes::poison_disk(self, *disk),
             ClusterCommand::BuildGroups { count } => map::build_groups(self, *count),
             ClusterCommand::CreateBucket {
                 name,
@@ -261,21 +266,21 @@ impl<'a> ClusterTxn<'a> {
                 map::mark_slots_repaired(self, *disk, *epoch, slots)
             }
             ClusterCommand::SetStateMark {
-                expected_mark: replaces,
+                expected_mark,
                 state_mark,
-            } => bootstrap_mark::set_mark(self, *replaces, *state_mark),
-            ClusterCommand::StartBackup {
-                last_known_number: after,
-            } => backups::start(self, *after),
+            } => bootstrap_mark::set_mark(self, *expected_mark, *state_mark),
+            ClusterCommand::StartBackup { last_known_number } => {
+                backups::start(self, *last_known_number)
+            }
             ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
-            ClusterCommand::StartFullBackup {
-                last_known_number: after,
-            } => backups::start_full(self, *after),
+            ClusterCommand::StartFullBackup { last_known_number } => {
+                backups::start_full(self, *last_known_number)
+            }
             ClusterCommand::FinishSeriesBackup(finished_backup) => {
                 backups::finish_in_series(self, finished_backup)
             }
             ClusterCommand::Scrub => self.request_scrub(),
-            ClusterCommand::AdmitNodes { nodes } => growth::admit(self, nodes),
+            ClusterCommand::AdmitNodes { nodes } => growth::admit_nodes(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain(self, *node),
             ClusterCommand::ReplaceNode { from, to } => growth::replace(self, *from, *to),
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
@@ -294,7 +299,7 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::SplitDone { group } => splitting::finish(self, *group),
             ClusterCommand::CancelSplit => splitting::cancel(self),
             ClusterCommand::SetSplitThreshold { objects } => {
-                splitting::set_objects_max(self, *objects)
+                splitting::set_split_threshold(self, *objects)
             }
             ClusterCommand::MoveGroup { group, from, to } => {
                 moving::start(self, *group, *from, *to)
@@ -302,11 +307,11 @@ impl<'a> ClusterTxn<'a> {
             ClusterCommand::GroupLocated {
                 group,
                 replicas,
-                membership_index: since,
-            } => locations::record_location(self, *group, replicas, *since),
+                membership_index,
+            } => locations::record_location(self, *group, replicas, *membership_index),
             ClusterCommand::CancelMove => moving::cancel(self),
             ClusterCommand::SpreadGroups { is_enabled } => {
-                locations::set_auto_balance(self, *is_enabled)
+                locations::set_auto_spread(self, *is_enabled)
             }
             ClusterCommand::SetNodeLosses { node_losses } => {
                 map::set_node_losses(self, *node_losses)
@@ -317,20 +322,22 @@ impl<'a> ClusterTxn<'a> {
     fn bootstrap(
         &mut self,
         cluster: ClusterId,
-        index_groups: u16,
-        root: Option<&User>,
+        group_count: u16,
+        root_user: Option<&User>,
     ) -> Result<ClusterReply, TableError> {
         match ClusterIdentity::load(self.table)? {
-            Some(existing) if existing.cluster == cluster => return Ok(Ok(ClusterSuccess::Done)),
+            Some(existing_identity) if existing_identity.cluster == cluster => {
+                return Ok(Ok(ClusterSuccess::Done));
+            }
             Some(_) => return Ok(Err(ClusterRejection::WrongBootstrapState)),
             None => {}
         }
-        if !(1..=KEY_SLOTS).contains(&index_groups) {
+        if !(1..=KEY_SLOTS).contains(&group_count) {
             return Ok(Err(ClusterRejection::InvalidGroupCount));
         }
         let identity = ClusterIdentity {
             cluster,
-            index_groups,
+            index_groups: group_count,
         };
         rows::put(
             self.table,
@@ -340,21 +347,22 @@ impl<'a> ClusterTxn<'a> {
         )?;
         self.append_fence(&Fence::Slots(identity.slots()))?;
         self.changed_keys.insert(ConfigKey::Slots);
-        if let Some(user) = root {
+        if let Some(user) = root_user {
             self.save_user(user)?;
         }
         self.bump_config_version()?;
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    /// Also bumps the config version, because config watchers pick up the level with it.
+    /// Raises the feature level. Also bumps the config version, because processes learn the new
+    /// level when they refresh the config.
     fn raise_level(&mut self, level: Level) -> Result<ClusterReply, TableError> {
         if level > self.level {
-            let was_tracking_entries = self.tracks_entries();
+            let was_tracking_entries = self.tracks_config_entries();
             self.level = level;
             rows::put(self.table, Space::State, keys::state(tag::LEVEL), &level)?;
-            if self.tracks_entries() && !was_tracking_entries {
-                self.count_entries()?;
+            if self.tracks_config_entries() && !was_tracking_entries {
+                self.init_entry_count()?;
                 buckets::index_all(self)?;
             }
             if ClusterIdentity::load(self.table)?.is_some() {
@@ -378,7 +386,7 @@ impl<'a> ClusterTxn<'a> {
     }
 
     fn grant_lease(&mut self, holder: &str) -> Result<ClusterReply, TableError> {
-        for previous_lease in self.leases_of(holder)? {
+        for previous_lease in self.leases_held_by(holder)? {
             self.remove_lease(previous_lease)?;
         }
         self.counters.lease += 1;
@@ -390,7 +398,7 @@ impl<'a> ClusterTxn<'a> {
     }
 
     /// Returns the holder's live leases. An empty holder name matches none.
-    fn leases_of(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
+    fn leases_held_by(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
             for_each_row(
@@ -444,17 +452,17 @@ impl<'a> ClusterTxn<'a> {
         )
     }
 
-    /// Records a reply, and evicts the oldest beyond `REPLIES_MAX`.
+    /// Records a reply, and evicts the oldest beyond `RECORDED_REPLIES_MAX`.
     fn record_reply(&mut self, id: CommandId, outcome: &ClusterOutcome) -> Result<(), TableError> {
-        let number = self.counters.replies;
+        let reply_number = self.counters.replies;
         self.counters.replies += 1;
         rows::put(self.table, Space::Replies, keys::command(id), outcome)?;
         self.table.put(
             Space::State,
-            keys::state_number(tag::REPLY_ORDER, number),
+            keys::state_number(tag::REPLY_ORDER, reply_number),
             keys::command(id),
         );
-        if let Some(oldest_number) = number.checked_sub(REPLIES_MAX) {
+        if let Some(oldest_number) = reply_number.checked_sub(RECORDED_REPLIES_MAX) {
             let key = keys::state_number(tag::REPLY_ORDER, oldest_number);
             if let Some(evicted_key) = self.table.get(Space::State, &key)? {
                 self.table.remove(Space::Replies, &evicted_key);
@@ -525,5 +533,7 @@ fn parse_key_number(key: &[u8]) -> Result<u64, TableError> {
         .get(1..)
         .and_then(|bytes| bytes.try_into().ok())
         .map(u64::from_be_bytes);
-    number.ok_or_else(|| TableError::Corrupt("invalid key of a numbered row".into()))
+    number.ok_or_else(|| {
+        TableError::Corrupt("a row of metadata group 0 has a key with an invalid number".into())
+    })
 }

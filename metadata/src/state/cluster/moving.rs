@@ -8,42 +8,47 @@ use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply, Grou
 use tenfour_types::MetaGroupId;
 
 pub(super) fn start(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     group: MetaGroupId,
-    from: u64,
-    to: u64,
+    source_replica: u64,
+    destination_replica: u64,
 ) -> Result<ClusterReply, TableError> {
-    let mut locations = locations(cluster.table)?.unwrap_or_default();
+    let mut locations = locations(txn.table)?.unwrap_or_default();
     if let Some(current_move) = &locations.current_move {
         return Ok(Err(ClusterRejection::MoveInProgress(current_move.group)));
     }
-    // The child of a split starts on its parent's replicas.
-    if let Some(split) = splitting::splits(cluster.table)?.current
+    // A group cannot move during a split, because the child starts on its parent's replicas.
+    if let Some(split) = splitting::splits(txn.table)?.current
         && [split.parent, split.child].contains(&group)
     {
         return Ok(Err(ClusterRejection::SplitInProgress(split.parent)));
     }
-    let can_move =
-        |location: &Location| location.replicas.contains(&from) && !location.replicas.contains(&to);
-    let exists = (1..=splitting::group_count(cluster.table)?).contains(&group.0);
-    if !exists || from == to || !locations.groups.get(&group).is_none_or(can_move) {
+    let can_move = |location: &Location| {
+        location.replicas.contains(&source_replica)
+            && !location.replicas.contains(&destination_replica)
+    };
+    let group_exists = (1..=splitting::group_count(txn.table)?).contains(&group.0);
+    if !group_exists
+        || source_replica == destination_replica
+        || !locations.groups.get(&group).is_none_or(can_move)
+    {
         return Ok(Err(ClusterRejection::CannotMove(group)));
     }
     locations.current_move = Some(GroupMove {
         group,
-        from,
-        to,
+        from: source_replica,
+        to: destination_replica,
         is_cancelled: false,
     });
-    save(cluster, &locations)
+    save(txn, &locations)
 }
 
 /// Cancels the move in progress.
-pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let mut locations = locations(cluster.table)?.unwrap_or_default();
+pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+    let mut locations = locations(txn.table)?.unwrap_or_default();
     let Some(current_move) = &mut locations.current_move else {
         return Ok(Err(ClusterRejection::NoMoveToCancel));
     };
     current_move.is_cancelled = true;
-    save(cluster, &locations)
+    save(txn, &locations)
 }

@@ -8,22 +8,23 @@ use tenfour_placement::{Disk, DiskState, Node, NodeState, return_slots};
 use tenfour_types::{DiskId, NodeId};
 
 /// Registers a node and its disks. A node that is out stays out until an operator brings it back. A
-/// poisoned disk stays poisoned permanently, but does not block the node's other disks. Once the
-/// cluster has placement groups, new disks wait for admission, unless they replace lost disks.
+/// poisoned (failed) disk stays poisoned permanently, but the node's other disks are still
+/// registered. Once the cluster has placement groups, new disks wait for admission, unless they
+/// replace lost disks.
 pub(super) fn register(
-    cluster: &mut ClusterTxn<'_>,
-    id: NodeId,
+    txn: &mut ClusterTxn<'_>,
+    node_id: NodeId,
     endpoints: &[String],
     rack: &str,
     disks: &[(DiskId, u32)],
 ) -> Result<ClusterReply, TableError> {
-    if growth::was_removed(cluster.table, id, disks)? {
+    if growth::was_removed(txn.table, node_id, disks)? {
         return Ok(Err(ClusterRejection::WasRemoved));
     }
-    let old_map = load(cluster.table)?;
-    let is_admitted = old_map.groups.is_empty() || !supports_gradual_moves(cluster)?;
+    let old_map = load(txn.table)?;
+    let admits_new_disks = old_map.groups.is_empty() || !supports_gradual_moves(txn)?;
     let mut map = old_map.clone();
-    let node = map.nodes.entry(id).or_insert_with(|| Node {
+    let node = map.nodes.entry(node_id).or_insert_with(|| Node {
         endpoints: Vec::new(),
         rack: rack.to_owned(),
         state: NodeState::Up,
@@ -38,18 +39,18 @@ pub(super) fn register(
     for &(disk_id, weight) in disks {
         let disk = map.disks.entry(disk_id).or_insert_with(|| {
             new_disks.push(disk_id);
-            let state = if is_admitted {
+            let state = if admits_new_disks {
                 DiskState::Up
             } else {
                 DiskState::Held
             };
             Disk {
-                node: id,
+                node: node_id,
                 weight,
                 state,
             }
         });
-        if disk.node != id {
+        if disk.node != node_id {
             return Ok(Err(ClusterRejection::DiskRejected(disk_id)));
         }
         if disk.state != DiskState::Poisoned {
@@ -57,55 +58,58 @@ pub(super) fn register(
         }
     }
     needs_rebalance |= !new_disks.is_empty();
-    for (lost_disk, replacement) in replaced::find_replacements(cluster.table, &new_disks)? {
-        // The replacement inherits a draining or held state from the lost disk; otherwise it is
-        // admitted.
+    for (lost_disk, replacement_disk) in replaced::find_replacements(txn.table, &new_disks)? {
+        // If the lost disk was draining or held (awaiting admission), so is its replacement.
+        // Otherwise the replacement is admitted.
         let state = match map.disks.get(&lost_disk).map(|disk| disk.state) {
             Some(state @ (DiskState::Draining | DiskState::Held)) => state,
             _ => DiskState::Up,
         };
-        for (id, state) in [(replacement, state), (lost_disk, DiskState::Poisoned)] {
-            if let Some(disk) = map.disks.get_mut(&id) {
+        for (disk_id, state) in [(replacement_disk, state), (lost_disk, DiskState::Poisoned)] {
+            if let Some(disk) = map.disks.get_mut(&disk_id) {
                 disk.state = state;
             }
         }
     }
-    map.groups = plan_groups(cluster, &map, needs_rebalance)?;
-    publish(cluster, &old_map, map)
+    map.groups = plan_groups(txn, &map, needs_rebalance)?;
+    publish(txn, &old_map, map)
 }
 
 pub(super) fn set_node_state(
-    cluster: &mut ClusterTxn<'_>,
-    id: NodeId,
+    txn: &mut ClusterTxn<'_>,
+    node_id: NodeId,
     state: NodeState,
 ) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    let Some(node) = map.nodes.get_mut(&id) else {
+    let Some(node) = map.nodes.get_mut(&node_id) else {
         return Ok(Err(ClusterRejection::NoSuchNode));
     };
     let previous_state = std::mem::replace(&mut node.state, state);
     let is_returning = previous_state == NodeState::Out && state != NodeState::Out;
-    map.groups = if is_returning && supports_gradual_moves(cluster)? {
-        growth::reopen(cluster, &old_map, &[id])?;
-        return_slots(&map, id)
+    map.groups = if is_returning && supports_gradual_moves(txn)? {
+        growth::reopen_nodes(txn, &old_map, &[node_id])?;
+        return_slots(&map, node_id)
     } else {
         plan_groups(
-            cluster,
+            txn,
             &map,
             previous_state != state && (is_returning || state == NodeState::Out),
         )?
     };
-    publish(cluster, &old_map, map)
+    publish(txn, &old_map, map)
 }
 
-pub(super) fn poison(cluster: &mut ClusterTxn<'_>, id: DiskId) -> Result<ClusterReply, TableError> {
-    let old_map = load(cluster.table)?;
+pub(super) fn poison_disk(
+    txn: &mut ClusterTxn<'_>,
+    disk_id: DiskId,
+) -> Result<ClusterReply, TableError> {
+    let old_map = load(txn.table)?;
     let mut map = old_map.clone();
-    let Some(disk) = map.disks.get_mut(&id) else {
-        return Ok(Err(ClusterRejection::DiskRejected(id)));
+    let Some(disk) = map.disks.get_mut(&disk_id) else {
+        return Ok(Err(ClusterRejection::DiskRejected(disk_id)));
     };
     disk.state = DiskState::Poisoned;
-    map.groups = plan_groups(cluster, &map, true)?;
-    publish(cluster, &old_map, map)
+    map.groups = plan_groups(txn, &map, true)?;
+    publish(txn, &old_map, map)
 }

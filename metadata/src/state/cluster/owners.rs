@@ -1,5 +1,5 @@
-//! Per-owner usage counted against the bucket limits. Tracked from level
-//! [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
+//! Tracks each owner's bucket count and total size of bucket settings, in order to enforce their
+//! limits. Tracked from feature level [`CONFIG_ENTRIES_LEVEL`](tenfour_types::level::CONFIG_ENTRIES_LEVEL) on.
 
 use super::ClusterTxn;
 use crate::state::keys::{self, tag};
@@ -14,7 +14,8 @@ use tenfour_types::limits::{
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct OwnerUsage {
     pub(super) buckets: u64,
-    /// Bytes of settings beyond each bucket's allowance.
+    /// Total size of the buckets' settings, not counting the first `BUCKET_ALLOWANCE_BYTES` of each
+    /// bucket.
     settings_bytes: u64,
 }
 
@@ -56,10 +57,10 @@ pub(super) fn check(
     } else {
         OWNER_SETTINGS_BYTES_MAX
     };
-    let fits = usage(table, owner)?.settings_bytes
+    let is_within_limit = usage(table, owner)?.settings_bytes
         + (new_usage.settings_bytes - old_usage.settings_bytes)
         <= limit_bytes;
-    Ok(if fits {
+    Ok(if is_within_limit {
         Ok(())
     } else {
         Err(ClusterRejection::OwnerSettingsFull { limit_bytes })
@@ -68,26 +69,27 @@ pub(super) fn check(
 
 /// Records that the usage of one bucket of `owner` changed from `old_usage` to `new_usage`.
 pub(super) fn record(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     owner: &str,
     old_usage: OwnerUsage,
     new_usage: OwnerUsage,
 ) -> Result<(), TableError> {
-    if !cluster.tracks_entries() || old_usage == new_usage {
+    if !txn.tracks_config_entries() || old_usage == new_usage {
         return Ok(());
     }
     let OwnerUsage {
         buckets,
-        settings_bytes: bytes,
-    } = usage(cluster.table, owner)?;
+        settings_bytes,
+    } = usage(txn.table, owner)?;
     let usage = OwnerUsage {
         buckets: (buckets + new_usage.buckets).saturating_sub(old_usage.buckets),
-        settings_bytes: (bytes + new_usage.settings_bytes).saturating_sub(old_usage.settings_bytes),
+        settings_bytes: (settings_bytes + new_usage.settings_bytes)
+            .saturating_sub(old_usage.settings_bytes),
     };
     let key = keys::state_text(tag::OWNER_USAGE, owner);
     if usage == OwnerUsage::default() {
-        cluster.table.remove(Space::State, &key);
+        txn.table.remove(Space::State, &key);
         return Ok(());
     }
-    rows::put(cluster.table, Space::State, key, &usage)
+    rows::put(txn.table, Space::State, key, &usage)
 }

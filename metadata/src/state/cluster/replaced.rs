@@ -1,8 +1,8 @@
 //! Allocates ids for disks that replace lost disks.
 //!
 //! Invariant: an id is never allocated again once a disk has registered with it. Until then, every
-//! request to replace the same disk gets the same id, so a node that crashes in between wastes no
-//! ids.
+//! request to replace the same disk gets the same id, so a node that crashes before registering
+//! wastes no ids.
 
 use super::{ClusterTxn, for_each_row, map};
 use crate::state::keys::{self, tag};
@@ -16,17 +16,17 @@ pub(super) const FIRST_ASSIGNED_ID: DiskId = DiskId(1_000_000);
 
 /// Returns the id for the replacement of a lost disk, allocating one if needed.
 pub(super) fn assign_replacement_id(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     node: NodeId,
     lost_disk: DiskId,
 ) -> Result<ClusterReply, TableError> {
-    let map = map::load(cluster.table)?;
+    let map = map::load(txn.table)?;
     if map.node_of(lost_disk) != Some(node) {
         return Ok(Err(ClusterRejection::DiskRejected(lost_disk)));
     }
     let mut last_id = lost_disk;
     while let Some(next_id) =
-        rows::get::<DiskId>(cluster.table, Space::State, &keys::replaced_disk(last_id))?
+        rows::get::<DiskId>(txn.table, Space::State, &keys::replaced_disk(last_id))?
     {
         if !map.disks.contains_key(&next_id) {
             return Ok(Ok(ClusterSuccess::Disk(next_id)));
@@ -34,19 +34,15 @@ pub(super) fn assign_replacement_id(
         last_id = next_id;
     }
     let mut next_id = FIRST_ASSIGNED_ID;
-    for_each_row(
-        cluster.table,
-        tag::REPLACED_DISK,
-        |_, assigned_id: DiskId| {
-            next_id = next_id.max(DiskId(assigned_id.0.saturating_add(1)));
-            Ok(())
-        },
-    )?;
+    for_each_row(txn.table, tag::REPLACED_DISK, |_, assigned_id: DiskId| {
+        next_id = next_id.max(DiskId(assigned_id.0.saturating_add(1)));
+        Ok(())
+    })?;
     while map.disks.contains_key(&next_id) {
         next_id = DiskId(next_id.0.wrapping_add(1));
     }
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::replaced_disk(last_id),
         &next_id,
@@ -59,9 +55,9 @@ pub(super) fn find_replacements(
     table: &dyn Table,
     new_disks: &[DiskId],
 ) -> Result<Vec<(DiskId, DiskId)>, TableError> {
-    let mut pairs = Vec::new();
+    let mut replacements = Vec::new();
     if new_disks.is_empty() {
-        return Ok(pairs);
+        return Ok(replacements);
     }
     for_each_row(table, tag::REPLACED_DISK, |key, replacement: DiskId| {
         let lost_id = key
@@ -71,9 +67,9 @@ pub(super) fn find_replacements(
         let lost_id =
             lost_id.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
         if new_disks.contains(&replacement) {
-            pairs.push((DiskId(lost_id), replacement));
+            replacements.push((DiskId(lost_id), replacement));
         }
         Ok(())
     })?;
-    Ok(pairs)
+    Ok(replacements)
 }

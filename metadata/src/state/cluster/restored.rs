@@ -1,11 +1,11 @@
 //! Prepares the cluster configuration group (group 0) after a restore from a backup or from the
 //! last surviving replica, so that no id is allocated twice.
 //!
-//! The cluster kept running between the restored state and the loss. It created leases, epochs,
-//! versions and disks that are missing from this state, but whose numbers appear in records on disk
-//! and possibly in running processes. All counters therefore skip far past any value that may have
-//! been used, and all leases end. These changes propagate as ordinary fences, so the other metadata
-//! groups need no special handling.
+//! The cluster kept running after the restored state was saved. It created leases, epochs, versions
+//! and disks that the restored state lacks. Their numbers still appear in records on disk, and
+//! possibly in running processes. All counters therefore skip far past any value that may have been
+//! used, and all leases are ended. These changes propagate as ordinary fences, so the other
+//! metadata groups need no special handling.
 
 use super::{
     ClusterTxn, backups, for_each_row, last_scrub_request, locations, map, parse_key_number,
@@ -19,12 +19,14 @@ use tenfour_metadata_client::api::backup::BackupInfo;
 use tenfour_metadata_client::backup::UsedIds;
 use tenfour_types::{DiskId, Epoch, LeaseId, NodeId};
 
-/// Far more versions, epochs or buckets than can have been created since the backup.
+/// Amount by which counters skip ahead: far more versions, epochs or buckets than can have been
+/// created since the backup.
 const ID_GAP: u64 = 1 << 32;
-/// Upper bound on the ids allocated per second. Deriving a minimum from the clock keeps a second
-/// restore of the same state above the ids allocated after the first.
+/// Upper bound on the ids allocated per second. Counters are raised to at least the Unix time
+/// multiplied by this rate. If the same state is restored twice, the second restore thus starts
+/// above all ids allocated after the first.
 const IDS_PER_SECOND: u64 = 1 << 16;
-/// Gap for lease ids, of which stripes store only 48 bits.
+/// Gap for lease ids. Smaller than `ID_GAP`, because stripe ids store only 48 bits of a lease id.
 const LEASE_GAP: u64 = 1 << 24;
 
 /// Gap for backup numbers. Small, because backups are minutes apart and operators read the numbers.
@@ -45,7 +47,7 @@ pub fn prepare_restored_state(
         stored_backups.last_started = stored_backups.last_started.max(backup.number);
         stored_backups
             .retained
-            .retain(|kept_backup| kept_backup.number < backup.number);
+            .retain(|retained_backup| retained_backup.number < backup.number);
         stored_backups.retained.push(backup);
     } else {
         stored_backups.last_started += BACKUP_GAP;
@@ -58,62 +60,64 @@ pub fn prepare_restored_state(
         &stored_backups.last_started,
     )?;
 
-    // Without the mark, nodes treat this as a different state, and delete nothing based on it until
-    // an operator confirms.
+    // Remove the state mark, so that nodes detect the restore. The nodes then delete no shards
+    // based on this state until an operator confirms it.
     table.remove(Space::State, &keys::state(tag::STATE_MARK));
-    let mut cluster = ClusterTxn::load(table)?;
+    let mut txn = ClusterTxn::load(table)?;
     let mut leases = Vec::new();
-    for_each_row(cluster.table, tag::LEASE_HOLDER, |key, _: String| {
+    for_each_row(txn.table, tag::LEASE_HOLDER, |key, _: String| {
         leases.push(LeaseId(parse_key_number(key)?));
         Ok(())
     })?;
     for lease in leases {
-        cluster.remove_lease(lease)?;
+        txn.remove_lease(lease)?;
     }
     // The copies made for a split in progress were lost with the replicas.
-    let _nothing_to_cancel = splitting::cancel(&mut cluster)?;
-    locations::reset(&mut cluster);
-    let lease = cluster.counters.lease.max(used_ids.lease.0) + LEASE_GAP;
-    cluster.counters.lease = lease.max(now_s.saturating_mul(IDS_PER_SECOND));
-    cluster.counters.bucket += ID_GAP;
-    cluster.counters.closing_round = skip_ahead(cluster.counters.closing_round);
-    cluster.counters.config.0 = skip_ahead(cluster.counters.config.0);
-    cluster.bump_config_version()?;
+    let _nothing_to_cancel = splitting::cancel(&mut txn)?;
+    locations::reset(&mut txn);
+    let lease_counter = txn.counters.lease.max(used_ids.lease.0) + LEASE_GAP;
+    txn.counters.lease = lease_counter.max(now_s.saturating_mul(IDS_PER_SECOND));
+    txn.counters.bucket += ID_GAP;
+    txn.counters.closing_round = skip_ahead(txn.counters.closing_round);
+    txn.counters.config.0 = skip_ahead(txn.counters.config.0);
+    txn.bump_config_version()?;
     // Nodes remember the number of the last scrub request that they served, so skip past it.
-    let scrub_request_number = skip_ahead(last_scrub_request(cluster.table)?);
+    let scrub_request_number = skip_ahead(last_scrub_request(txn.table)?);
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::state(tag::SCRUB),
         &scrub_request_number,
     )?;
-    record_replacements(&mut cluster, &used_ids.disks)?;
-    let mut map = map::load(cluster.table)?;
+    record_replacements(&mut txn, &used_ids.disks)?;
+    let mut map = map::load(txn.table)?;
     map.epoch = Epoch(skip_ahead(map.epoch.0));
-    cluster.append_fence(&tenfour_metadata_client::api::index::Fence::Epoch(
+    txn.append_fence(&tenfour_metadata_client::api::index::Fence::Epoch(
         map.epoch,
     ))?;
-    rows::put(cluster.table, Space::State, keys::state(tag::MAP), &map)?;
-    let counters = cluster.counters;
-    counters.save(cluster.table)
+    rows::put(txn.table, Space::State, keys::state(tag::MAP), &map)?;
+    let counters = txn.counters;
+    counters.save(txn.table)
 }
 
-/// Records disk replacements made since the backup. The map has the lost disk but not its
-/// replacement; when the replacement registers, the lost disk is poisoned and its slots move. Only
-/// unambiguous pairs are recorded, because a disk that is temporarily absent is not lost.
+/// Records disk replacements made since the backup. The restored map has the lost disk but not its
+/// replacement. With this record, the lost disk is poisoned and its slots move once the replacement
+/// registers.
+///
+/// A pair is recorded only if its node has exactly one missing disk and one new disk, because a
+/// missing disk may only be temporarily absent.
 fn record_replacements(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     present_disks: &[(NodeId, DiskId)],
 ) -> Result<(), TableError> {
-    let map = map::load(cluster.table)?;
+    let map = map::load(txn.table)?;
     let present_ids: BTreeSet<DiskId> = present_disks.iter().map(|(_, disk)| *disk).collect();
     let nodes: BTreeSet<NodeId> = present_disks.iter().map(|(node, _)| *node).collect();
-    let mapped_disks: Vec<DiskId> = map.disks.keys().copied().collect();
-    let replaced_disks: BTreeSet<DiskId> =
-        replaced::find_replacements(cluster.table, &mapped_disks)?
-            .into_iter()
-            .map(|(lost_disk, _)| lost_disk)
-            .collect();
+    let disks_in_map: Vec<DiskId> = map.disks.keys().copied().collect();
+    let replaced_disks: BTreeSet<DiskId> = replaced::find_replacements(txn.table, &disks_in_map)?
+        .into_iter()
+        .map(|(lost_disk, _)| lost_disk)
+        .collect();
     for node in nodes {
         let is_missing = |id: &DiskId| !present_ids.contains(id) && !replaced_disks.contains(id);
         let is_lost = |id: &DiskId| map.node_of(*id) == Some(node) && is_missing(id);
@@ -126,7 +130,7 @@ fn record_replacements(
         let new_disks: Vec<DiskId> = new_disks.map(|(_, id)| *id).collect();
         if let ([lost_disk], [replacement]) = (&lost_disks[..], &new_disks[..]) {
             rows::put(
-                cluster.table,
+                txn.table,
                 Space::State,
                 keys::replaced_disk(*lost_disk),
                 replacement,

@@ -13,8 +13,8 @@ use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
-/// Below feature level 4, the maximum total size of all bucket, user and settings rows. The leader
-/// enforces a lower limit, but cannot see in-flight commands.
+/// Maximum total size of all bucket, user and settings rows below feature level 4. This is a
+/// backstop: the leader enforces a lower limit, but its check does not count commands in flight.
 const CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
@@ -28,47 +28,47 @@ pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings
 
 /// Stores a bucket's settings. Default settings have no row.
 pub(super) fn save(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     bucket: BucketId,
     settings: &BucketSettings,
 ) -> Result<(), TableError> {
     let row = Some(settings).filter(|settings| **settings != BucketSettings::default());
-    cluster.set_entry(ConfigKey::Settings(bucket), row)
+    txn.set_entry(ConfigKey::Settings(bucket), row)
 }
 
-/// Checks whether a bucket of `owner` may change from `old` to `new` settings. `old` is `None` for
-/// a new bucket.
+/// Checks whether a bucket of `owner` may change from `old_settings` to `new_settings`.
+/// `old_settings` is `None` for a new bucket.
 pub(super) fn check(
-    cluster: &ClusterTxn<'_>,
+    txn: &ClusterTxn<'_>,
     owner: &str,
-    old: Option<&BucketSettings>,
-    new: &BucketSettings,
+    old_settings: Option<&BucketSettings>,
+    new_settings: &BucketSettings,
 ) -> Result<Result<(), ClusterRejection>, TableError> {
-    if !cluster.tracks_entries() && documents_bytes(new) > SETTING_BYTES_MAX {
+    if !txn.tracks_config_entries() && documents_bytes(new_settings) > SETTING_BYTES_MAX {
         return Ok(Err(ClusterRejection::SettingTooLong));
     }
-    if new.object_lock.is_some() && new.versioning != Versioning::Enabled {
+    if new_settings.object_lock.is_some() && new_settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRejection::VersioningOff));
     }
-    if !cluster.tracks_entries() {
-        let fits = fits_in_message(
-            cluster.table,
-            documents_bytes(new).saturating_sub(old.map_or(0, documents_bytes)),
+    if !txn.tracks_config_entries() {
+        let is_within_limit = fits_in_message(
+            txn.table,
+            documents_bytes(new_settings).saturating_sub(old_settings.map_or(0, documents_bytes)),
         )?;
-        return Ok(if fits {
+        return Ok(if is_within_limit {
             Ok(())
         } else {
             Err(ClusterRejection::SettingTooLong)
         });
     }
-    if new.size_limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
+    if new_settings.size_limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
         return Ok(Err(ClusterRejection::BucketSettingsTooLarge));
     }
     owners::check(
-        cluster.table,
+        txn.table,
         owner,
-        old.map(OwnerUsage::for_bucket).unwrap_or_default(),
-        OwnerUsage::for_bucket(new),
+        old_settings.map(OwnerUsage::for_bucket).unwrap_or_default(),
+        OwnerUsage::for_bucket(new_settings),
     )
 }
 
@@ -80,12 +80,12 @@ fn documents_bytes(settings: &BucketSettings) -> usize {
         .sum()
 }
 
-/// Whether all buckets and users still fit into one message after adding `bytes`.
-pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, TableError> {
-    if bytes == 0 {
+/// Whether all buckets and users still fit into one message after growing by `added_bytes`.
+pub(super) fn fits_in_message(table: &dyn Table, added_bytes: usize) -> Result<bool, TableError> {
+    if added_bytes == 0 {
         return Ok(true);
     }
-    let mut total = bytes;
+    let mut total_bytes = added_bytes;
     for tag in [
         tag::SETTINGS,
         tag::BUCKET_NAME,
@@ -93,21 +93,21 @@ pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, T
         tag::IDENTITY_DOCUMENT,
     ] {
         rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
-            total += key.len() + value.len();
+            total_bytes += key.len() + value.len();
             Ok(ScanControl::Continue)
         })?;
     }
-    Ok(total <= CONFIG_BYTES_MAX)
+    Ok(total_bytes <= CONFIG_BYTES_MAX)
 }
 
 /// Changes the settings of an existing bucket.
 pub(super) fn change(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     bucket: BucketId,
     owner: &str,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
-    let old_settings = load(cluster.table, bucket)?;
+    let old_settings = load(txn.table, bucket)?;
     let mut settings = old_settings.clone();
     match change {
         // Once versioning has been enabled, it can only be suspended.
@@ -115,7 +115,7 @@ pub(super) fn change(
             settings.versioning = Versioning::Suspended;
         }
         BucketChange::Versioning(versioning) => settings.versioning = *versioning,
-        BucketChange::ObjectLock(lock) => settings.object_lock = Some(*lock),
+        BucketChange::ObjectLock(object_lock) => settings.object_lock = Some(*object_lock),
         BucketChange::Document { name, text: None } => drop(settings.documents.remove(name)),
         BucketChange::Document {
             name,
@@ -127,20 +127,20 @@ pub(super) fn change(
     if old_settings.object_lock.is_some() && settings.versioning != Versioning::Enabled {
         return Ok(Err(ClusterRejection::CannotSuspendVersioning));
     }
-    if let Err(error) = check(cluster, owner, Some(&old_settings), &settings)? {
+    if let Err(error) = check(txn, owner, Some(&old_settings), &settings)? {
         return Ok(Err(error));
     }
     if settings == old_settings {
-        cluster.wait_for_all_fences();
+        txn.wait_for_all_fences();
     } else {
-        save(cluster, bucket, &settings)?;
+        save(txn, bucket, &settings)?;
         owners::record(
-            cluster,
+            txn,
             owner,
             OwnerUsage::for_bucket(&old_settings),
             OwnerUsage::for_bucket(&settings),
         )?;
-        cluster.bump_config_version()?;
+        txn.bump_config_version()?;
     }
     Ok(Ok(ClusterSuccess::Done))
 }
@@ -151,18 +151,15 @@ pub(super) fn cluster_time_ms(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Advances the cluster time and sends it to every group.
-pub(super) fn set_time(
-    cluster: &mut ClusterTxn<'_>,
-    now_ms: u64,
-) -> Result<ClusterReply, TableError> {
-    if now_ms > cluster_time_ms(cluster.table)? {
+pub(super) fn set_time(txn: &mut ClusterTxn<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
+    if now_ms > cluster_time_ms(txn.table)? {
         rows::put(
-            cluster.table,
+            txn.table,
             Space::State,
             keys::state(tag::CLUSTER_TIME),
             &now_ms,
         )?;
-        cluster.append_fence(&Fence::Time(now_ms))?;
+        txn.append_fence(&Fence::Time(now_ms))?;
     }
     Ok(Ok(ClusterSuccess::Done))
 }

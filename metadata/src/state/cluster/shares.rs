@@ -1,6 +1,6 @@
-//! Distributes bucket quotas to metadata groups 1..n. Only those groups store their shares; group 0
-//! stores the revision of the last distribution, in order to reject distributions based on stale
-//! data.
+//! Distributes bucket quotas to metadata groups 1..n. Each of those groups stores its own share.
+//! Group 0 stores only the revision of the last distribution, in order to reject distributions that
+//! are based on stale data.
 
 use super::{ClusterTxn, splitting};
 use crate::state::keys::{self, tag};
@@ -13,20 +13,21 @@ use tenfour_types::{BucketId, MetaGroupId};
 /// Distributes the quota of an existing bucket, unless another distribution has happened since
 /// `revision`.
 pub(super) fn allocate(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     bucket: BucketId,
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
     let key = keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0);
-    let stored_revision: u64 = rows::get(cluster.table, Space::State, &key)?.unwrap_or(0);
-    // Accept a revision later than the stored one: after a restore from a backup that started
-    // before that revision, the groups may be ahead of group 0. After a split, require a share for
-    // every group, because a caller that is unaware of the split would leave the new group without
-    // a limit.
+    let stored_revision: u64 = rows::get(txn.table, Space::State, &key)?.unwrap_or(0);
+    // A revision later than the stored one is accepted, because after a restore from a backup the
+    // other groups may be ahead of group 0.
+    //
+    // After a split, every group must get a share. A caller that is unaware of the split would
+    // otherwise leave the new group without a limit.
     let (total_groups, was_split) = (
-        splitting::group_count(cluster.table)?,
-        splitting::was_split(cluster.table)?,
+        splitting::group_count(txn.table)?,
+        splitting::was_split(txn.table)?,
     );
     let has_share = |group| shares.iter().any(|(share_group, _)| *share_group == group);
     if revision < stored_revision
@@ -35,8 +36,8 @@ pub(super) fn allocate(
         return Ok(Err(ClusterRejection::QuotaChanged));
     }
     let revision = revision.saturating_add(1);
-    rows::put(cluster.table, Space::State, key, &revision)?;
-    cluster.append_fence(&Fence::QuotaShares {
+    rows::put(txn.table, Space::State, key, &revision)?;
+    txn.append_fence(&Fence::QuotaShares {
         bucket,
         revision,
         shares: shares.to_vec(),
@@ -45,8 +46,8 @@ pub(super) fn allocate(
 }
 
 /// Deletes the revision of a removed bucket.
-pub(super) fn remove(cluster: &mut ClusterTxn<'_>, bucket: BucketId) {
-    cluster.table.remove(
+pub(super) fn remove(txn: &mut ClusterTxn<'_>, bucket: BucketId) {
+    txn.table.remove(
         Space::State,
         &keys::state_number(tag::QUOTA_SHARES_REVISION, bucket.0),
     );

@@ -1,8 +1,9 @@
 //! The assignment of key slots to metadata groups, and the split in progress.
 //!
-//! One group is split at a time. While the replicas copy it, nothing changes and the split can be
-//! cancelled. Then a single command assigns half of its slots to the new group, through a fence
-//! that every group commits in order with all other fences.
+//! One group is split at a time. While the replicas copy that group, the assignment is unchanged
+//! and the split can be cancelled. A single command then assigns half of the group's key slots to
+//! the new group. It takes effect through a fence, which every group commits in order with all
+//! other fences.
 
 use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};
@@ -11,8 +12,8 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, Grouping, INDEX_GROUPS_MAX,
-    OBJECTS_MAX_DEFAULT, Split, SplitPhase, Splits,
+    ClusterRejection, ClusterReply, ClusterSuccess, ConfigKey, INDEX_GROUPS_MAX,
+    SPLIT_THRESHOLD_OBJECTS_DEFAULT, Split, SplitHistory, SplitPhase, Splits,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::{ConfigVersion, MetaGroupId};
@@ -21,7 +22,7 @@ use tenfour_types::{ConfigVersion, MetaGroupId};
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct SlotAssignment {
     slots: Vec<MetaGroupId>,
-    grouping: Grouping,
+    grouping: SplitHistory,
 }
 
 /// The split in progress.
@@ -33,7 +34,7 @@ struct SplitRow {
     slots: Vec<u16>,
     /// Replicas whose copy has caught up and is following the parent.
     replicas_with_copy: BTreeSet<u64>,
-    /// Number of the fence that divided the groups; `None` until then.
+    /// Number of the fence that divided the keys between parent and child; `None` until then.
     split_fence: Option<u64>,
 }
 
@@ -46,12 +47,12 @@ fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
         .unwrap_or_default();
     Ok(SlotAssignment {
         slots,
-        grouping: Grouping::default(),
+        grouping: SplitHistory::default(),
     })
 }
 
 /// Returns the metadata group of each key slot, and the groups' split history.
-pub(super) fn slots(table: &dyn Table) -> Result<(Vec<MetaGroupId>, Grouping), TableError> {
+pub(super) fn slots(table: &dyn Table) -> Result<(Vec<MetaGroupId>, SplitHistory), TableError> {
     let SlotAssignment { slots, grouping } = slot_assignment(table)?;
     Ok((slots, grouping))
 }
@@ -71,22 +72,22 @@ fn current_split(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::SPLIT))
 }
 
-fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
-    rows::put(cluster.table, Space::State, keys::state(tag::SPLIT), row)?;
+fn save(txn: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
+    rows::put(txn.table, Space::State, keys::state(tag::SPLIT), row)?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Returns the split in progress and the threshold for automatic splits.
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
-    let configured_max: Option<u64> =
+    let configured_objects_max: Option<u64> =
         rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
-    let objects_max =
-        Some(configured_max.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
+    let objects_max = Some(configured_objects_max.unwrap_or(SPLIT_THRESHOLD_OBJECTS_DEFAULT))
+        .filter(|limit| *limit > 0);
     let Some(SplitRow {
         parent,
         child,
         replicas_with_copy,
-        split_fence: fence,
+        split_fence,
         ..
     }) = current_split(table)?
     else {
@@ -97,11 +98,11 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
     };
     let child_committed_fence: Option<u64> =
         rows::get(table, Space::State, &keys::fence_done(child))?;
-    let phase = match fence {
+    let phase = match split_fence {
         None => SplitPhase::Copying,
-        // The child has committed a later fence, so a majority of its replicas has its whole
-        // initial state.
-        Some(_) if child_committed_fence > fence => SplitPhase::Trimming,
+        // The child has committed a fence after the split fence, so a majority of its replicas have
+        // its complete initial state.
+        Some(_) if child_committed_fence > split_fence => SplitPhase::Trimming,
         Some(_) => SplitPhase::Bootstrapping,
     };
     Ok(Splits {
@@ -116,14 +117,14 @@ pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
 }
 
 pub(super) fn start(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if let Some(row) = current_split(cluster.table)? {
+    if let Some(row) = current_split(txn.table)? {
         return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
     let (total_groups, SlotAssignment { slots, .. }) =
-        (group_count(cluster.table)?, slot_assignment(cluster.table)?);
+        (group_count(txn.table)?, slot_assignment(txn.table)?);
     if total_groups >= INDEX_GROUPS_MAX {
         return Ok(Err(ClusterRejection::InvalidGroupCount));
     }
@@ -135,11 +136,11 @@ pub(super) fn start(
     if moved_slots.is_empty() {
         return Ok(Err(ClusterRejection::CannotSplit(parent)));
     }
-    if locations::is_moving(cluster.table, parent)? {
+    if locations::is_moving(txn.table, parent)? {
         return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
     let child = MetaGroupId(total_groups + 1);
-    cluster.append_fence(&Fence::SplitStarted {
+    txn.append_fence(&Fence::SplitStarted {
         parent,
         child,
         slots: moved_slots.clone(),
@@ -151,17 +152,17 @@ pub(super) fn start(
         replicas_with_copy: BTreeSet::new(),
         split_fence: None,
     };
-    Ok(save(cluster, &row)?.map(|_| ClusterSuccess::Group(child)))
+    Ok(save(txn, &row)?.map(|_| ClusterSuccess::Group(child)))
 }
 
 /// Records whether a replica has its copy of the group.
 pub(super) fn set_has_copy(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     replica: u64,
     has_copy: bool,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = cancellable_split(cluster.table, child)? else {
+    let Some(mut row) = cancellable_split(txn.table, child)? else {
         return Ok(Ok(ClusterSuccess::Done));
     };
     if has_copy {
@@ -169,7 +170,7 @@ pub(super) fn set_has_copy(
     } else {
         row.replicas_with_copy.remove(&replica);
     }
-    save(cluster, &row)
+    save(txn, &row)
 }
 
 /// Returns the split that creates `child`, if it can still be cancelled.
@@ -182,83 +183,83 @@ fn cancellable_split(
 
 /// Assigns the split's slots to the child.
 pub(super) fn divide(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     voters: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
     // Recheck the voters: one may have lost its copy since the command was proposed.
     let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.replicas_with_copy);
-    let Some(mut row) = cancellable_split(cluster.table, child)?.filter(is_ready) else {
+    let Some(mut row) = cancellable_split(txn.table, child)?.filter(is_ready) else {
         return Ok(Ok(ClusterSuccess::Done));
     };
-    let mut assignment = slot_assignment(cluster.table)?;
+    let mut assignment = slot_assignment(txn.table)?;
     for (slot, group) in (0..).zip(&mut assignment.slots) {
         if row.slots.binary_search(&slot).is_ok() {
             *group = child;
         }
     }
-    let version = ConfigVersion(cluster.counters.config.0 + 1);
-    assignment.grouping.last_split_version = version;
+    let split_version = ConfigVersion(txn.counters.config.0 + 1);
+    assignment.grouping.last_split_version = split_version;
     assignment.grouping.parents.insert(child, row.parent);
     let (parent, slots) = (row.parent, assignment.slots.clone());
-    cluster.append_fence(&Fence::Split {
+    txn.append_fence(&Fence::Split {
         parent,
         child,
         slots,
-        config_version: version,
+        config_version: split_version,
     })?;
     // The child starts with the parent's state as of this fence.
-    row.split_fence = Some(cluster.counters.fence);
+    row.split_fence = Some(txn.counters.fence);
     rows::put(
-        cluster.table,
+        txn.table,
         Space::State,
         keys::fence_done(child),
-        &cluster.counters.fence,
+        &txn.counters.fence,
     )?;
-    cluster.set_entry(ConfigKey::Slots, Some(&assignment))?;
-    locations::inherit_parent_location(cluster, parent, child)?;
-    // This is the child's first fence, and announces the split to all other processes.
-    cluster.bump_config_version()?;
-    save(cluster, &row)
+    txn.set_entry(ConfigKey::Slots, Some(&assignment))?;
+    locations::inherit_parent_location(txn, parent, child)?;
+    // Bumping the config version appends the first fence that the child commits. The new version
+    // also announces the split to all other processes.
+    txn.bump_config_version()?;
+    save(txn, &row)
 }
 
 /// Ends the split, once neither group has rows for the other's keys.
 pub(super) fn finish(
-    cluster: &mut ClusterTxn<'_>,
+    txn: &mut ClusterTxn<'_>,
     child: MetaGroupId,
 ) -> Result<ClusterReply, TableError> {
-    if current_split(cluster.table)?
-        .is_some_and(|row| row.child == child && row.split_fence.is_some())
+    if current_split(txn.table)?.is_some_and(|row| row.child == child && row.split_fence.is_some())
     {
-        cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
+        txn.table.remove(Space::State, &keys::state(tag::SPLIT));
     }
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Cancels a split that has not divided the slots yet.
-pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
-    let Some(row) = current_split(cluster.table)?.filter(|row| row.split_fence.is_none()) else {
+pub(super) fn cancel(txn: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
+    let Some(row) = current_split(txn.table)?.filter(|row| row.split_fence.is_none()) else {
         return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
-    cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
-    cluster.append_fence(&Fence::SplitCancelled { parent: row.parent })?;
+    txn.table.remove(Space::State, &keys::state(tag::SPLIT));
+    txn.append_fence(&Fence::SplitCancelled { parent: row.parent })?;
     Ok(Ok(ClusterSuccess::Done))
 }
 
 /// Sets the object count above which a group is split automatically. 0 disables this; `None`
 /// restores the default.
-pub(super) fn set_objects_max(
-    cluster: &mut ClusterTxn<'_>,
+pub(super) fn set_split_threshold(
+    txn: &mut ClusterTxn<'_>,
     objects_max: Option<u64>,
 ) -> Result<ClusterReply, TableError> {
     match objects_max {
         Some(objects_max) => rows::put(
-            cluster.table,
+            txn.table,
             Space::State,
             keys::state(tag::OBJECTS_MAX),
             &objects_max,
         )?,
-        None => cluster
+        None => txn
             .table
             .remove(Space::State, &keys::state(tag::OBJECTS_MAX)),
     }

@@ -13,7 +13,7 @@ impl ClusterTxn<'_> {
         if let Err(error) = self.check_user(user)? {
             return Ok(Err(error));
         }
-        if self.would_exceed_limit([ConfigKey::User(user.access_key.clone())])? {
+        if self.would_exceed_entry_limit([ConfigKey::User(user.access_key.clone())])? {
             return Ok(Err(ClusterRejection::TooManyBuckets));
         }
         self.save_user(user)?;
@@ -22,8 +22,8 @@ impl ClusterTxn<'_> {
         Ok(Ok(ClusterSuccess::Done))
     }
 
-    /// Rejects an access key that no client could log in with, or an oversized user. An existing
-    /// user that violates these limits can still be changed, for example to disable it.
+    /// Rejects a user whose access key has an invalid length, or whose record is too large. An
+    /// existing user that violates these limits can still be changed, for example to disable it.
     pub(super) fn check_user(
         &self,
         user: &User,
@@ -34,10 +34,12 @@ impl ClusterTxn<'_> {
         if existing_row.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
             return Ok(Err(ClusterRejection::InvalidAccessKeyLength));
         }
-        let bytes_max = existing_row
+        let max_bytes = existing_row
             .map_or(0, |row| row.len())
             .max(IDENTITY_BYTES_MAX);
-        if self.tracks_entries() && user.secret_key.len() + user.display_name.len() > bytes_max {
+        if self.tracks_config_entries()
+            && user.secret_key.len() + user.display_name.len() > max_bytes
+        {
             return Ok(Err(ClusterRejection::IdentityTooLarge));
         }
         Ok(Ok(()))
@@ -64,7 +66,7 @@ impl ClusterTxn<'_> {
     pub(super) fn delete_user_rows(&mut self, access_key: &str) -> Result<(), TableError> {
         self.remove_entry(ConfigKey::User(access_key.to_owned()))?;
         identities::remove_quota(self, access_key)?;
-        if self.tracks_entries() && owners::usage(self.table, access_key)?.buckets == 0 {
+        if self.tracks_config_entries() && owners::usage(self.table, access_key)?.buckets == 0 {
             return Ok(());
         }
         let mut new_owner = None;

@@ -5,10 +5,10 @@ use tenfour_metadata_client::api::index::{IndexRejection, Precondition};
 
 /// Checks a precondition against the existing object, if any.
 pub(super) fn check_precondition(
-    existing: Option<&ManifestHead>,
+    existing_object: Option<&ManifestHead>,
     precondition: &Precondition,
 ) -> Result<(), IndexRejection> {
-    let is_satisfied = match (precondition, existing) {
+    let is_satisfied = match (precondition, existing_object) {
         (Precondition::None, _)
         | (Precondition::Absent, None)
         | (Precondition::Present, Some(_)) => true,
@@ -16,8 +16,12 @@ pub(super) fn check_precondition(
             return Err(IndexRejection::NoSuchKey);
         }
         (Precondition::Absent, Some(_)) | (Precondition::Version(_), None) => false,
-        (Precondition::Match(etags), Some(head)) => etags.contains(&head.etag),
-        (Precondition::Version(version), Some(head)) => head.version == *version,
+        (Precondition::Match(etags), Some(manifest_header)) => {
+            etags.contains(&manifest_header.etag)
+        }
+        (Precondition::Version(version), Some(manifest_header)) => {
+            manifest_header.version == *version
+        }
     };
     if is_satisfied {
         Ok(())

@@ -1,16 +1,20 @@
-//! Clamps the dates in commands, which come from the sending gateway's clock.
+//! Clamps the timestamps in commands, which come from the sending gateway's clock.
 //!
-//! Lifecycle and retention periods count from these dates, so a gateway with a slow clock would
-//! store objects that are already old. Dates are therefore raised to the group's cluster time. If
-//! no bucket needs the cluster time, it is unset and dates are left unchanged.
+//! Lifecycle and retention periods count from these timestamps, so a gateway with a slow clock
+//! would store objects that appear older than they are. Timestamps are therefore raised to at least
+//! the group's cluster time. If no bucket needs the cluster time, it is unset, and timestamps are
+//! left unchanged.
 
 use std::borrow::Cow;
 use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
-/// Returns the command with any date before `now_ms` raised to `now_ms`.
-pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<'_, IndexCommand> {
-    if timestamp_of(command).is_none_or(|date_ms| date_ms >= now_ms) {
+/// Returns the command with its timestamp raised to `now_ms`, if it is earlier.
+pub(in crate::state) fn clamp_timestamps(
+    command: &IndexCommand,
+    now_ms: u64,
+) -> Cow<'_, IndexCommand> {
+    if timestamp_of(command).is_none_or(|timestamp_ms| timestamp_ms >= now_ms) {
         return Cow::Borrowed(command);
     }
     let mut command = command.clone();
@@ -25,7 +29,7 @@ pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<
             new_version,
             ..
         } => {
-            extend_retention(new_version, now_ms - manifest.modified_ms);
+            extend_default_retention(new_version, now_ms - manifest.modified_ms);
             manifest.modified_ms = now_ms;
         }
         IndexCommand::PutObject { manifest, .. }
@@ -33,13 +37,13 @@ pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<
             manifest.modified_ms = now_ms;
         }
         IndexCommand::CreateUpload {
-            created_ms: date_ms,
+            created_ms: timestamp_ms,
             ..
         }
         | IndexCommand::DeleteVersion {
-            deleted_ms: date_ms,
+            deleted_ms: timestamp_ms,
             ..
-        } => *date_ms = now_ms,
+        } => *timestamp_ms = now_ms,
         _ => {}
     }
     Cow::Owned(command)
@@ -52,18 +56,18 @@ fn timestamp_of(command: &IndexCommand) -> Option<u64> {
         | IndexCommand::CompleteUpload { manifest, .. }
         | IndexCommand::CompleteVersion { manifest, .. } => Some(manifest.modified_ms),
         IndexCommand::CreateUpload {
-            created_ms: date_ms,
+            created_ms: timestamp_ms,
             ..
         }
         | IndexCommand::DeleteVersion {
-            deleted_ms: date_ms,
+            deleted_ms: timestamp_ms,
             ..
-        } => Some(*date_ms),
+        } => Some(*timestamp_ms),
         _ => None,
     }
 }
 
-fn extend_retention(new_version: &mut NewVersion, delta_ms: u64) {
+fn extend_default_retention(new_version: &mut NewVersion, delta_ms: u64) {
     if let Some(Retention { until_ms, .. }) = new_version
         .attributes
         .retention
@@ -83,7 +87,7 @@ mod tests {
     };
 
     #[test]
-    fn dates_are_clamped_to_cluster_time() {
+    fn timestamps_are_clamped_to_cluster_time() {
         let put_version = |modified_ms, until_ms, is_retained_by_default| {
             let retention = Some(Retention {
                 mode: RetentionMode::Compliance,
@@ -121,17 +125,17 @@ mod tests {
             }
         };
         assert_eq!(
-            *clamp_dates(&put_version(40, 70, true), 100),
+            *clamp_timestamps(&put_version(40, 70, true), 100),
             put_version(100, 130, true),
             "the bucket's default retention keeps its duration"
         );
         assert_eq!(
-            *clamp_dates(&put_version(40, 170, false), 100),
+            *clamp_timestamps(&put_version(40, 170, false), 100),
             put_version(100, 170, false),
             "an explicit retention date is unchanged"
         );
         assert!(matches!(
-            clamp_dates(&put_version(100, 130, true), 100),
+            clamp_timestamps(&put_version(100, 130, true), 100),
             Cow::Borrowed(_)
         ));
     }

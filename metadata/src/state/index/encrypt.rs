@@ -1,8 +1,8 @@
 //! Switches a plaintext version to an encrypted copy of its data.
 //!
-//! Unlike repacking, this gives the manifest a new `version` and retires the old manifest, as an
-//! overwrite does. Readers look up segments by that field, and a reader that opened the plaintext
-//! must never be directed to ciphertext. Clients do not see the field.
+//! Unlike repacking, encryption gives the manifest a new `version` and retires the old manifest, as
+//! an overwrite does. Readers look up segments by `version`, so a reader that opened the plaintext
+//! is never directed to ciphertext. That field is internal: the S3 version id does not change.
 
 use super::query::part_row;
 use super::versions::{self, FoundVersion};
@@ -16,21 +16,20 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, UploadId, VersionRef};
 
 pub(super) fn encrypt(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
     version: VersionRef,
-    copy: &EncryptedCopy,
+    encrypted_copy: &EncryptedCopy,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_bucket_and_key(txn, object)?);
     let is_source = |FoundVersion { row, .. }: &FoundVersion| {
-        row.manifest.version == copy.source
+        row.manifest.version == encrypted_copy.source
             && !row.attributes.is_marker
             && row.attributes.encryption.is_none()
     };
-    let Some(source_version) =
-        versions::find(group.table, object, Some(version))?.filter(is_source)
+    let Some(source_version) = versions::find(txn.table, object, Some(version))?.filter(is_source)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -39,43 +38,43 @@ pub(super) fn encrypt(
         is_current,
     } = source_version;
     let validated_stripes = reject!(stripes::check(
-        group,
-        id,
+        txn,
+        command_id,
         lease,
         old_row.manifest.size,
-        &copy.extents,
-        &copy.stripes
+        &encrypted_copy.extents,
+        &encrypted_copy.stripes
     )?);
 
     let mut new_row = old_row.clone();
-    new_row.attributes.encryption = Some(Box::new(copy.encryption.clone()));
-    new_row.manifest.version = id;
+    new_row.attributes.encryption = Some(Box::new(encrypted_copy.encryption.clone()));
+    new_row.manifest.version = command_id;
     match &mut new_row.manifest.body {
-        Body::Extents(extents) => extents.clone_from(&copy.extents),
-        // The old part rows belong to the retired manifest, so the new ones go under another upload
-        // id.
+        Body::Extents(extents) => extents.clone_from(&encrypted_copy.extents),
+        // The old part rows belong to the retired manifest, so store the new rows under a new
+        // upload id.
         Body::Parts { upload, parts } => {
             for (part_ref, extents) in parts
                 .iter()
-                .zip(reject!(split_by_part(&copy.extents, parts)))
+                .zip(reject!(split_by_part(&encrypted_copy.extents, parts)))
             {
                 let part = Part {
                     extents,
-                    ..part_row(group.table, *upload, part_ref)?
+                    ..part_row(txn.table, *upload, part_ref)?
                 };
                 rows::put(
-                    group.table,
+                    txn.table,
                     Space::Parts,
-                    keys::part(UploadId(id), part.number),
+                    keys::part(UploadId(command_id), part.number),
                     &part,
                 )?;
             }
-            *upload = UploadId(id);
+            *upload = UploadId(command_id);
         }
     }
-    validated_stripes.write(group.table)?;
-    new_row.put(group.table, new_row.row_key(object, is_current))?;
-    versions::queue_version_release(group, id, object, old_row)?;
+    validated_stripes.write(txn.table)?;
+    new_row.put(txn.table, new_row.row_key(object, is_current))?;
+    versions::queue_version_release(txn, command_id, object, old_row)?;
     Ok(Ok(IndexDone::Done))
 }
 
@@ -85,10 +84,10 @@ fn split_by_part(
 ) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut extents = extents.iter();
     let take_extents = |part: &PartRef| {
-        let (mut part_extents, mut remaining) = (Vec::new(), part.bytes);
-        while remaining > 0 {
+        let (mut part_extents, mut remaining_bytes) = (Vec::new(), part.bytes);
+        while remaining_bytes > 0 {
             let extent = extents.next()?;
-            remaining = remaining.checked_sub(extent.bytes.into())?;
+            remaining_bytes = remaining_bytes.checked_sub(extent.bytes.into())?;
             part_extents.push(*extent);
         }
         Some(part_extents)
@@ -97,5 +96,5 @@ fn split_by_part(
         .iter()
         .map(take_extents)
         .collect::<Option<_>>()
-        .ok_or_else(|| malformed("an extent spans two parts"))
+        .ok_or_else(|| malformed("an extent of the encrypted copy spans two parts"))
 }

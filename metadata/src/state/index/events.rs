@@ -16,47 +16,47 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::{Attributes, BucketId, Manifest, ObjectKey};
 
 /// Maximum number of pending events per target in one group.
-const BACKLOG_MAX: u64 = 100_000;
+const BACKLOG_EVENTS_MAX: u64 = 100_000;
 /// Maximum number of events that one command removes.
 const REMOVE_BATCH_MAX: usize = 4096;
 /// Maximum number of events per response.
-const PAGE_MAX: usize = 500;
+const PAGE_EVENTS_MAX: usize = 500;
 /// Maximum length of a stored error message, in characters.
 const ERROR_CHARS_MAX: usize = 500;
 
-/// Backlog state of each target.
+/// The event counter, and the backlog of each event target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Outbox {
+struct EventOutbox {
     /// The number of the next event.
     next_event_number: u64,
     backlogs: BTreeMap<String, Backlog>,
 }
 
-impl Outbox {
+impl EventOutbox {
     fn load(table: &dyn Table) -> Result<Self, TableError> {
         Ok(rows::get(table, Space::State, &keys::state(tag::OUTBOX))?.unwrap_or_default())
     }
-    fn save(&self, group: &mut IndexTxn<'_>) -> Result<(), TableError> {
-        rows::put(group.table, Space::State, keys::state(tag::OUTBOX), self)
+    fn save(&self, txn: &mut IndexTxn<'_>) -> Result<(), TableError> {
+        rows::put(txn.table, Space::State, keys::state(tag::OUTBOX), self)
     }
 }
 
 /// Queues an event about a version, or counts it as dropped if the backlog is full.
 pub(super) fn enqueue(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     notification: EventNotification,
     (bucket, key): (BucketId, &ObjectKey),
     attributes: &Attributes,
     manifest: &Manifest,
 ) -> Result<(), TableError> {
-    let mut outbox = Outbox::load(group.table)?;
+    let mut outbox = EventOutbox::load(txn.table)?;
     let backlog = outbox
         .backlogs
         .entry(notification.target.clone())
         .or_default();
-    if backlog.pending >= BACKLOG_MAX {
+    if backlog.pending >= BACKLOG_EVENTS_MAX {
         backlog.dropped += 1;
-        return outbox.save(group);
+        return outbox.save(txn);
     }
     backlog.pending += 1;
     let event = Event {
@@ -70,40 +70,46 @@ pub(super) fn enqueue(
     };
     outbox.next_event_number += 1;
     rows::put(
-        group.table,
+        txn.table,
         Space::State,
         keys::event(&event.notification.target, Some(event.number)),
         &event,
     )?;
-    outbox.save(group)
+    outbox.save(txn)
 }
 
-/// Removes a target's delivered or abandoned events with numbers below `end_number`. Anything
-/// beyond `REMOVE_BATCH_MAX` is left for the next call.
+/// Removes a target's delivered or abandoned events with numbers below `end_number`. Removes at
+/// most `REMOVE_BATCH_MAX` events, and leaves the rest for the next call.
 pub(super) fn remove_events(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     target: &str,
     end_number: u64,
     error: &str,
     dropped_numbers: &[u64],
 ) -> Result<IndexReply, TableError> {
-    let mut outbox = Outbox::load(group.table)?;
+    let mut outbox = EventOutbox::load(txn.table)?;
     let Some(backlog) = outbox.backlogs.get_mut(target) else {
         return Ok(Ok(IndexDone::Done));
     };
     let old_backlog = backlog.clone();
-    let (start, end) = (
+    let (start_key, end_key) = (
         keys::event(target, None),
         keys::event(target, Some(end_number)),
     );
     let mut removed_keys = Vec::new();
-    rows::scan_prefix(group.table, Space::State, &start, &start, &mut |key, _| {
-        if key >= &end[..] || removed_keys.len() == REMOVE_BATCH_MAX {
-            return Ok(ScanControl::Stop);
-        }
-        removed_keys.push(key.to_vec());
-        Ok(ScanControl::Continue)
-    })?;
+    rows::scan_prefix(
+        txn.table,
+        Space::State,
+        &start_key,
+        &start_key,
+        &mut |key, _| {
+            if key >= &end_key[..] || removed_keys.len() == REMOVE_BATCH_MAX {
+                return Ok(ScanControl::Stop);
+            }
+            removed_keys.push(key.to_vec());
+            Ok(ScanControl::Continue)
+        },
+    )?;
     // Count only the events removed now, so that a repeated command does not count them twice.
     let dropped_keys: BTreeSet<Vec<u8>> = dropped_numbers
         .iter()
@@ -115,19 +121,19 @@ pub(super) fn remove_events(
         .count() as u64;
     backlog.pending = backlog.pending.saturating_sub(removed_keys.len() as u64);
     backlog.delivered_below = backlog.delivered_below.max(end_number);
-    // A late sender may report a failure for events that another sender has delivered, so an empty
-    // backlog keeps no error.
-    let is_empty = backlog.pending == 0;
+    // Clear the error if the backlog is empty, since a slow gateway may report a failure for events
+    // that another gateway has already delivered.
+    let is_backlog_empty = backlog.pending == 0;
     backlog.error = error
         .chars()
-        .take(if is_empty { 0 } else { ERROR_CHARS_MAX })
+        .take(if is_backlog_empty { 0 } else { ERROR_CHARS_MAX })
         .collect();
     let has_changed = *backlog != old_backlog;
     removed_keys
         .iter()
-        .for_each(|key| group.table.remove(Space::State, key));
+        .for_each(|key| txn.table.remove(Space::State, key));
     if has_changed {
-        outbox.save(group)?;
+        outbox.save(txn)?;
     }
     Ok(Ok(IndexDone::Done))
 }
@@ -148,11 +154,11 @@ pub(super) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
     removed_keys
         .iter()
         .for_each(|key| table.remove(Space::State, key));
-    let Outbox {
+    let EventOutbox {
         next_event_number, ..
-    } = Outbox::load(table)?;
+    } = EventOutbox::load(table)?;
     if next_event_number > 0 {
-        let outbox = Outbox {
+        let outbox = EventOutbox {
             next_event_number,
             backlogs: BTreeMap::new(),
         };
@@ -167,14 +173,20 @@ pub(super) fn list_events(
     target: &str,
     limit: u32,
 ) -> Result<EventPage, TableError> {
-    let backlogs = Outbox::load(table)?.backlogs;
-    let (start, mut events) = (keys::event(target, None), Vec::new());
-    rows::scan_prefix(table, Space::State, &start, &start, &mut |_, value| {
-        if events.len() == (limit as usize).min(PAGE_MAX) {
-            return Ok(ScanControl::Stop);
-        }
-        events.push(rows::decode(value)?);
-        Ok(ScanControl::Continue)
-    })?;
+    let backlogs = EventOutbox::load(table)?.backlogs;
+    let (start_key, mut events) = (keys::event(target, None), Vec::new());
+    rows::scan_prefix(
+        table,
+        Space::State,
+        &start_key,
+        &start_key,
+        &mut |_, value| {
+            if events.len() == (limit as usize).min(PAGE_EVENTS_MAX) {
+                return Ok(ScanControl::Stop);
+            }
+            events.push(rows::decode(value)?);
+            Ok(ScanControl::Continue)
+        },
+    )?;
     Ok(EventPage { events, backlogs })
 }

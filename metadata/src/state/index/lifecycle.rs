@@ -3,17 +3,17 @@
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
-use tenfour_metadata_client::api::index::{IndexDone, IndexReply, LifecycleRound};
+use tenfour_metadata_client::api::index::{IndexDone, IndexReply, LifecycleScanProgress};
 
 /// Returns the last recorded progress of the latest lifecycle scan.
-pub(super) fn load_progress(table: &dyn Table) -> Result<LifecycleRound, TableError> {
+pub(super) fn load_progress(table: &dyn Table) -> Result<LifecycleScanProgress, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::LIFECYCLE))?.unwrap_or_default())
 }
 
-/// Records the progress if it is ahead of the stored progress.
+/// Stores `progress`, unless the stored progress is already at least as far.
 pub(super) fn record_progress(
     table: &mut dyn TableMut,
-    progress: &LifecycleRound,
+    progress: &LifecycleScanProgress,
 ) -> Result<IndexReply, TableError> {
     if *progress > load_progress(table)? {
         rows::put(table, Space::State, keys::state(tag::LIFECYCLE), progress)?;

@@ -21,7 +21,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty());
     let key_prefix = keys::object(request.bucket, &request.prefix);
-    let (mut start, owned_slots) = (
+    let (mut scan_start_key, owned_slots) = (
         start_key(request, delimiter, &key_prefix),
         slots::ownership_filter(table)?,
     );
@@ -31,11 +31,11 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
             table,
             Space::Objects,
             &key_prefix,
-            &start,
+            &scan_start_key,
             &mut |row_key, value| {
                 if owned_slots
                     .as_ref()
-                    .is_some_and(|owned_slots| !owned_slots.owns_row(row_key))
+                    .is_some_and(|owned_slots| !owned_slots.owns_object_row(row_key))
                 {
                     return Ok(ScanControl::Continue);
                 }
@@ -46,7 +46,9 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                 let key = row_key
                     .get(8..)
                     .and_then(|key| std::str::from_utf8(key).ok());
-                let key = key.ok_or_else(|| TableError::Corrupt("invalid object key".into()))?;
+                let key = key.ok_or_else(|| {
+                    TableError::Corrupt("a row of the objects table has an invalid key".into())
+                })?;
                 if let Some(rolled_up_prefix) = common_prefix(key, &request.prefix, delimiter) {
                     seek_key = Some(keys::prefix_end(keys::object(
                         request.bucket,
@@ -61,40 +63,40 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
             },
         )?;
         match seek_key {
-            Some(next_start) => start = next_start,
+            Some(next_start_key) => scan_start_key = next_start_key,
             None => return Ok(page),
         }
     }
 }
 
 /// Returns the page's start key: the prefix, or just past the last entry of the previous page. If
-/// `after` falls under a common prefix, that whole prefix is skipped, since it was already listed
-/// or does not sort after `after`.
+/// `request.after` falls under a common prefix, all keys with that prefix are skipped, because the
+/// common prefix itself does not sort after `request.after`.
 fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
-    let Some(after) = &request.after else {
+    let Some(start_after) = &request.after else {
         return key_prefix.to_vec();
     };
-    let next_start = match common_prefix(after, &request.prefix, delimiter) {
+    let next_start_key = match common_prefix(start_after, &request.prefix, delimiter) {
         Some(rolled_up_prefix) => keys::prefix_end(keys::object(request.bucket, rolled_up_prefix)),
         None => {
-            let mut next_key = keys::object(request.bucket, after);
+            let mut next_key = keys::object(request.bucket, start_after);
             next_key.push(0);
             next_key
         }
     };
-    next_start.max(key_prefix.to_vec())
+    next_start_key.max(key_prefix.to_vec())
 }
 
-/// Returns the common prefix that a key rolls up into: up to and including the first delimiter
-/// after `prefix`.
+/// Returns the common prefix that a key rolls up into: the key up to and including the first
+/// delimiter after `prefix`.
 pub(super) fn common_prefix<'a>(
     key: &'a str,
     prefix: &str,
     delimiter: Option<&str>,
 ) -> Option<&'a str> {
     let (delimiter, rest) = (delimiter?, key.strip_prefix(prefix)?);
-    let position = rest.find(delimiter)?;
-    key.get(..prefix.len() + position + delimiter.len())
+    let delimiter_position = rest.find(delimiter)?;
+    key.get(..prefix.len() + delimiter_position + delimiter.len())
 }
 
 fn list_entry(key: &str, value: &[u8]) -> Result<ListEntry, TableError> {

@@ -1,11 +1,11 @@
 //! Lists a page of one group's object versions. Merges current and noncurrent versions in key
 //! order, newest first within a key.
 //!
-//! Costs one seek per cursor for the page, plus two per common prefix. The versions under a common
-//! prefix are skipped, except for a few that were read ahead.
+//! Costs one seek for each of the two cursors per page, plus two seeks per common prefix. The
+//! versions under a common prefix are skipped, except for a few that were read ahead.
 
 use super::list::common_prefix;
-use super::slots::{self, SlotMap};
+use super::slots::{self, KeySlotMap};
 use super::versions;
 use crate::state::keys;
 use crate::state::rows::{self, ManifestHead, VersionRow};
@@ -17,10 +17,12 @@ use tenfour_metadata_client::api::index::{
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, ObjectKey, VersionId, VersionRef};
 
-/// Size at which a page is truncated. Needed because tags can be long.
+/// Size in bytes at which a page is truncated. The entry limit alone is not enough, because tags
+/// can be long.
 const PAGE_BYTES: usize = 1 << 20;
-/// Initial readahead in rows when the next key may roll up into a common prefix. The readahead
-/// grows with each batch that has no common prefix.
+/// Initial number of rows to read ahead when listing with a delimiter. It is small, because rows
+/// under a common prefix are discarded. The readahead grows with each batch, and is reset at each
+/// common prefix.
 const INITIAL_READAHEAD: usize = 4;
 
 pub(super) fn list(
@@ -36,7 +38,7 @@ pub(super) fn list(
         .delimiter
         .as_deref()
         .filter(|delimiter| !delimiter.is_empty());
-    let mut cursors = Cursors::new(
+    let mut merging_cursor = MergingCursor::new(
         table,
         request,
         if delimiter.is_some() {
@@ -45,34 +47,34 @@ pub(super) fn list(
             limit + 1
         },
     )?;
-    cursors.seek_to_start(delimiter)?;
-    let (mut last_key, mut bytes) = (None, 0);
-    while let Some(Row {
+    merging_cursor.seek_to_start(delimiter)?;
+    let (mut last_key, mut page_bytes) = (None, 0);
+    while let Some(ListedVersion {
         key,
         mut attributes,
-        head,
+        head: manifest_header,
         ..
-    }) = cursors.next()?
+    }) = merging_cursor.next()?
     {
-        if page.entries.len() == limit || bytes >= PAGE_BYTES {
+        if page.entries.len() == limit || page_bytes >= PAGE_BYTES {
             page.is_truncated = true;
             break;
         }
         if let Some(rolled_up_prefix) = common_prefix(&key, &request.prefix, delimiter) {
-            cursors.skip_prefix(rolled_up_prefix);
-            bytes += rolled_up_prefix.len();
+            merging_cursor.skip_prefix(rolled_up_prefix);
+            page_bytes += rolled_up_prefix.len();
             page.entries
                 .push(VersionListEntry::CommonPrefix(rolled_up_prefix.to_owned()));
             continue;
         }
-        let is_latest = match &cursors.resume_point {
+        let is_latest = match &merging_cursor.resume_point {
             Some((resume_key, newest_id)) if *resume_key == key => *newest_id == attributes.id,
             _ => last_key.as_ref() != Some(&key),
         };
         last_key = Some(key.clone());
         let tags = std::mem::take(&mut attributes.tags);
         let tags = if request.with_tags { tags } else { Vec::new() };
-        bytes += key.len()
+        page_bytes += key.len()
             + tags
                 .iter()
                 .map(|(name, value)| name.len() + value.len())
@@ -82,15 +84,15 @@ pub(super) fn list(
         page.entries.push(VersionListEntry::Version(VersionEntry {
             key,
             is_latest,
-            size: head.size,
-            etag: head.etag,
-            modified_ms: head.modified_ms,
-            checksums: head
+            size: manifest_header.size,
+            etag: manifest_header.etag,
+            modified_ms: manifest_header.modified_ms,
+            checksums: manifest_header
                 .checksums
                 .iter()
                 .map(|checksum| checksum.kind)
                 .collect(),
-            version: head.version,
+            version: manifest_header.version,
             attributes: Attributes { tags, ..attributes },
         }));
     }
@@ -98,7 +100,7 @@ pub(super) fn list(
 }
 
 /// A current or noncurrent version.
-struct Row {
+struct ListedVersion {
     /// The row's key in the table.
     row_key: Vec<u8>,
     key: String,
@@ -107,18 +109,18 @@ struct Row {
 }
 
 /// Iterates in order over either current or noncurrent versions, with readahead.
-struct Cursor {
+struct VersionCursor {
     /// Prefix shared by all row keys.
     key_prefix: Vec<u8>,
     start: Vec<u8>,
-    buffered_rows: VecDeque<Row>,
+    buffered_rows: VecDeque<ListedVersion>,
     /// Number of rows to read in the next batch.
     readahead: usize,
     is_exhausted: bool,
     parse_key: fn(&[u8]) -> Option<String>,
 }
 
-impl Cursor {
+impl VersionCursor {
     fn new(key_prefix: Vec<u8>, readahead: usize, parse_key: fn(&[u8]) -> Option<String>) -> Self {
         Self {
             start: key_prefix.clone(),
@@ -133,38 +135,40 @@ impl Cursor {
     fn peek(
         &mut self,
         table: &dyn Table,
-        owned_slots: Option<&SlotMap>,
-    ) -> Result<Option<&Row>, TableError> {
+        owned_slots: Option<&KeySlotMap>,
+    ) -> Result<Option<&ListedVersion>, TableError> {
         if self.buffered_rows.is_empty() && !self.is_exhausted {
             let Self {
                 key_prefix,
-                start,
-                buffered_rows: buffered,
+                start: start_key,
+                buffered_rows,
                 readahead: readahead_rows,
-                is_exhausted: is_done,
+                is_exhausted,
                 parse_key,
             } = self;
-            *is_done = true;
+            *is_exhausted = true;
             rows::scan_prefix(
                 table,
                 Space::Objects,
                 key_prefix,
-                start,
+                start_key,
                 &mut |row_key, value| {
-                    if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_row(row_key)) {
+                    if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_object_row(row_key))
+                    {
                         return Ok(ScanControl::Continue);
                     }
-                    let key = parse_key(row_key)
-                        .ok_or_else(|| TableError::Corrupt("invalid version key".into()))?;
-                    let (attributes, head) = VersionRow::decode_head(value)?;
-                    buffered.push_back(Row {
+                    let key = parse_key(row_key).ok_or_else(|| {
+                        TableError::Corrupt("an object version's row has an invalid key".into())
+                    })?;
+                    let (attributes, manifest_header) = VersionRow::decode_head(value)?;
+                    buffered_rows.push_back(ListedVersion {
                         row_key: row_key.to_vec(),
                         key,
                         attributes,
-                        head,
+                        head: manifest_header,
                     });
-                    *is_done = buffered.len() < *readahead_rows;
-                    Ok(if *is_done {
+                    *is_exhausted = buffered_rows.len() < *readahead_rows;
+                    Ok(if *is_exhausted {
                         ScanControl::Continue
                     } else {
                         ScanControl::Stop
@@ -172,8 +176,8 @@ impl Cursor {
                 },
             )?;
             *readahead_rows = (*readahead_rows * INITIAL_READAHEAD).min(LIST_KEYS_MAX + 1);
-            if let Some(last) = buffered.back() {
-                *start = [last.row_key.as_slice(), &[0]].concat();
+            if let Some(last_row) = buffered_rows.back() {
+                *start_key = [last_row.row_key.as_slice(), &[0]].concat();
             }
         }
         Ok(self.buffered_rows.front())
@@ -192,32 +196,34 @@ impl Cursor {
     }
 }
 
-struct Cursors<'a> {
+struct MergingCursor<'a> {
     table: &'a dyn Table,
     request: &'a VersionsRequest,
-    current: Cursor,
-    noncurrent: Cursor,
-    /// The object key at which the previous page ended, if that key still has versions, and its
-    /// newest version.
+    current: VersionCursor,
+    noncurrent_cursor: VersionCursor,
+    /// The object key at which the previous page ended, and the id of that key's newest version.
+    /// `None` if the key no longer has versions.
     resume_point: Option<(String, VersionId)>,
-    /// Filters out rows left over from a split.
-    owned_slots: Option<SlotMap>,
+    /// The key slots that this group owns, for skipping rows that a split has assigned to another
+    /// group.
+    owned_slots: Option<KeySlotMap>,
 }
 
-impl<'a> Cursors<'a> {
+impl<'a> MergingCursor<'a> {
     fn new(
         table: &'a dyn Table,
         request: &'a VersionsRequest,
         readahead: usize,
     ) -> Result<Self, TableError> {
         let (bucket, prefix) = (request.bucket, request.prefix.as_str());
-        let parse_current = |row_key: &[u8]| {
+        let parse_current_key = |row_key: &[u8]| {
             row_key
                 .get(8..)
                 .and_then(|key| String::from_utf8(key.to_vec()).ok())
         };
-        let current = Cursor::new(keys::object(bucket, prefix), readahead, parse_current);
-        let noncurrent = Cursor::new(
+        let current_cursor =
+            VersionCursor::new(keys::object(bucket, prefix), readahead, parse_current_key);
+        let noncurrent_cursor = VersionCursor::new(
             keys::noncurrent_of_prefix(bucket, prefix),
             readahead,
             keys::parse_noncurrent,
@@ -225,8 +231,8 @@ impl<'a> Cursors<'a> {
         Ok(Self {
             table,
             request,
-            current,
-            noncurrent,
+            current: current_cursor,
+            noncurrent_cursor,
             resume_point: None,
             owned_slots: slots::ownership_filter(table)?,
         })
@@ -246,35 +252,41 @@ impl<'a> Cursors<'a> {
         let key_successor = [keys::object(bucket, key), vec![0]].concat();
         let (Some(version), Ok(object_key)) = (*version, ObjectKey::new(key)) else {
             self.current.seek(key_successor);
-            self.noncurrent
+            self.noncurrent_cursor
                 .seek(keys::prefix_end(keys::noncurrent_of_key(bucket, key)));
             return Ok(());
         };
-        let newest = versions::find(self.table, (bucket, &object_key), None)?;
+        let newest_version = versions::find(self.table, (bucket, &object_key), None)?;
         let marker_id = match version {
             VersionRef::Id(id) => Some(id),
             VersionRef::Null => versions::find(self.table, (bucket, &object_key), Some(version))?
                 .map(|null_version| null_version.row.attributes.id),
         };
         let Some(marker_id) = marker_id else {
-            // The position of the deleted null version is unknown. Restart at the key: duplicates
-            // are better than omissions.
+            // The listing marker names a null version that has been deleted, so its position is
+            // unknown. Restart at the key's newest version: duplicates are better than omissions.
             self.current.seek(keys::object(bucket, key));
-            self.noncurrent.seek(keys::noncurrent_of_key(bucket, key));
+            self.noncurrent_cursor
+                .seek(keys::noncurrent_of_key(bucket, key));
             return Ok(());
         };
-        let is_older_than_marker = |newest: &versions::FoundVersion| {
-            newest.is_current && newest.row.attributes.id.order < marker_id.order
+        let is_current_and_older_than_marker = |found_version: &versions::FoundVersion| {
+            found_version.is_current && found_version.row.attributes.id.order < marker_id.order
         };
-        self.current
-            .seek(if newest.as_ref().is_some_and(is_older_than_marker) {
+        self.current.seek(
+            if newest_version
+                .as_ref()
+                .is_some_and(is_current_and_older_than_marker)
+            {
                 keys::object(bucket, key)
             } else {
                 key_successor
-            });
-        self.noncurrent
+            },
+        );
+        self.noncurrent_cursor
             .seek([keys::noncurrent(bucket, key, marker_id), vec![0]].concat());
-        self.resume_point = newest.map(|newest| (key.clone(), newest.row.attributes.id));
+        self.resume_point =
+            newest_version.map(|found_version| (key.clone(), found_version.row.attributes.id));
         Ok(())
     }
 
@@ -283,16 +295,16 @@ impl<'a> Cursors<'a> {
         let bucket = self.request.bucket;
         self.current
             .seek(keys::prefix_end(keys::object(bucket, prefix)));
-        self.noncurrent
+        self.noncurrent_cursor
             .seek(keys::prefix_end(keys::noncurrent_of_prefix(bucket, prefix)));
-        (self.current.readahead, self.noncurrent.readahead) =
+        (self.current.readahead, self.noncurrent_cursor.readahead) =
             (INITIAL_READAHEAD, INITIAL_READAHEAD);
     }
 
     /// Returns the next version. A key's current version precedes its noncurrent ones.
-    fn next(&mut self) -> Result<Option<Row>, TableError> {
+    fn next(&mut self) -> Result<Option<ListedVersion>, TableError> {
         let noncurrent_key = self
-            .noncurrent
+            .noncurrent_cursor
             .peek(self.table, self.owned_slots.as_ref())?
             .map(|row| row.key.as_str());
         let current_key = self
@@ -306,7 +318,7 @@ impl<'a> Cursors<'a> {
         let cursor = if is_current {
             &mut self.current
         } else {
-            &mut self.noncurrent
+            &mut self.noncurrent_cursor
         };
         Ok(cursor.buffered_rows.pop_front())
     }

@@ -1,22 +1,26 @@
 //! State machine of metadata groups 1..n.
 //!
-//! Every client command passes the same admission check: its lease is live, it has not been decided
-//! before, and it was authorized against the latest bucket and user configuration. The command is
-//! then run, and its reply is recorded under its id atomically with its changes, so a retry gets
-//! the same reply and changes nothing.
+//! Every client command passes the same admission check: its lease must be live, it must not have
+//! been decided before, and it must have been authorized against the latest bucket and user
+//! configuration. The command is then run. Its reply is recorded under its id, atomically with its
+//! changes, so that a retry gets the same reply and changes nothing.
 //!
 //! **Which rejections are recorded.** A rejection is recorded if a later state could turn it into a
 //! success: a failed precondition, a missing upload, or a closed bucket (which may be reopened).
-//! Otherwise a duplicate could take effect after the sender had received a failure. Permanent
-//! rejections are not recorded, since the same envelope is always rejected again: `StaleConfig`
-//! (versions only increase), `LeaseEnded` (an ended lease is never revived), `BelowWatermark` and
-//! `StaleEpoch`. The sender retries those under a new id. `KeyMoved` is not recorded either: the
-//! same command is resent to the group that now owns the key.
+//! Without the record, a duplicate could take effect after the sender had received a failure.
 //!
-//! Internal commands need no recorded reply. Fences (changes propagated from the cluster
-//! configuration group), watermarks and lifecycle progress are monotonic. Repair clears overrides
-//! by compare-and-swap. The backfills of the stripe index and of bucket usage resume from their
-//! stored position. Event acknowledgements remove the events below a number.
+//! Permanent rejections are not recorded, since the same envelope is always rejected again:
+//! `StaleConfig` (versions only increase), `LeaseEnded` (an ended lease is never revived),
+//! `BelowWatermark` and `StaleEpoch`. The sender retries such commands under a new id. `KeyMoved`
+//! is not recorded either: the same command is resent to the group that now owns the key.
+//!
+//! Internal commands need no recorded reply, because repeating them is harmless:
+//!
+//! - Fences (changes propagated from the cluster configuration group), watermarks and lifecycle
+//!   progress only move forward.
+//! - Repair clears overrides by compare-and-swap.
+//! - The backfills of the stripe index and of bucket usage resume from their stored position.
+//! - An event acknowledgement removes the events below a given number.
 
 mod conditions;
 pub(super) mod dates;
@@ -44,12 +48,12 @@ mod usage;
 mod versions;
 
 pub use query::query_index;
-pub use restored::{is_garbage, relocate};
+pub use restored::{is_garbage, replace_overrides};
 pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
 pub use secondary_index::is_stripe_index_consistent;
 pub use split::{
-    group_of_tables, is_leaving_counted, is_trimmed, may_hold_stripes_of, split_log_index,
+    group_of_tables, is_moving_usage_counted, is_trimmed, may_hold_stripes_of, split_log_index,
     split_off,
 };
 #[cfg(any(test, feature = "fuzzing"))]
@@ -74,7 +78,7 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
         Ok(())
     } else {
         Err(TableError::Corrupt(format!(
-            "the tables belong to {}, not to {group}",
+            "the tables belong to metadata group {}, not to {group}",
             head.group
         )))
     }
@@ -116,7 +120,7 @@ pub fn apply_index(
             *epoch,
             shards,
         ),
-        IndexCommand::SpreadShards { shards } => overrides::relocate(
+        IndexCommand::SpreadShards { shards } => overrides::relocate_overrides(
             &mut IndexTxn {
                 table,
                 head,
@@ -157,7 +161,7 @@ pub fn apply_index(
             *limit,
         ),
         IndexCommand::CountShapes { limit } => shapes::count_next(table, *limit),
-        IndexCommand::RecordLifecycle(round) => lifecycle::record_progress(table, round),
+        IndexCommand::RecordLifecycle(progress) => lifecycle::record_progress(table, progress),
         IndexCommand::RemoveEvents {
             target,
             below: end_number,
@@ -175,23 +179,23 @@ pub fn apply_index(
             dropped_numbers,
         ),
         command => {
-            let lease = match admit(table, &head, envelope)? {
-                Admission::Run(lease) => lease,
-                Admission::Reply(reply) => return Ok(reply),
+            let lease = match admit_command(table, &head, envelope)? {
+                AdmissionDecision::Run(lease) => lease,
+                AdmissionDecision::Reply(reply) => return Ok(reply),
             };
-            let mut group = IndexTxn {
+            let mut txn = IndexTxn {
                 table,
                 head,
                 log_index,
             };
-            let command = dates::clamp_dates(command, versions::cluster_time(group.table)?);
-            let reply = apply_client_command(&mut group, envelope.id, &lease, &command)?;
+            let command = dates::clamp_timestamps(command, versions::cluster_time(txn.table)?);
+            let reply = apply_client_command(&mut txn, envelope.id, &lease, &command)?;
             if !matches!(
                 reply,
                 Err(IndexRejection::StaleEpoch { .. } | IndexRejection::KeyMoved)
             ) {
                 rows::put(
-                    group.table,
+                    txn.table,
                     Space::Replies,
                     keys::command(envelope.id),
                     &reply,
@@ -214,27 +218,27 @@ struct IndexTxn<'a> {
     log_index: u64,
 }
 
-enum Admission {
+enum AdmissionDecision {
     Run(LeaseRow),
     Reply(IndexReply),
 }
 
 /// Decides whether to run a command, or to return a recorded reply or a rejection instead.
-fn admit(
+fn admit_command(
     table: &dyn Table,
     head: &GroupHead,
     envelope: &Envelope<IndexCommand>,
-) -> Result<Admission, TableError> {
+) -> Result<AdmissionDecision, TableError> {
     let id = envelope.id;
     let Some(lease) = lease_row(table, id.lease)? else {
-        return Ok(Admission::Reply(Err(IndexRejection::LeaseEnded)));
+        return Ok(AdmissionDecision::Reply(Err(IndexRejection::LeaseEnded)));
     };
     if let Some(reply) = rows::get(table, Space::Replies, &keys::command(id))?
-        && !is_planted(Bug::NoReplyCache)
+        && !is_planted(Bug::NoCommandDeduplication)
     {
-        return Ok(Admission::Reply(reply));
+        return Ok(AdmissionDecision::Reply(reply));
     }
-    let error = if lease.ended_by_fence.is_some() {
+    let rejection = if lease.ended_by_fence.is_some() {
         IndexRejection::LeaseEnded
     } else if id.sequence < lease.watermark.commands_below {
         IndexRejection::BelowWatermark
@@ -243,9 +247,9 @@ fn admit(
             current: head.config,
         }
     } else {
-        return Ok(Admission::Run(lease));
+        return Ok(AdmissionDecision::Run(lease));
     };
-    Ok(Admission::Reply(Err(error)))
+    Ok(AdmissionDecision::Reply(Err(rejection)))
 }
 
 fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, TableError> {
@@ -429,26 +433,26 @@ fn apply_client_command(
 
 /// Rejects a key that belongs to another group, and a bucket that is closed or removed.
 fn check_bucket_and_key(
-    group: &IndexTxn<'_>,
+    txn: &IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
 ) -> Result<Result<(), IndexRejection>, TableError> {
     if !keys::is_valid_bucket_id(bucket) {
         return Ok(Err(malformed("invalid bucket id")));
     }
-    let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
-    if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {
-        // Older releases do not support `KeyMoved`, but no group is split while an older release is
-        // running.
-        let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
-        let error = if was_split {
+    let owns_key = |slots: slots::KeySlotMap| slots.owns_key(bucket, key.as_str());
+    if !slots::KeySlotMap::load(txn.table, txn.head.group)?.is_none_or(owns_key) {
+        // Older releases cannot decode `KeyMoved`, so use it only after a split. No group is split
+        // while an older release is running.
+        let was_split = slots::last_split_version(txn.table)? > ConfigVersion(0);
+        let rejection = if was_split {
             IndexRejection::KeyMoved
         } else {
             malformed("the key belongs to another group")
         };
-        return Ok(Err(error));
+        return Ok(Err(rejection));
     }
     let bucket_fence: Option<BucketFence> =
-        rows::get(group.table, Space::State, &keys::bucket_fence(bucket))?;
+        rows::get(txn.table, Space::State, &keys::bucket_fence(bucket))?;
     Ok(if bucket_fence.is_some() {
         Err(IndexRejection::BucketClosed)
     } else {
@@ -460,7 +464,8 @@ fn malformed(reason: &str) -> IndexRejection {
     IndexRejection::Malformed(reason.to_owned())
 }
 
-/// Unwraps a check, or returns its rejection as `Ok(Err(..))`.
+/// Evaluates to the `Ok` value of a check, or returns the check's rejection from the enclosing
+/// function as `Ok(Err(..))`.
 macro_rules! reject {
     ($checked:expr) => {
         match $checked {

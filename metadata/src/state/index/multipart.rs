@@ -1,10 +1,10 @@
-//! Multipart uploads. Parts are committed as they arrive, and Complete atomically turns an ordered
-//! list of parts into the object.
+//! Multipart uploads. Parts are committed as they arrive, and CompleteMultipartUpload atomically
+//! turns an ordered list of parts into the object.
 //!
-//! Parts stay in their own table after Complete: the object's manifest references them by number
-//! and version. A completed upload is remembered until its object is released, so a repeated
-//! Complete gets the original reply, even under a new command id (as when a client retries after a
-//! lost response).
+//! After completion, the parts stay in their own table, and the object's manifest references them
+//! by number and version. A completed upload is remembered until its object is released. A repeated
+//! completion therefore gets the original reply, even under a new command id (as when a client
+//! retries after a lost response).
 
 use super::object::CurrentObject;
 use super::release::queue_release;
@@ -25,105 +25,114 @@ use tenfour_types::{
 };
 
 pub(super) fn create(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: (BucketId, &ObjectKey),
-    row: &UploadRow,
+    upload_row: &UploadRow,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_bucket_and_key(txn, object)?);
     rows::put(
-        group.table,
+        txn.table,
         Space::Uploads,
-        open_upload_key(object, UploadId(id)),
-        row,
+        open_upload_key(object, UploadId(command_id)),
+        upload_row,
     )?;
     Ok(Ok(IndexDone::Done))
 }
 
 /// Stores a part, replacing any earlier part with the same number.
 pub(super) fn put_part(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
-    upload: UploadId,
+    upload_id: UploadId,
     part: &Part,
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
-    if part.version != id || !(1..=PARTS_MAX).contains(&part.number) {
+    if part.version != command_id || !(1..=PARTS_MAX).contains(&part.number) {
         return Ok(Err(malformed(
             "invalid part number, or the part's version is not the command id",
         )));
     }
-    reject!(check_bucket_and_key(group, object)?);
-    reject!(check_upload_exists(group, object, upload)?);
+    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_upload_exists(txn, object, upload_id)?);
     let validated_stripes = reject!(stripes::check(
-        group,
-        id,
+        txn,
+        command_id,
         lease,
         part.size,
         &part.extents,
         stripes
     )?);
 
-    let key = keys::part(upload, part.number);
-    let old_part: Option<Part> = rows::get(group.table, Space::Parts, &key)?;
+    let key = keys::part(upload_id, part.number);
+    let old_part: Option<Part> = rows::get(txn.table, Space::Parts, &key)?;
     let usage_before = Usage::parts(old_part.as_ref().map_or(0, |old_part| old_part.size));
     reject!(usage::check_quota(
-        group.table,
+        txn.table,
         object.0,
         usage_before,
         Usage::parts(part.size)
     )?);
-    validated_stripes.write(group.table)?;
-    let upload_key = open_upload_key(object, upload);
+    validated_stripes.write(txn.table)?;
+    let upload_key = open_upload_key(object, upload_id);
     usage::record_change(
-        group.table,
+        txn.table,
         object.0,
         UsageRow::Upload(&upload_key),
         usage_before,
         Usage::parts(part.size),
     )?;
-    rows::put(group.table, Space::Parts, key, part)?;
+    rows::put(txn.table, Space::Parts, key, part)?;
     if let Some(old_part) = old_part {
-        queue_release(group, id, 0, ReleaseItem::Extents(old_part.extents))?;
+        queue_release(txn, command_id, 0, ReleaseItem::Extents(old_part.extents))?;
     }
     Ok(Ok(IndexDone::Done))
 }
 
-/// Turns the upload's parts into the object. `new_version` holds the versioning details, if any.
+/// Turns the upload's parts into the object. `new_version` is `None` for an unversioned write.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn complete(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     bucket_and_key: (BucketId, &ObjectKey),
-    upload: UploadId,
+    upload_id: UploadId,
     precondition: &Precondition,
     manifest: &Manifest,
     new_version: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, bucket_and_key)?);
+    reject!(check_bucket_and_key(txn, bucket_and_key)?);
     let completed_key = keys::upload(
         upload_tag::COMPLETED,
         bucket_and_key.0,
         bucket_and_key.1.as_str(),
-        upload,
+        upload_id,
     );
-    if let Some(row) = group.table.get(Space::Uploads, &completed_key)? {
-        let CompletedRow { version, etag } = rows::decode_head(&row)?;
-        let id =
-            rows::decode(&row).map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
+    if let Some(encoded_row) = txn.table.get(Space::Uploads, &completed_key)? {
+        let CompletedRow { version, etag } = rows::decode_head(&encoded_row)?;
+        let version_id = rows::decode(&encoded_row)
+            .map_or(VersionId::default(), |CompletedVersionRow { id, .. }| id);
         return Ok(Ok(match new_version {
             None => IndexDone::Completed { version, etag },
-            Some(_) => IndexDone::CompletedVersion { version, etag, id },
+            Some(_) => IndexDone::CompletedVersion {
+                version,
+                etag,
+                id: version_id,
+            },
         }));
     }
-    reject!(check_upload_exists(group, bucket_and_key, upload)?);
+    reject!(check_upload_exists(txn, bucket_and_key, upload_id)?);
     let parts = match &manifest.body {
         Body::Parts {
-            upload: body_upload,
+            upload: manifest_upload_id,
             parts,
-        } if *body_upload == upload && manifest.version == id && !parts.is_empty() => parts,
+        } if *manifest_upload_id == upload_id
+            && manifest.version == command_id
+            && !parts.is_empty() =>
+        {
+            parts
+        }
         _ => {
             return Ok(Err(malformed(
                 "a completed object must consist of its upload's parts, and its version must be \
@@ -131,47 +140,47 @@ pub(super) fn complete(
             )));
         }
     };
-    let (unlisted_parts, all_parts_bytes) =
-        reject!(check_parts(group, upload, manifest.size, parts)?);
-    let current = CurrentObject::load(group.table, bucket_and_key)?;
-    reject!(current.check_precondition(precondition));
+    let (unlisted_part_numbers, all_parts_bytes) =
+        reject!(check_parts(txn, upload_id, manifest.size, parts)?);
+    let current_object = CurrentObject::load(txn.table, bucket_and_key)?;
+    reject!(current_object.check_precondition(precondition));
 
     let completed_row = CompletedRow {
-        version: id,
+        version: command_id,
         etag: manifest.etag,
     };
     let (parts_usage, object_usage) = (Usage::parts(all_parts_bytes), Usage::object(manifest.size));
-    let result = match new_version {
+    let success = match new_version {
         None => {
-            reject!(current.check_replaceable(group)?);
+            reject!(current_object.check_replaceable(txn)?);
             reject!(usage::check_quota(
-                group.table,
+                txn.table,
                 bucket_and_key.0,
-                current.usage().saturating_add(parts_usage),
+                current_object.usage().saturating_add(parts_usage),
                 object_usage
             )?);
-            current.replace(group, id, bucket_and_key, Some(manifest))?;
-            rows::put(group.table, Space::Uploads, completed_key, &completed_row)?;
+            current_object.replace(txn, command_id, bucket_and_key, Some(manifest))?;
+            rows::put(txn.table, Space::Uploads, completed_key, &completed_row)?;
             IndexDone::Completed {
-                version: id,
+                version: command_id,
                 etag: manifest.etag,
             }
         }
         Some(new_version) => {
-            let prior_versions = reject!(versions::prior_versions(
-                group,
+            let prior_versions = reject!(versions::find_prior_versions(
+                txn,
                 bucket_and_key,
                 new_version.versioning
             )?);
             reject!(usage::check_quota(
-                group.table,
+                txn.table,
                 bucket_and_key.0,
                 prior_versions.replaced_usage().saturating_add(parts_usage),
                 object_usage
             )?);
-            let version = versions::add_object(
-                group,
-                id,
+            let version_id = versions::add_object(
+                txn,
+                command_id,
                 bucket_and_key,
                 prior_versions,
                 new_version,
@@ -179,77 +188,77 @@ pub(super) fn complete(
             )?;
             let row = CompletedVersionRow {
                 completed: completed_row,
-                id: version,
+                id: version_id,
             };
-            rows::put(group.table, Space::Uploads, completed_key, &row)?;
+            rows::put(txn.table, Space::Uploads, completed_key, &row)?;
             IndexDone::CompletedVersion {
-                version: id,
+                version: command_id,
                 etag: manifest.etag,
-                id: version,
+                id: version_id,
             }
         }
     };
-    let upload_key = open_upload_key(bucket_and_key, upload);
+    let upload_key = open_upload_key(bucket_and_key, upload_id);
     usage::record_change(
-        group.table,
+        txn.table,
         bucket_and_key.0,
         UsageRow::Upload(&upload_key),
         parts_usage,
         Usage::default(),
     )?;
-    group.table.remove(Space::Uploads, &upload_key);
-    if !unlisted_parts.is_empty() {
+    txn.table.remove(Space::Uploads, &upload_key);
+    if !unlisted_part_numbers.is_empty() {
         queue_release(
-            group,
-            id,
+            txn,
+            command_id,
             1,
             ReleaseItem::Parts {
-                upload,
-                numbers: unlisted_parts,
+                upload: upload_id,
+                numbers: unlisted_part_numbers,
             },
         )?;
     }
-    Ok(Ok(result))
+    Ok(Ok(success))
 }
 
 /// Aborts the upload and queues its parts for release.
 pub(super) fn abort(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: (BucketId, &ObjectKey),
-    upload: UploadId,
+    upload_id: UploadId,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
-    reject!(check_upload_exists(group, object, upload)?);
-    let (upload_key, (bytes, _)) = (
-        open_upload_key(object, upload),
-        usage::parts_size_and_count(group.table, upload)?,
+    reject!(check_bucket_and_key(txn, object)?);
+    reject!(check_upload_exists(txn, object, upload_id)?);
+    let (upload_key, (parts_bytes, _)) = (
+        open_upload_key(object, upload_id),
+        usage::parts_size_and_count(txn.table, upload_id)?,
     );
-    let parts_usage = Usage::parts(bytes);
+    let parts_usage = Usage::parts(parts_bytes);
     usage::record_change(
-        group.table,
+        txn.table,
         object.0,
         UsageRow::Upload(&upload_key),
         parts_usage,
         Usage::default(),
     )?;
-    group.table.remove(Space::Uploads, &upload_key);
-    queue_release(group, id, 0, ReleaseItem::Upload(upload))?;
+    txn.table.remove(Space::Uploads, &upload_key);
+    queue_release(txn, command_id, 0, ReleaseItem::Upload(upload_id))?;
     Ok(Ok(IndexDone::Done))
 }
 
-fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload: UploadId) -> Vec<u8> {
-    keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload)
+fn open_upload_key((bucket, key): (BucketId, &ObjectKey), upload_id: UploadId) -> Vec<u8> {
+    keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload_id)
 }
 
 fn check_upload_exists(
-    group: &IndexTxn<'_>,
+    txn: &IndexTxn<'_>,
     object: (BucketId, &ObjectKey),
-    upload: UploadId,
+    upload_id: UploadId,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let upload_row = group
+    let upload_row = txn
         .table
-        .get(Space::Uploads, &open_upload_key(object, upload))?;
+        .get(Space::Uploads, &open_upload_key(object, upload_id))?;
     Ok(if upload_row.is_some() {
         Ok(())
     } else {
@@ -257,37 +266,40 @@ fn check_upload_exists(
     })
 }
 
-/// Validates the listed parts. Returns the numbers of the upload's unlisted parts, and the total
-/// size of all its parts.
+/// Validates the parts that the client listed. Returns the numbers of the uploaded parts that were
+/// not listed, and the total size of all uploaded parts.
 fn check_parts(
-    group: &IndexTxn<'_>,
-    upload: UploadId,
-    size: u64,
+    txn: &IndexTxn<'_>,
+    upload_id: UploadId,
+    object_size: u64,
     listed_parts: &[PartRef],
 ) -> Result<Result<(Vec<u32>, u64), IndexRejection>, TableError> {
     if !listed_parts.is_sorted_by(|previous, next| previous.number < next.number) {
         return Ok(Err(IndexRejection::InvalidPartOrder));
     }
     let mut stored_parts: BTreeMap<u32, PartHead> = BTreeMap::new();
-    let prefix = keys::command(upload.0);
+    let prefix = keys::command(upload_id.0);
     rows::scan_prefix(
-        group.table,
+        txn.table,
         Space::Parts,
         &prefix,
         &prefix,
         &mut |_, value| {
-            let head: PartHead = rows::decode_head(value)?;
-            stored_parts.insert(head.number, head);
+            let part_header: PartHead = rows::decode_head(value)?;
+            stored_parts.insert(part_header.number, part_header);
             Ok(ScanControl::Continue)
         },
     )?;
-    let all_parts_bytes = stored_parts.values().fold(0u64, |all_parts_bytes, head| {
-        all_parts_bytes.saturating_add(head.size)
-    });
+    let all_parts_bytes = stored_parts
+        .values()
+        .fold(0u64, |all_parts_bytes, part_header| {
+            all_parts_bytes.saturating_add(part_header.size)
+        });
     let mut listed_bytes = 0u64;
     for (index, part) in listed_parts.iter().enumerate() {
         match stored_parts.remove(&part.number) {
-            Some(head) if head.version == part.version && head.size == part.bytes => {}
+            Some(part_header)
+                if part_header.version == part.version && part_header.size == part.bytes => {}
             _ => return Ok(Err(IndexRejection::InvalidPart(part.number))),
         }
         if index + 1 < listed_parts.len() && part.bytes < PART_BYTES_MIN {
@@ -295,7 +307,7 @@ fn check_parts(
         }
         listed_bytes = listed_bytes.saturating_add(part.bytes);
     }
-    if listed_bytes != size {
+    if listed_bytes != object_size {
         return Ok(Err(malformed(
             "the part sizes do not add up to the object size",
         )));

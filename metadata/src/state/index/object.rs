@@ -12,11 +12,11 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
-/// Stores `manifest` as the object. `new_version` holds the versioning details, if any.
+/// Stores `manifest` as the object. `new_version` is `None` for an unversioned write.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn put(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
     precondition: &Precondition,
@@ -29,15 +29,17 @@ pub(super) fn put(
             "the body of a PUT must be extents, not parts",
         )));
     };
-    if manifest.version != id {
-        return Ok(Err(malformed("the version is not the command id")));
+    if manifest.version != command_id {
+        return Ok(Err(malformed(
+            "the manifest's version is not the command id",
+        )));
     }
-    reject!(check_bucket_and_key(group, object)?);
-    let current = CurrentObject::load(group.table, object)?;
-    reject!(current.check_precondition(precondition));
+    reject!(check_bucket_and_key(txn, object)?);
+    let current_object = CurrentObject::load(txn.table, object)?;
+    reject!(current_object.check_precondition(precondition));
     let validated_stripes = reject!(stripes::check(
-        group,
-        id,
+        txn,
+        command_id,
         lease,
         manifest.size,
         extents,
@@ -46,32 +48,32 @@ pub(super) fn put(
 
     // Write the stripe rows before releasing anything, because a release may modify the same rows.
     let Some(new_version) = new_version else {
-        reject!(current.check_replaceable(group)?);
+        reject!(current_object.check_replaceable(txn)?);
         reject!(usage::check_quota(
-            group.table,
+            txn.table,
             object.0,
-            current.usage(),
+            current_object.usage(),
             Usage::object(manifest.size)
         )?);
-        validated_stripes.write(group.table)?;
-        current.replace(group, id, object, Some(manifest))?;
+        validated_stripes.write(txn.table)?;
+        current_object.replace(txn, command_id, object, Some(manifest))?;
         return Ok(Ok(IndexDone::Done));
     };
-    let prior_versions = reject!(versions::prior_versions(
-        group,
+    let prior_versions = reject!(versions::find_prior_versions(
+        txn,
         object,
         new_version.versioning
     )?);
     reject!(usage::check_quota(
-        group.table,
+        txn.table,
         object.0,
         prior_versions.replaced_usage(),
         Usage::object(manifest.size)
     )?);
-    validated_stripes.write(group.table)?;
+    validated_stripes.write(txn.table)?;
     Ok(Ok(IndexDone::Version(versions::add_object(
-        group,
-        id,
+        txn,
+        command_id,
         object,
         prior_versions,
         new_version,
@@ -81,18 +83,18 @@ pub(super) fn put(
 
 /// Removes the object, if there is one.
 pub(super) fn delete(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: (BucketId, &ObjectKey),
     precondition: &Precondition,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
-    let current = CurrentObject::load(group.table, object)?;
-    reject!(current.check_precondition(precondition));
-    reject!(current.check_replaceable(group)?);
-    let existed = current.row.is_some();
+    reject!(check_bucket_and_key(txn, object)?);
+    let current_object = CurrentObject::load(txn.table, object)?;
+    reject!(current_object.check_precondition(precondition));
+    reject!(current_object.check_replaceable(txn)?);
+    let existed = current_object.row.is_some();
     if existed {
-        current.replace(group, id, object, None)?;
+        current_object.replace(txn, command_id, object, None)?;
     }
     Ok(Ok(IndexDone::Deleted { existed }))
 }
@@ -110,18 +112,18 @@ impl CurrentObject {
         (bucket, key): (BucketId, &ObjectKey),
     ) -> Result<Self, TableError> {
         let row_key = keys::object(bucket, key.as_str());
-        let Some(row) = table.get(Space::Objects, &row_key)? else {
+        let Some(encoded_row) = table.get(Space::Objects, &row_key)? else {
             return Ok(Self {
                 row_key,
                 attributes: Attributes::default(),
                 row: None,
             });
         };
-        let (attributes, head) = VersionRow::decode_head(&row)?;
+        let (attributes, manifest_header) = VersionRow::decode_head(&encoded_row)?;
         Ok(Self {
             row_key,
             attributes,
-            row: Some((head, row)),
+            row: Some((manifest_header, encoded_row)),
         })
     }
 
@@ -129,63 +131,76 @@ impl CurrentObject {
         &self,
         precondition: &Precondition,
     ) -> Result<(), IndexRejection> {
-        conditions::check_precondition(self.row.as_ref().map(|(head, _)| head), precondition)
+        conditions::check_precondition(
+            self.row
+                .as_ref()
+                .map(|(manifest_header, _)| manifest_header),
+            precondition,
+        )
     }
 
     pub(super) fn usage(&self) -> Usage {
         self.row
             .as_ref()
-            .map_or(Usage::default(), |(head, _)| Usage::object(head.size))
+            .map_or(Usage::default(), |(manifest_header, _)| {
+                Usage::object(manifest_header.size)
+            })
     }
 
-    /// Rejects an unversioned command that would destroy a non-null or locked version.
+    /// Rejects an unversioned command that would destroy a locked version, or a version that has a
+    /// (non-null) version id.
     pub(super) fn check_replaceable(
         &self,
-        group: &IndexTxn<'_>,
+        txn: &IndexTxn<'_>,
     ) -> Result<Result<(), IndexRejection>, TableError> {
         if !self.attributes.id.is_null() {
             return Ok(Err(malformed("the bucket keeps versions of this key")));
         }
-        versions::check_lock(group, &self.attributes, false)
+        versions::check_lock(txn, &self.attributes, false)
     }
 
     /// Replaces the object with `new_manifest`, or deletes it. The old version moves to
-    /// `Space::Past`, and is released once no reader needs it.
+    /// `Space::ReplacedVersions`, and is released once no reader needs it.
     pub(super) fn replace(
         self,
-        group: &mut IndexTxn<'_>,
-        id: CommandId,
+        txn: &mut IndexTxn<'_>,
+        command_id: CommandId,
         (bucket, key): (BucketId, &ObjectKey),
         new_manifest: Option<&Manifest>,
     ) -> Result<(), TableError> {
         let usage_after =
             new_manifest.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
         usage::record_change(
-            group.table,
+            txn.table,
             bucket,
             usage::UsageRow::Version(&self.row_key),
             self.usage(),
             usage_after,
         )?;
         match new_manifest {
-            Some(manifest) => rows::put(group.table, Space::Objects, self.row_key, manifest)?,
-            None => group.table.remove(Space::Objects, &self.row_key),
+            Some(manifest) => rows::put(txn.table, Space::Objects, self.row_key, manifest)?,
+            None => txn.table.remove(Space::Objects, &self.row_key),
         }
-        let Some((head, old_row)) = self.row else {
+        let Some((manifest_header, old_row)) = self.row else {
             return Ok(());
         };
         let replaced_row = ReplacedRow {
-            replaced_at_index: group.log_index,
+            replaced_at_index: txn.log_index,
             bucket,
             key: key.as_str().to_owned(),
             manifest: VersionRow::decode(&old_row)?.manifest,
         };
         rows::put(
-            group.table,
-            Space::Past,
-            keys::command(head.version),
+            txn.table,
+            Space::ReplacedVersions,
+            keys::command(manifest_header.version),
             &replaced_row,
         )?;
-        queue_release(group, id, 0, ReleaseItem::Version(head.version))
+        queue_release(
+            txn,
+            command_id,
+            0,
+            ReleaseItem::Version(manifest_header.version),
+        )
     }
 }

@@ -1,10 +1,12 @@
 //! Reports the state of stripes, so that nodes can tell whether their shards are still needed.
 //!
-//! Invariant: [`StripeState::Garbage`] is final. It is reported only for a stripe that has no row
-//! and can never be committed: either its lease has ended, or its number is below the lease's
-//! watermark (`stripes::check`). A stripe that is unknown to this group is never reported as
-//! garbage. If the stripe's original group was split, the result covers only this group's keys: the
-//! stripe is garbage only when the original group and all its descendants report it as garbage.
+//! Invariant: [`StripeState::Garbage`] is final. A stripe is reported as garbage only if it has no
+//! row and can never be committed: either its lease has ended, or its number is below the lease's
+//! watermark (`stripes::check`). A stripe that is unknown to this metadata group is never reported
+//! as garbage.
+//!
+//! After a split, each group's result covers only its own keys. A stripe is then garbage only if
+//! its original group and all of that group's descendants report it as garbage.
 
 use super::slots;
 use crate::state::rows::{self, GroupHead, LeaseRow};
@@ -16,9 +18,9 @@ use tenfour_types::{LeaseId, StripeId, StripeRow};
 /// Returns the state of each stripe, in request order.
 pub(super) fn stripe_states(
     table: &dyn Table,
-    stripes: &[StripeId],
+    stripe_ids: &[StripeId],
 ) -> Result<Vec<StripeState>, TableError> {
-    if stripes.is_empty() {
+    if stripe_ids.is_empty() {
         return Ok(Vec::new());
     }
     let (head, leases, ancestors) = (
@@ -26,19 +28,19 @@ pub(super) fn stripe_states(
         rows::leases(table)?,
         slots::ancestors(table)?,
     );
-    let stripe_state = |stripe: &StripeId| {
-        if stripe.meta_group != head.group && !ancestors.contains(&stripe.meta_group) {
+    let stripe_state = |stripe_id: &StripeId| {
+        if stripe_id.meta_group != head.group && !ancestors.contains(&stripe_id.meta_group) {
             return Ok(StripeState::Unknown);
         }
-        let row: Option<StripeRow> = rows::get(table, Space::Stripes, &stripe.to_bytes())?;
+        let row: Option<StripeRow> = rows::get(table, Space::Stripes, &stripe_id.to_bytes())?;
         Ok(match row {
             Some(StripeRow {
                 group, overrides, ..
             }) => StripeState::Referenced { group, overrides },
-            None => state_without_row(&leases, *stripe),
+            None => state_without_row(&leases, *stripe_id),
         })
     };
-    stripes
+    stripe_ids
         .iter()
         .take(STRIPE_STATES_MAX)
         .map(stripe_state)
@@ -48,20 +50,21 @@ pub(super) fn stripe_states(
 /// Returns the state of a stripe that has no row.
 pub(super) fn state_without_row(
     leases: &BTreeMap<LeaseId, LeaseRow>,
-    stripe: StripeId,
+    stripe_id: StripeId,
 ) -> StripeState {
-    match leases.get(&stripe.lease) {
+    match leases.get(&stripe_id.lease) {
         Some(lease)
-            if lease.ended_by_fence.is_some() || stripe.counter < lease.watermark.stripes_below =>
+            if lease.ended_by_fence.is_some()
+                || stripe_id.counter < lease.watermark.stripes_below =>
         {
             StripeState::Garbage
         }
         Some(_) => StripeState::Undecided,
-        // Lease ids increase, so an unknown lease below the newest one ended long ago and was
-        // pruned.
+        // Lease ids only increase. An unknown id below the newest one therefore belongs to a lease
+        // that has ended and been pruned.
         None if leases
             .last_key_value()
-            .is_some_and(|(newest_lease, _)| stripe.lease < *newest_lease) =>
+            .is_some_and(|(newest_lease, _)| stripe_id.lease < *newest_lease) =>
         {
             StripeState::Garbage
         }

@@ -1,15 +1,17 @@
-//! Overrides, which record shards that are not on their home disk. Finds the stripes that have
-//! overrides, and clears the overrides once repair has moved the shards home.
+//! Overrides. An override records where a shard is stored if that is not its home, the disk that
+//! its placement group assigns to it. This module lists the stripes that have overrides, and clears
+//! an override once repair has moved the shard home.
 //!
 //! Invariant: a stripe has a marker row if and only if it has overrides, so these few stripes can
 //! be found without a full scan. (Rows written by an older release have no marker until they next
 //! change.)
 //!
-//! An override is cleared by compare-and-swap: only if it is the override that repair saw, and only
-//! if the shard's home is still the disk where repair stored the shard. The second condition holds
-//! if the shard's slot has not moved since the map epoch in the command. A slot that has moved
-//! since then has a new home, whose repair started after this group committed the move, and will
-//! therefore find the row.
+//! An override is cleared by compare-and-swap, under two conditions. First, the override must still
+//! be the one that repair saw. Second, the shard's slot must not have moved since the map epoch in
+//! the command, so that the shard's home is still the disk on which repair stored it.
+//!
+//! If the slot has moved, the override stays. Repair of the new home starts only after this
+//! metadata group has committed the move, so that repair will find the row.
 
 use super::{IndexTxn, malformed, secondary_index, stripes};
 use crate::state::keys::{self, tag};
@@ -22,18 +24,18 @@ use tenfour_types::{DiskId, Epoch, StripeId, StripeRow};
 
 /// Clears the overrides of shards that are now on their home disk.
 pub(super) fn clear(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     epoch: Epoch,
     shards: &[DisplacedShard],
 ) -> Result<IndexReply, TableError> {
-    if epoch > group.head.epoch {
+    if epoch > txn.head.epoch {
         return Ok(Err(malformed(
-            "the map epoch is newer than this group's last fence",
+            "the command's map epoch is newer than the last one that this metadata group applied",
         )));
     }
-    if epoch < group.head.moves_kept_after {
+    if epoch < txn.head.moves_kept_after {
         return Ok(Err(IndexRejection::StaleEpoch {
-            oldest: group.head.moves_kept_after,
+            oldest: txn.head.moves_kept_after,
         }));
     }
     for DisplacedShard {
@@ -43,11 +45,11 @@ pub(super) fn clear(
     } in shards
     {
         let key = stripe.to_bytes();
-        let Some(mut row): Option<StripeRow> = rows::get(group.table, Space::Stripes, &key)? else {
+        let Some(mut row): Option<StripeRow> = rows::get(txn.table, Space::Stripes, &key)? else {
             continue;
         };
         let has_moved = || {
-            stripes::slots_moved_since(group.table, &group.head, row.group, epoch)
+            stripes::slots_moved_since(txn.table, &txn.head, row.group, epoch)
                 .map(|moved_slots| moved_slots.contains_key(index))
         };
         if row.override_for(*index) != Some(*disk) || has_moved()? {
@@ -55,16 +57,17 @@ pub(super) fn clear(
         }
         let old_row = row.clone();
         row.overrides.retain(|entry| entry.index != *index);
-        secondary_index::update(group.table, Some(&old_row), Some(&row))?;
-        rows::put(group.table, Space::Stripes, key.to_vec(), &row)?;
+        secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
+        rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
     }
     Ok(Ok(IndexDone::Done))
 }
 
 /// Points overrides at new disks, for shards that moved but are still not on their home disk. Skips
-/// closed disks, and overrides that have changed or been cleared in the meantime.
-pub(super) fn relocate(
-    group: &mut IndexTxn<'_>,
+/// an override if its new disk is closed to new shards, or if the override has changed or been
+/// cleared in the meantime.
+pub(super) fn relocate_overrides(
+    txn: &mut IndexTxn<'_>,
     shards: &[(DisplacedShard, DiskId)],
 ) -> Result<IndexReply, TableError> {
     for (
@@ -73,28 +76,28 @@ pub(super) fn relocate(
             index,
             disk,
         },
-        new_disk,
+        new_disk_id,
     ) in shards
     {
         let key = stripe.to_bytes();
-        let Some(mut row): Option<StripeRow> = rows::get(group.table, Space::Stripes, &key)? else {
+        let Some(mut row): Option<StripeRow> = rows::get(txn.table, Space::Stripes, &key)? else {
             continue;
         };
-        let is_closed = group
+        let is_new_disk_closed = txn
             .table
-            .get(Space::State, &keys::closed_disk(*new_disk))?
+            .get(Space::State, &keys::closed_disk(*new_disk_id))?
             .is_some();
         let old_row = row.clone();
-        let entry = row
+        let matching_override = row
             .overrides
             .iter_mut()
             .find(|entry| entry.index == *index && entry.disk == *disk);
-        let Some(entry) = entry.filter(|_| !is_closed) else {
+        let Some(matching_override) = matching_override.filter(|_| !is_new_disk_closed) else {
             continue;
         };
-        entry.disk = *new_disk;
-        secondary_index::update(group.table, Some(&old_row), Some(&row))?;
-        rows::put(group.table, Space::Stripes, key.to_vec(), &row)?;
+        matching_override.disk = *new_disk_id;
+        secondary_index::update(txn.table, Some(&old_row), Some(&row))?;
+        rows::put(txn.table, Space::Stripes, key.to_vec(), &row)?;
     }
     Ok(Ok(IndexDone::Done))
 }
@@ -102,12 +105,12 @@ pub(super) fn relocate(
 /// Returns a page of the stripe rows that have overrides.
 pub(super) fn list(
     table: &dyn Table,
-    after: Option<StripeId>,
+    start_after: Option<StripeId>,
     limit: u32,
 ) -> Result<Vec<StripeRow>, TableError> {
-    let mut start = after.map_or_else(|| keys::state(tag::OVERRIDDEN), keys::overridden);
-    if after.is_some() {
-        start.push(0);
+    let mut start_key = start_after.map_or_else(|| keys::state(tag::OVERRIDDEN), keys::overridden);
+    if start_after.is_some() {
+        start_key.push(0);
     }
     let limit = (limit as usize).min(STRIPES_MAX);
     let mut stripe_ids = Vec::new();
@@ -115,7 +118,7 @@ pub(super) fn list(
         table,
         Space::State,
         &[tag::OVERRIDDEN],
-        &start,
+        &start_key,
         &mut |key, _| {
             if stripe_ids.len() == limit {
                 return Ok(ScanControl::Stop);
@@ -128,7 +131,7 @@ pub(super) fn list(
     )?;
     stripe_ids
         .into_iter()
-        .map(|stripe| rows::get(table, Space::Stripes, &stripe.to_bytes()))
+        .map(|stripe_id| rows::get(table, Space::Stripes, &stripe_id.to_bytes()))
         .filter_map(Result::transpose)
         .collect()
 }

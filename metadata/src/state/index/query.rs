@@ -1,4 +1,5 @@
-//! Queries of metadata groups 1..n. Every response is bounded in rows, and therefore in bytes.
+//! Queries of metadata groups 1..n. Every response has a row limit, which also bounds its size in
+//! bytes.
 
 use super::{
     events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index,
@@ -18,20 +19,22 @@ use tenfour_types::{
     VersionId, VersionRef,
 };
 
-/// An upload header that listings include.
+/// The header with an upload's storage class, which upload listings include.
 const STORAGE_CLASS_HEADER: &str = "x-amz-storage-class";
 /// The header with an upload's initiator and grants.
 const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// Listings omit an [`ACL_HEADER`] longer than this, so that a full page fits into a message.
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
-/// Executes a query on a view of the tables; `applied` is the view's log index.
+/// Executes a query on a view of the tables. `applied_index` is the last log index applied to the
+/// view.
 pub fn query_index(
     table: &dyn Table,
-    applied: u64,
+    applied_index: u64,
     query: &IndexQuery,
 ) -> Result<VersionedIndexResponse, TableError> {
-    // Invalid bucket ids are key prefixes of other kinds of rows, which must not be returned.
+    // An invalid bucket id could match the key prefix of another kind of row, so run such a query
+    // against an empty table instead.
     let is_invalid_bucket =
         bucket_of(query).is_some_and(|bucket| !keys::is_valid_bucket_id(bucket));
     let response = if is_invalid_bucket {
@@ -41,9 +44,9 @@ pub fn query_index(
     };
     Ok(VersionedIndexResponse {
         config: GroupHead::load(table)?.config,
-        applied,
+        applied: applied_index,
         response,
-        grouping_version: slots::grouping_version(table)?,
+        grouping_version: slots::last_split_version(table)?,
     })
 }
 
@@ -92,45 +95,56 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
         IndexQuery::Uploads {
             bucket,
             prefix,
-            after,
+            after: start_after,
             limit,
         } => IndexResponse::Uploads(list_uploads(
             table,
             *bucket,
             prefix,
-            after.as_ref(),
+            start_after.as_ref(),
             *limit,
         )?),
         IndexQuery::Parts {
             bucket,
             key,
             upload,
-            after,
+            after: start_after,
             limit,
-        } => IndexResponse::Parts(list_parts(table, (*bucket, key), *upload, *after, *limit)?),
+        } => IndexResponse::Parts(list_parts(
+            table,
+            (*bucket, key),
+            *upload,
+            *start_after,
+            *limit,
+        )?),
         IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_empty(table, *bucket)?),
-        IndexQuery::Stripes { after, limit } => {
-            IndexResponse::Stripes(rows::stripes(table, *after, *limit)?)
-        }
-        IndexQuery::StripesWithOverrides { after, limit } => {
-            IndexResponse::Stripes(overrides::list(table, *after, *limit)?)
-        }
+        IndexQuery::Stripes {
+            after: start_after,
+            limit,
+        } => IndexResponse::Stripes(rows::stripes(table, *start_after, *limit)?),
+        IndexQuery::StripesWithOverrides {
+            after: start_after,
+            limit,
+        } => IndexResponse::Stripes(overrides::list(table, *start_after, *limit)?),
         IndexQuery::StripesAt {
             selectors,
-            after,
+            after: start_after,
             limit,
         } => IndexResponse::StripesAt(secondary_index::rows_matching(
-            table, selectors, *after, *limit,
+            table,
+            selectors,
+            *start_after,
+            *limit,
         )?),
         IndexQuery::StripeIds {
             groups,
-            after,
+            after: start_after,
             up_to,
             limit,
         } => IndexResponse::StripeIds(secondary_index::stripe_ids_of_groups(
             table,
             groups,
-            (*after, *up_to),
+            (*start_after, *up_to),
             *limit,
         )?),
         IndexQuery::PendingRelease => {
@@ -178,24 +192,24 @@ fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, Table
             key,
             version,
             id,
-            after,
+            after: start_after,
             limit,
         } => {
             let manifest = find_manifest(table, (*bucket, key), *version, Some(*id))?;
             let parts = manifest
-                .map(|manifest| object_parts(table, &manifest, *after, *limit))
+                .map(|manifest| list_object_parts(table, &manifest, *start_after, *limit))
                 .transpose()?;
             IndexResponse::ObjectParts(parts)
         }
         IndexQuery::Lifecycle => IndexResponse::Lifecycle(lifecycle::load_progress(table)?),
         IndexQuery::Usage { buckets } => IndexResponse::Usage(usage::bucket_usage(table, buckets)?),
         IndexQuery::Repackable {
-            after,
+            after: start_after,
             limit,
             bytes_max,
         } => IndexResponse::Repackable(repack::find_candidates(
             table,
-            after.as_deref(),
+            start_after.as_deref(),
             *limit,
             *bytes_max,
         )?),
@@ -216,10 +230,11 @@ fn query_object(
 fn query_object_part(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
-    number: u32,
+    part_number: u32,
 ) -> Result<Option<ObjectView>, TableError> {
     let row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    row.map(|row| part_view(table, row, number)).transpose()
+    row.map(|row| part_view(table, row, part_number))
+        .transpose()
 }
 
 fn query_version(
@@ -227,10 +242,11 @@ fn query_version(
     object: (BucketId, &ObjectKey),
     version: Option<VersionRef>,
     range: Option<(u64, u64)>,
-    part: Option<u32>,
+    part_number: Option<u32>,
 ) -> Result<Option<ObjectView>, TableError> {
-    let version_row = versions::find(table, object, version)?.map(|found| found.row);
-    let to_view = |row| match part {
+    let version_row =
+        versions::find(table, object, version)?.map(|found_version| found_version.row);
+    let to_view = |row| match part_number {
         None => object_view(table, row, range),
         Some(number) => part_view(table, row, number),
     };
@@ -248,26 +264,30 @@ fn object_view(
     let segments = range.map_or(Ok(Vec::new()), |range| {
         segments_in_range(table, &manifest, range)
     })?;
-    let parts = match &manifest.body {
+    let part_count = match &manifest.body {
         Body::Extents(_) => None,
         Body::Parts { parts, .. } => Some(parts.len() as u32),
     };
     manifest.body = Body::Extents(Vec::new());
     Ok(ObjectView {
         manifest,
-        part_count: parts,
+        part_count,
         segments,
         attributes,
     })
 }
 
-fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectView, TableError> {
+fn part_view(
+    table: &dyn Table,
+    row: VersionRow,
+    part_number: u32,
+) -> Result<ObjectView, TableError> {
     let Body::Parts { upload, parts } = &row.manifest.body else {
         return object_view(table, row, Some((0, u64::MAX)));
     };
     let (mut offset, mut requested_part) = (0, None);
     for (position, part) in (1..).zip(parts) {
-        if position == number {
+        if position == part_number {
             requested_part = Some(*part);
             break;
         }
@@ -288,63 +308,67 @@ fn part_view(table: &dyn Table, row: VersionRow, number: u32) -> Result<ObjectVi
     })
 }
 
-/// Finds a manifest by the command that created it: the current version, a noncurrent one, or a
-/// replaced one that is still readable.
+/// Finds a manifest by the id of the command that created it. The manifest may belong to the
+/// current version, a noncurrent version, or a replaced version that is still readable.
 fn find_manifest(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
-    version: CommandId,
-    id: Option<VersionId>,
+    command_id: CommandId,
+    version_id: Option<VersionId>,
 ) -> Result<Option<Manifest>, TableError> {
-    let current = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    let find_noncurrent = || match id {
+    let current_row = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
+    let find_noncurrent = || match version_id {
         // The read may have started before versioning was enabled on the bucket.
         None => {
             let null_version = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
-            Ok(null_version.map(|found| found.row))
+            Ok(null_version.map(|found_version| found_version.row))
         }
         Some(id) => VersionRow::get(table, &keys::noncurrent(bucket, key.as_str(), id)),
     };
-    let is_requested = |row: &VersionRow| row.manifest.version == version;
-    if let Some(row) = current
+    let is_requested = |row: &VersionRow| row.manifest.version == command_id;
+    if let Some(row) = current_row
         .filter(is_requested)
         .map_or_else(find_noncurrent, |row| Ok(Some(row)))?
         .filter(is_requested)
     {
         return Ok(Some(row.manifest));
     }
-    let replaced_row: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
-    let floor = GroupHead::load(table)?.release_floor;
-    let is_readable = |replaced: &ReplacedRow| {
-        replaced.replaced_at_index > floor
-            && replaced.bucket == bucket
-            && replaced.key == key.as_str()
+    let replaced_row: Option<ReplacedRow> =
+        rows::get(table, Space::ReplacedVersions, &keys::command(command_id))?;
+    let release_floor = GroupHead::load(table)?.release_floor;
+    let is_readable = |replaced_row: &ReplacedRow| {
+        replaced_row.replaced_at_index > release_floor
+            && replaced_row.bucket == bucket
+            && replaced_row.key == key.as_str()
     };
     Ok(replaced_row
         .filter(is_readable)
-        .map(|replaced| replaced.manifest))
+        .map(|replaced_row| replaced_row.manifest))
 }
 
-fn object_parts(
+fn list_object_parts(
     table: &dyn Table,
     manifest: &Manifest,
-    after: u32,
+    start_after: u32,
     limit: u32,
 ) -> Result<PartPage, TableError> {
     let Body::Parts { upload, parts } = &manifest.body else {
         return Ok(PartPage::default());
     };
-    let mut remaining = parts.iter().filter(|part| part.number > after).peekable();
+    let mut remaining_parts = parts
+        .iter()
+        .filter(|part| part.number > start_after)
+        .peekable();
     let mut page = PartPage::default();
     while page.parts.len() < (limit as usize).min(LIST_KEYS_MAX)
-        && let Some(part_ref) = remaining.next()
+        && let Some(part_ref) = remaining_parts.next()
     {
         page.parts.push(Part {
             extents: Vec::new(),
             ..part_row(table, *upload, part_ref)?
         });
     }
-    page.has_more = remaining.peek().is_some();
+    page.has_more = remaining_parts.peek().is_some();
     Ok(page)
 }
 
@@ -357,7 +381,10 @@ pub(super) fn part_row(
     let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, part_ref.number))?;
     row.filter(|row| row.version == part_ref.version)
         .ok_or_else(|| {
-            TableError::Corrupt(format!("part {} of {upload} is missing", part_ref.number))
+            TableError::Corrupt(format!(
+                "the row of part {} of upload {upload} is missing",
+                part_ref.number
+            ))
         })
 }
 
@@ -409,27 +436,28 @@ impl SegmentCollector<'_> {
             if self.is_done() {
                 break;
             }
-            let end = self.offset + u64::from(extent.bytes);
-            if end > self.range.0 {
-                let row = self.stripe_row(extent.stripe)?;
+            let extent_end = self.offset + u64::from(extent.bytes);
+            if extent_end > self.range.0 {
+                let row = self.load_stripe_row(extent.stripe)?;
                 self.segments.push(Segment {
                     object_offset: self.offset,
                     extent: *extent,
                     row,
                 });
             }
-            self.offset = end;
+            self.offset = extent_end;
         }
         Ok(())
     }
 
-    fn stripe_row(&self, id: StripeId) -> Result<Arc<StripeRow>, TableError> {
-        if let Some(last) = self.segments.last().filter(|last| last.row.id == id) {
-            return Ok(Arc::clone(&last.row));
+    fn load_stripe_row(&self, stripe_id: StripeId) -> Result<Arc<StripeRow>, TableError> {
+        if let Some(last_segment) = self.segments.last().filter(|last| last.row.id == stripe_id) {
+            return Ok(Arc::clone(&last_segment.row));
         }
-        let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &id.to_bytes())?;
-        row.map(Arc::new)
-            .ok_or_else(|| TableError::Corrupt(format!("the row of stripe {id:?} is missing")))
+        let row: Option<StripeRow> = rows::get(self.table, Space::Stripes, &stripe_id.to_bytes())?;
+        row.map(Arc::new).ok_or_else(|| {
+            TableError::Corrupt(format!("the row of stripe {stripe_id:?} is missing"))
+        })
     }
 }
 
@@ -437,34 +465,34 @@ fn list_uploads(
     table: &dyn Table,
     bucket: BucketId,
     prefix: &str,
-    after: Option<&(String, Option<UploadId>)>,
+    start_after: Option<&(String, Option<UploadId>)>,
     limit: u32,
 ) -> Result<Vec<UploadView>, TableError> {
     let key_prefix = keys::uploads_of_prefix(upload_tag::OPEN, bucket, prefix);
-    let start = match after {
+    let start_key = match start_after {
         None => key_prefix.clone(),
         Some((key, None)) => keys::prefix_end(keys::uploads_of_key(upload_tag::OPEN, bucket, key)),
         Some((key, Some(upload))) => {
-            let mut start = keys::upload(upload_tag::OPEN, bucket, key, *upload);
-            start.push(0);
-            start
+            let mut start_key = keys::upload(upload_tag::OPEN, bucket, key, *upload);
+            start_key.push(0);
+            start_key
         }
     };
     let limit = (limit as usize).min(LIST_KEYS_MAX);
-    let (mut views, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
+    let (mut upload_views, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
     rows::scan_prefix(
         table,
         Space::Uploads,
         &key_prefix,
-        &key_prefix.clone().max(start),
+        &key_prefix.clone().max(start_key),
         &mut |key, value| {
             if owned_slots
                 .as_ref()
-                .is_some_and(|owned_slots| !owned_slots.owns_upload(key))
+                .is_some_and(|owned_slots| !owned_slots.owns_upload_row(key))
             {
                 return Ok(ScanControl::Continue);
             }
-            if views.len() == limit {
+            if upload_views.len() == limit {
                 return Ok(ScanControl::Stop);
             }
             let mut view = upload_view(key, value)?;
@@ -474,16 +502,16 @@ fn list_uploads(
                 name == STORAGE_CLASS_HEADER
                     || (name == ACL_HEADER && value.len() <= LISTED_ACL_BYTES_MAX)
             });
-            views.push(view);
+            upload_views.push(view);
             Ok(ScanControl::Continue)
         },
     )?;
-    Ok(views)
+    Ok(upload_views)
 }
 
 fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
-    let (key, upload) =
-        keys::parse_upload(key).ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
+    let (key, upload) = keys::parse_upload(key)
+        .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
     let UploadRow {
         created_ms,
         checksum,
@@ -502,7 +530,7 @@ fn list_parts(
     table: &dyn Table,
     (bucket, key): (BucketId, &ObjectKey),
     upload: UploadId,
-    after: u32,
+    start_after: u32,
     limit: u32,
 ) -> Result<Option<UploadPartsPage>, TableError> {
     let row_key = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload);
@@ -511,12 +539,12 @@ fn list_parts(
     };
     let limit = limit.min(PARTS_MAX) as usize;
     let (mut parts, mut has_more) = (Vec::new(), false);
-    let start = keys::part(upload, after.saturating_add(1));
+    let start_key = keys::part(upload, start_after.saturating_add(1));
     rows::scan_prefix(
         table,
         Space::Parts,
         &keys::command(upload.0),
-        &start,
+        &start_key,
         &mut |_, value| {
             if parts.len() == limit {
                 has_more = limit > 0;
@@ -547,9 +575,9 @@ fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
         (Space::Uploads, upload_prefix),
     ] {
         rows::scan_prefix(table, space, &prefix, &prefix, &mut |key, _| {
-            let is_owned = |owned_slots: &slots::SlotMap| match space {
-                Space::Uploads => owned_slots.owns_upload(key),
-                _ => owned_slots.owns_row(key),
+            let is_owned = |owned_slots: &slots::KeySlotMap| match space {
+                Space::Uploads => owned_slots.owns_upload_row(key),
+                _ => owned_slots.owns_object_row(key),
             };
             has_no_rows &= !owned_slots.as_ref().is_none_or(is_owned);
             Ok(if has_no_rows {

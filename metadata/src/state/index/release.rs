@@ -1,9 +1,11 @@
-//! Deferred release. Data replaced at a log index stays readable until all gateways have finished
-//! the reads they started before that index. Then its parts and stripe bytes are freed.
+//! Deferred release of overwritten and deleted (*replaced*) data. Data that was replaced at a log
+//! index stays readable until all gateways have finished the reads that they started before that
+//! index. Then its parts and stripe bytes are freed. Gateways report the progress of their reads in
+//! watermark commands.
 //!
-//! The work per command is bounded, and later commands continue it. Each command that queues an
-//! item also frees slightly more than one item's worth of rows, so the queue cannot grow without
-//! bound between watermarks.
+//! Each command does a bounded amount of this work, and later commands continue it. A command that
+//! queues an item also frees slightly more rows than a typical item has, so the queue cannot grow
+//! without bound between watermarks.
 
 use super::{IndexTxn, stripes};
 use crate::state::keys::{self, tag, upload_tag};
@@ -12,86 +14,87 @@ use crate::table::{ScanControl, Space, Table, TableError};
 use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
-/// Rows freed per fence or watermark. May be exceeded by one large part.
-const ROWS_PER_WATERMARK: usize = 256;
+/// Maximum number of rows freed by each fence or watermark command. One large part may exceed the
+/// limit.
+const ROWS_FREED_PER_WATERMARK: usize = 256;
 /// Rows freed by each command that queues a release.
-const ROWS_PER_COMMAND: usize = 4;
+const ROWS_FREED_PER_COMMAND: usize = 4;
 
 /// Queues an item for release. `ordinal` distinguishes several items of one command.
 pub(super) fn queue_release(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     ordinal: u8,
     item: ReleaseItem,
 ) -> Result<(), TableError> {
-    let key = keys::released(group.log_index, id, ordinal);
+    let key = keys::released(txn.log_index, command_id, ordinal);
     rows::put(
-        group.table,
-        Space::Released,
+        txn.table,
+        Space::ReleaseQueue,
         key,
         &ReleaseQueueRow {
             item,
             freed_count: 0,
         },
     )?;
-    free_releasable(group, ROWS_PER_COMMAND)
+    free_releasable(txn, ROWS_FREED_PER_COMMAND)
 }
 
-/// Recomputes the release floor (the log index up to which replaced data may be freed) after a
-/// watermark or the end of a lease, and frees a batch of rows.
-pub(super) fn advance_floor(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
-    let leases = rows::leases(group.table)?;
+/// Recomputes the release floor (the log index up to which replaced data may be freed), and frees a
+/// batch of rows. Called after a watermark advances or a lease ends.
+pub(super) fn advance_release_floor(txn: &mut IndexTxn<'_>) -> Result<(), TableError> {
+    let leases = rows::leases(txn.table)?;
     let live_leases = leases
         .values()
         .filter(|lease| lease.ended_by_fence.is_none());
-    // With no live lease there are no readers, so everything so far can be freed.
-    let floor = live_leases
+    // With no live lease there are no readers, so everything queued so far can be freed.
+    let release_floor = live_leases
         .map(|lease| lease.watermark.reads_below)
         .min()
-        .unwrap_or(group.log_index);
-    if floor > group.head.release_floor {
-        group.head.release_floor = floor;
-        group.head.save(group.table)?;
+        .unwrap_or(txn.log_index);
+    if release_floor > txn.head.release_floor {
+        txn.head.release_floor = release_floor;
+        txn.head.save(txn.table)?;
     }
-    free_releasable(group, ROWS_PER_WATERMARK)
+    free_releasable(txn, ROWS_FREED_PER_WATERMARK)
 }
 
-fn free_releasable(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> {
-    let initial_freed_below = group.head.freed_below;
-    if group.head.release_floor < initial_freed_below {
+fn free_releasable(txn: &mut IndexTxn<'_>, mut row_budget: usize) -> Result<(), TableError> {
+    let initial_freed_below = txn.head.freed_below;
+    if txn.head.release_floor < initial_freed_below {
         return Ok(());
     }
-    while budget > 0 {
-        let Some((key, log_index, row)) = next_releasable(group)? else {
+    while row_budget > 0 {
+        let Some((key, log_index, row)) = next_releasable(txn)? else {
             break;
         };
-        group.head.freed_below = log_index;
-        match free_item(group, row, &mut budget)? {
-            None => group.table.remove(Space::Released, &key),
+        txn.head.freed_below = log_index;
+        match free_item(txn, row, &mut row_budget)? {
+            None => txn.table.remove(Space::ReleaseQueue, &key),
             Some(remainder) => {
-                rows::put(group.table, Space::Released, key, &remainder)?;
+                rows::put(txn.table, Space::ReleaseQueue, key, &remainder)?;
                 break;
             }
         }
     }
-    if group.head.freed_below != initial_freed_below {
-        group.head.save(group.table)?;
+    if txn.head.freed_below != initial_freed_below {
+        txn.head.save(txn.table)?;
     }
     Ok(())
 }
 
-/// Returns the oldest queued item, if it is at or below the floor.
+/// Returns the oldest queued item, if its log index is at or below the release floor.
 fn next_releasable(
-    group: &IndexTxn<'_>,
+    txn: &IndexTxn<'_>,
 ) -> Result<Option<(Vec<u8>, u64, ReleaseQueueRow)>, TableError> {
     let mut next_item = None;
-    let start = group.head.freed_below.to_be_bytes();
-    group
-        .table
-        .scan(Space::Released, &start, &mut |key, value| {
-            let log_index = keys::released_index(key)
-                .ok_or_else(|| TableError::Corrupt("invalid key of a released row".into()))?;
-            if log_index <= group.head.release_floor {
+    let start_key = txn.head.freed_below.to_be_bytes();
+    txn.table
+        .scan(Space::ReleaseQueue, &start_key, &mut |key, value| {
+            let log_index = keys::parse_release_log_index(key).ok_or_else(|| {
+                TableError::Corrupt("invalid row key in the release queue".into())
+            })?;
+            if log_index <= txn.head.release_floor {
                 next_item = Some((key.to_vec(), log_index, rows::decode(value)?));
             }
             Ok(ScanControl::Stop)
@@ -103,10 +106,10 @@ fn next_releasable(
 pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
     let (head, mut oldest_index) = (GroupHead::load(table)?, None);
     table.scan(
-        Space::Released,
+        Space::ReleaseQueue,
         &head.freed_below.to_be_bytes(),
         &mut |key, _| {
-            oldest_index = keys::released_index(key);
+            oldest_index = keys::parse_release_log_index(key);
             Ok(ScanControl::Stop)
         },
     )?;
@@ -118,40 +121,34 @@ pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>
 
 /// Frees as much of the item as the budget allows, and returns the remainder, if any.
 fn free_item(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     row: ReleaseQueueRow,
-    budget: &mut usize,
+    row_budget: &mut usize,
 ) -> Result<Option<ReleaseQueueRow>, TableError> {
-    let ReleaseQueueRow {
-        item,
-        freed_count: items_freed,
-    } = row;
-    let progress = match &item {
-        ReleaseItem::Version(version) => free_version(group, *version, items_freed, budget)?,
-        ReleaseItem::Extents(extents) => free_extents(group, extents, items_freed, budget)?,
+    let ReleaseQueueRow { item, freed_count } = row;
+    let resume_position = match &item {
+        ReleaseItem::Version(version) => free_version(txn, *version, freed_count, row_budget)?,
+        ReleaseItem::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
         ReleaseItem::Parts { upload, numbers } => {
-            free_parts(group, *upload, numbers, items_freed, budget)?
+            free_parts(txn, *upload, numbers, freed_count, row_budget)?
         }
-        ReleaseItem::Upload(upload) => free_upload(group, *upload, budget)?,
-        ReleaseItem::Lease(lease) => free_lease(group, *lease, budget)?,
+        ReleaseItem::Upload(upload) => free_upload(txn, *upload, row_budget)?,
+        ReleaseItem::Lease(lease) => free_lease(txn, *lease, row_budget)?,
         ReleaseItem::Moves(epoch) => free_rows(
-            group,
+            txn,
             Space::State,
             &keys::moves(*epoch, None, None),
-            budget,
+            row_budget,
         )?,
     };
-    Ok(progress.map(|items_freed| ReleaseQueueRow {
-        item,
-        freed_count: items_freed,
-    }))
+    Ok(resume_position.map(|freed_count| ReleaseQueueRow { item, freed_count }))
 }
 
 fn free_version(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     version: CommandId,
-    items_freed: u32,
-    budget: &mut usize,
+    freed_count: u32,
+    row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
     let key = keys::command(version);
     let Some(ReplacedRow {
@@ -159,126 +156,126 @@ fn free_version(
         key: object_key,
         manifest,
         ..
-    }) = rows::get(group.table, Space::Past, &key)?
+    }) = rows::get(txn.table, Space::ReplacedVersions, &key)?
     else {
         return Ok(None);
     };
-    let progress = match &manifest.body {
-        Body::Extents(extents) => free_extents(group, extents, items_freed, budget)?,
+    let resume_position = match &manifest.body {
+        Body::Extents(extents) => free_extents(txn, extents, freed_count, row_budget)?,
         Body::Parts { upload, parts } => {
-            let numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
-            let progress = free_parts(group, *upload, &numbers, items_freed, budget)?;
-            if progress.is_none() {
+            let part_numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
+            let resume_position = free_parts(txn, *upload, &part_numbers, freed_count, row_budget)?;
+            if resume_position.is_none() {
                 let completed_key =
                     keys::upload(upload_tag::COMPLETED, bucket, &object_key, *upload);
-                group.table.remove(Space::Uploads, &completed_key);
+                txn.table.remove(Space::Uploads, &completed_key);
             }
-            progress
+            resume_position
         }
     };
-    if progress.is_none() {
-        group.table.remove(Space::Past, &key);
-        *budget = budget.saturating_sub(1);
+    if resume_position.is_none() {
+        txn.table.remove(Space::ReplacedVersions, &key);
+        *row_budget = row_budget.saturating_sub(1);
     }
-    Ok(progress)
+    Ok(resume_position)
 }
 
 fn free_extents(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     extents: &[Extent],
-    items_freed: u32,
-    budget: &mut usize,
+    freed_count: u32,
+    row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    for (position, extent) in extents.iter().enumerate().skip(items_freed as usize) {
-        if *budget == 0 {
+    for (position, extent) in extents.iter().enumerate().skip(freed_count as usize) {
+        if *row_budget == 0 {
             return Ok(Some(position as u32));
         }
-        stripes::release_extent(group.table, extent)?;
-        *budget -= 1;
+        stripes::release_extent(txn.table, extent)?;
+        *row_budget -= 1;
     }
     Ok(None)
 }
 
 fn free_parts(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     upload: UploadId,
-    numbers: &[u32],
-    items_freed: u32,
-    budget: &mut usize,
+    part_numbers: &[u32],
+    freed_count: u32,
+    row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    for (position, &number) in numbers.iter().enumerate().skip(items_freed as usize) {
-        if *budget == 0 {
+    for (position, &number) in part_numbers.iter().enumerate().skip(freed_count as usize) {
+        if *row_budget == 0 {
             return Ok(Some(position as u32));
         }
-        free_part(group, &keys::part(upload, number), budget)?;
+        free_part(txn, &keys::part(upload, number), row_budget)?;
     }
     Ok(None)
 }
 
 fn free_upload(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     upload: UploadId,
-    budget: &mut usize,
+    row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let part_keys = first_keys(group, Space::Parts, &keys::command(upload.0), *budget)?;
+    let part_keys =
+        first_keys_with_prefix(txn, Space::Parts, &keys::command(upload.0), *row_budget)?;
     for key in part_keys {
-        if *budget == 0 {
+        if *row_budget == 0 {
             return Ok(Some(0));
         }
-        free_part(group, &key, budget)?;
+        free_part(txn, &key, row_budget)?;
     }
-    Ok(if *budget == 0 { Some(0) } else { None })
+    Ok(if *row_budget == 0 { Some(0) } else { None })
 }
 
-/// Frees a part in one step: it has at most a few hundred extents.
-fn free_part(group: &mut IndexTxn<'_>, key: &[u8], budget: &mut usize) -> Result<(), TableError> {
+/// Frees a whole part regardless of the budget, since a part has at most a few hundred extents.
+fn free_part(txn: &mut IndexTxn<'_>, key: &[u8], row_budget: &mut usize) -> Result<(), TableError> {
     let part: Option<tenfour_metadata_client::api::index::Part> =
-        rows::get(group.table, Space::Parts, key)?;
+        rows::get(txn.table, Space::Parts, key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {
-        stripes::release_extent(group.table, extent)?;
+        stripes::release_extent(txn.table, extent)?;
     }
-    *budget = budget.saturating_sub(1 + part.map_or(0, |part| part.extents.len()));
-    group.table.remove(Space::Parts, key);
+    *row_budget = row_budget.saturating_sub(1 + part.map_or(0, |part| part.extents.len()));
+    txn.table.remove(Space::Parts, key);
     Ok(())
 }
 
 fn free_lease(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     lease: LeaseId,
-    budget: &mut usize,
+    row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let progress = free_rows(group, Space::Replies, &lease.0.to_be_bytes(), budget)?;
-    if progress.is_none() {
-        group
-            .table
+    let resume_position = free_rows(txn, Space::Replies, &lease.0.to_be_bytes(), row_budget)?;
+    if resume_position.is_none() {
+        txn.table
             .remove(Space::State, &keys::state_number(tag::LEASE, lease.0));
     }
-    Ok(progress)
+    Ok(resume_position)
 }
 
 /// Removes the rows whose keys begin with `prefix`.
 fn free_rows(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     space: Space,
     prefix: &[u8],
-    budget: &mut usize,
+    row_budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let keys = first_keys(group, space, prefix, *budget)?;
-    for key in &keys {
-        group.table.remove(space, key);
+    let row_keys = first_keys_with_prefix(txn, space, prefix, *row_budget)?;
+    for key in &row_keys {
+        txn.table.remove(space, key);
     }
-    *budget -= keys.len();
-    Ok(if *budget == 0 { Some(0) } else { None })
+    *row_budget -= row_keys.len();
+    Ok(if *row_budget == 0 { Some(0) } else { None })
 }
 
-fn first_keys(
-    group: &IndexTxn<'_>,
+fn first_keys_with_prefix(
+    txn: &IndexTxn<'_>,
     space: Space,
     prefix: &[u8],
     limit: usize,
 ) -> Result<Vec<Vec<u8>>, TableError> {
     let mut row_keys = Vec::new();
-    rows::scan_prefix(group.table, space, prefix, prefix, &mut |key, _| {
+    rows::scan_prefix(txn.table, space, prefix, prefix, &mut |key, _| {
         if row_keys.len() == limit {
             return Ok(ScanControl::Stop);
         }

@@ -16,34 +16,34 @@ use tenfour_types::{
 };
 
 /// Maximum number of rows scanned per query.
-const ROWS_MAX: u32 = 1000;
-/// Maximum number of shards that a small object spans in a full stripe.
-const SHARDS_MAX: u32 = 2;
+const SCANNED_ROWS_MAX: u32 = 1000;
+/// An object that spans more shards than this is repacked.
+const SPANNED_SHARDS_MAX: u32 = 2;
 /// A well-packed object uses at most this multiple of its size on disk, plus `DISK_BYTES_SLACK`.
-const DISK_FACTOR_MAX: u64 = 3;
+const SPACE_AMPLIFICATION_MAX: u64 = 3;
 const DISK_BYTES_SLACK: u64 = 16 << 10;
 
-/// Scans the next rows for repacking candidates.
+/// Scans up to `limit` rows after `start_after` for objects that should be repacked.
 pub(super) fn find_candidates(
     table: &dyn Table,
-    after: Option<&[u8]>,
+    start_after: Option<&[u8]>,
     limit: u32,
     bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
-    let start = after.map_or(Vec::new(), |after| [after, &[0]].concat());
+    let start_key = start_after.map_or(Vec::new(), |start_after| [start_after, &[0]].concat());
     let (mut small_objects, mut row_count, mut last_key, mut has_more) =
         (Vec::new(), 0, None, false);
     let owned_slots = slots::ownership_filter(table)?;
-    table.scan(Space::Objects, &start, &mut |row_key, value| {
-        has_more = row_count == limit.min(ROWS_MAX);
+    table.scan(Space::Objects, &start_key, &mut |row_key, value| {
+        has_more = row_count == limit.min(SCANNED_ROWS_MAX);
         if has_more {
             return Ok(ScanControl::Stop);
         }
         (row_count, last_key) = (row_count + 1, Some(row_key.to_vec()));
-        // `parse_version` skips the rows that only point to a key's null version.
+        // `parse_version` below skips the rows that only point to a key's null version.
         let is_owned = owned_slots
             .as_ref()
-            .is_none_or(|owned_slots| owned_slots.owns_row(row_key));
+            .is_none_or(|owned_slots| owned_slots.owns_object_row(row_key));
         if let Some((bucket, key)) = keys::parse_version(row_key).filter(|_| is_owned) {
             let VersionRow {
                 attributes,
@@ -58,8 +58,9 @@ pub(super) fn find_candidates(
                 && extent.bytes <= bytes_max
                 && !is_sse_c
             {
-                let key = ObjectKey::new(&key)
-                    .map_err(|_| TableError::Corrupt("invalid version key".into()))?;
+                let key = ObjectKey::new(&key).map_err(|_| {
+                    TableError::Corrupt("invalid object key in the objects table".into())
+                })?;
                 small_objects.push(Repackable {
                     bucket,
                     key,
@@ -98,27 +99,28 @@ fn is_poorly_packed(
         shard_bytes if shard_bytes >= bytes_max as usize => shard_bytes,
         _ => Shape::FULL.shard_bytes(data_bytes),
     };
-    let shard_of = |stripe_offset: u32| stripe_offset / shard_bytes as u32;
-    let shard_count = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
+    let shard_index_at = |stripe_offset: u32| stripe_offset / shard_bytes as u32;
+    let shard_count = shard_index_at(offset + bytes.max(&1) - 1) - shard_index_at(*offset) + 1;
     let stripe_disk_bytes = Shape::FULL.disk_bytes(data_bytes) as u64;
     let disk_bytes = stripe_disk_bytes * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
-    shard_count > SHARDS_MAX || disk_bytes > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
+    shard_count > SPANNED_SHARDS_MAX
+        || disk_bytes > SPACE_AMPLIFICATION_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 
 /// Points a version at `new_extents`, provided that it still has `old_extents`.
 pub(super) fn repack(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     lease: &LeaseRow,
     object: (BucketId, &ObjectKey),
     version: VersionRef,
     (old_extents, new_extents): (&[Extent], &[Extent]),
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_bucket_and_key(txn, object)?);
     let is_unchanged = |version: &FoundVersion| matches!(&version.row.manifest.body, Body::Extents(extents) if extents == old_extents);
     let Some(found_version) =
-        versions::find(group.table, object, Some(version))?.filter(is_unchanged)
+        versions::find(txn.table, object, Some(version))?.filter(is_unchanged)
     else {
         return Ok(Err(IndexRejection::PreconditionFailed));
     };
@@ -127,17 +129,22 @@ pub(super) fn repack(
         is_current,
     } = found_version;
     let validated_stripes = reject!(stripes::check(
-        group,
-        id,
+        txn,
+        command_id,
         lease,
         row.manifest.size,
         new_extents,
         stripes
     )?);
-    validated_stripes.write(group.table)?;
+    validated_stripes.write(txn.table)?;
     row.manifest.body = Body::Extents(new_extents.to_vec());
-    row.put(group.table, row.row_key(object, is_current))?;
+    row.put(txn.table, row.row_key(object, is_current))?;
     // The old extents stay readable until reads that started earlier have finished.
-    queue_release(group, id, 0, ReleaseItem::Extents(old_extents.to_vec()))?;
+    queue_release(
+        txn,
+        command_id,
+        0,
+        ReleaseItem::Extents(old_extents.to_vec()),
+    )?;
     Ok(Ok(IndexDone::Done))
 }

@@ -1,8 +1,8 @@
 //! Adjusts a restored metadata group, so that its rows point to where the shards actually are.
 //!
-//! Shards that moved between the backup and the loss are not where the restored map expects them.
-//! Stripes written since the backup have no row, and must be distinguished from those already
-//! released at the time of the backup.
+//! Shards that moved between the backup and the loss of the metadata are not where the restored map
+//! expects them. Stripes written since the backup have no row, and must be distinguished from
+//! stripes that were released before the backup.
 
 use super::outcome::state_without_row;
 use super::secondary_index;
@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::index::StripeState;
 use tenfour_types::{Override, StripeId, StripeRow};
 
 /// Replaces a stripe's overrides.
-pub fn relocate(
+pub fn replace_overrides(
     table: &mut dyn TableMut,
     row: &StripeRow,
     overrides: Vec<Override>,

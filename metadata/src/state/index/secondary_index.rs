@@ -4,8 +4,8 @@
 //! Invariant: once
 //! [`IndexStripes`](tenfour_metadata_client::api::index::IndexCommand::IndexStripes) has covered
 //! the whole table, the index matches the rows exactly. From the first such command on, every row
-//! change also updates the index. Before that there is no index, because an older replica would not
-//! maintain it.
+//! change also updates the index. The index does not exist before that command, because a replica
+//! that runs an older release would not maintain it.
 
 use super::IndexTxn;
 use crate::state::keys::{self, tag};
@@ -16,17 +16,17 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{PlacementGroupId, StripeId, StripeRow};
 
-/// Minimum initial number of stripes scanned per selector. With many selectors, a few stripes from
-/// each fill a page.
+/// Minimum number of entries that the first scan reads per selector. With many selectors, a few
+/// entries from each are enough to fill a page.
 const ENTRIES_PER_SELECTOR_MIN: usize = 16;
 
 /// Returns the selectors under which a row is indexed.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
     let overrides = row.overrides.iter();
-    let override_selectors = overrides.flat_map(|overrides| {
+    let override_selectors = overrides.flat_map(|entry| {
         [
-            StripeSelector::OverrideFrom(row.group, overrides.index),
-            StripeSelector::OverrideOn(overrides.disk),
+            StripeSelector::OverrideFrom(row.group, entry.index),
+            StripeSelector::OverrideOn(entry.disk),
         ]
     });
     let mut selectors: Vec<StripeSelector> = std::iter::once(StripeSelector::Group(row.group))
@@ -52,8 +52,9 @@ pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
     Ok(backfill_progress(table)? == Some(None))
 }
 
-/// Sets the override mark if the new row has overrides, and removes it if only the old row had any.
-fn update_override_mark(
+/// Writes the stripe's marker row if the new row has overrides. Removes the marker if only the old
+/// row had overrides.
+fn update_override_marker(
     table: &mut dyn TableMut,
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
@@ -76,20 +77,23 @@ pub(super) fn update(
     old_row: Option<&StripeRow>,
     new_row: Option<&StripeRow>,
 ) -> Result<(), TableError> {
-    update_override_mark(table, old_row, new_row)?;
+    update_override_marker(table, old_row, new_row)?;
     if backfill_progress(table)?.is_none() {
         return Ok(());
     }
     let [old_selectors, new_selectors] =
         [old_row, new_row].map(|row| row.map_or_else(Vec::new, selectors_of));
-    let Some(stripe) = old_row.or(new_row).map(|row| row.id) else {
+    let Some(stripe_id) = old_row.or(new_row).map(|row| row.id) else {
         return Ok(());
     };
     for selector in old_selectors
         .iter()
         .filter(|selector| !new_selectors.contains(selector))
     {
-        table.remove(Space::State, &keys::stripe_index(*selector, Some(stripe)));
+        table.remove(
+            Space::State,
+            &keys::stripe_index(*selector, Some(stripe_id)),
+        );
     }
     for selector in new_selectors
         .iter()
@@ -98,7 +102,7 @@ pub(super) fn update(
         rows::put(
             table,
             Space::State,
-            keys::stripe_index(*selector, Some(stripe)),
+            keys::stripe_index(*selector, Some(stripe_id)),
             &(),
         )?;
     }
@@ -106,26 +110,26 @@ pub(super) fn update(
 }
 
 /// Indexes the next batch of rows of a table that predates the index.
-pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
-    let last_indexed = match backfill_progress(group.table)? {
+pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+    let last_indexed = match backfill_progress(txn.table)? {
         Some(None) => return Ok(Ok(IndexDone::Done)),
         Some(last_indexed) => last_indexed,
         None => None,
     };
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let batch = rows::stripes(group.table, last_indexed, limit as u32)?;
-    let new_last_indexed = batch
+    let batch = rows::stripes(txn.table, last_indexed, limit as u32)?;
+    let new_last_indexed_id = batch
         .last()
         .map(|row| row.id)
         .filter(|_| batch.len() == limit);
     rows::put(
-        group.table,
+        txn.table,
         Space::State,
         keys::state(tag::STRIPE_INDEX_PROGRESS),
-        &new_last_indexed,
+        &new_last_indexed_id,
     )?;
     for row in &batch {
-        update(group.table, None, Some(row))?;
+        update(txn.table, None, Some(row))?;
     }
     Ok(Ok(IndexDone::Done))
 }
@@ -134,28 +138,28 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
 pub(super) fn rows_matching(
     table: &dyn Table,
     selectors: &[StripeSelector],
-    after: Option<StripeId>,
+    start_after: Option<StripeId>,
     limit: u32,
 ) -> Result<Option<StripePage<StripeRow>>, TableError> {
     if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
     let StripePage {
-        items: mut matches,
-        up_to,
-    } = scan_range(table, selectors, (after, None), limit)?;
-    matches.dedup_by_key(|(stripe, _)| *stripe);
+        items: mut matching_entries,
+        up_to: end_id,
+    } = scan_range(table, selectors, (start_after, None), limit)?;
+    matching_entries.dedup_by_key(|(stripe, _)| *stripe);
     let load_row = |(stripe, _): (StripeId, StripeSelector)| {
         rows::get(table, Space::Stripes, &stripe.to_bytes())
     };
-    let matches: Result<_, TableError> = matches
+    let matching_rows: Result<_, TableError> = matching_entries
         .into_iter()
         .map(load_row)
         .filter_map(Result::transpose)
         .collect();
     Ok(Some(StripePage {
-        items: matches?,
-        up_to,
+        items: matching_rows?,
+        up_to: end_id,
     }))
 }
 
@@ -174,24 +178,24 @@ pub(super) fn stripe_ids_of_groups(
         groups.iter().copied().map(StripeSelector::Group).collect();
     let StripePage {
         items: entries,
-        up_to,
+        up_to: end_id,
     } = scan_range(table, &selectors, range, limit)?;
-    let group_entry = |(stripe, selector)| match selector {
+    let to_group_entry = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
         StripeSelector::OverrideFrom(..) | StripeSelector::OverrideOn(_) => None,
     };
     Ok(Some(StripePage {
-        items: entries.into_iter().filter_map(group_entry).collect(),
-        up_to,
+        items: entries.into_iter().filter_map(to_group_entry).collect(),
+        up_to: end_id,
     }))
 }
 
-/// Returns about `limit` index entries for the selectors, with ids in `(after, up_to]`, sorted by
-/// id.
+/// Returns about `limit` index entries for the selectors, with stripe ids in `(start_after,
+/// end_id]`, sorted by id.
 fn scan_range(
     table: &dyn Table,
     selectors: &[StripeSelector],
-    (after, up_to): (Option<StripeId>, Option<StripeId>),
+    (start_after, end_id): (Option<StripeId>, Option<StripeId>),
     limit: u32,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
     let mut selectors = selectors.to_vec();
@@ -201,8 +205,10 @@ fn scan_range(
     let mut per_selector_limit =
         (2 * limit / selectors.len().max(1)).clamp(ENTRIES_PER_SELECTOR_MIN.min(limit), limit);
     loop {
-        let mut page = scan_selectors(table, &selectors, (after, up_to), per_selector_limit)?;
-        // If most selectors are empty, a few entries each do not fill the page: retry with more.
+        let mut page =
+            scan_selectors(table, &selectors, (start_after, end_id), per_selector_limit)?;
+        // If most selectors are empty, the page is underfilled. Retry with a higher limit per
+        // selector.
         if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector_limit < limit {
             per_selector_limit = (4 * per_selector_limit).min(limit);
             continue;
@@ -223,18 +229,18 @@ fn scan_range(
 fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
-    (after, up_to): (Option<StripeId>, Option<StripeId>),
+    (start_after, end_id): (Option<StripeId>, Option<StripeId>),
     per_selector_limit: usize,
 ) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
-    let (mut entries, mut cutoff, mut position): (Vec<(StripeId, StripeSelector)>, _, _) =
+    let (mut entries, mut cutoff_id, mut position): (Vec<(StripeId, StripeSelector)>, _, _) =
         (Vec::new(), None, 0);
     while let Some(selector) = selectors.get(position).copied() {
-        let mut start = keys::stripe_index(selector, after);
-        if after.is_some() {
-            start.push(0);
+        let mut start_key = keys::stripe_index(selector, start_after);
+        if start_after.is_some() {
+            start_key.push(0);
         }
-        let (mut count, mut next_position) = (0, selectors.len());
-        table.scan(Space::State, &start, &mut |key, _| {
+        let (mut entry_count, mut next_position) = (0, selectors.len());
+        table.scan(Space::State, &start_key, &mut |key, _| {
             let Some((entry_selector, stripe)) = keys::parse_stripe_index(key) else {
                 return Ok(ScanControl::Stop);
             };
@@ -246,23 +252,27 @@ fn scan_selectors(
                 return Ok(ScanControl::Stop);
             }
             next_position = position + 1;
-            if cutoff.or(up_to).is_some_and(|end| stripe > end) {
+            if cutoff_id
+                .or(end_id)
+                .is_some_and(|last_allowed_id| stripe > last_allowed_id)
+            {
                 return Ok(ScanControl::Stop);
             }
-            if count == per_selector_limit {
-                cutoff = entries.last().map(|(stripe, _)| *stripe);
+            if entry_count == per_selector_limit {
+                cutoff_id = entries.last().map(|(stripe, _)| *stripe);
                 return Ok(ScanControl::Stop);
             }
             entries.push((stripe, selector));
-            count += 1;
+            entry_count += 1;
             Ok(ScanControl::Continue)
         })?;
         position = next_position;
     }
-    entries.retain(|(stripe, _)| cutoff.is_none_or(|end| *stripe <= end));
+    entries
+        .retain(|(stripe, _)| cutoff_id.is_none_or(|last_allowed_id| *stripe <= last_allowed_id));
     Ok(StripePage {
         items: entries,
-        up_to: cutoff,
+        up_to: cutoff_id,
     })
 }
 
@@ -270,7 +280,7 @@ fn scan_selectors(
 /// stale entries.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(last_indexed) = backfill_progress(table)? else {
+    let Some(last_indexed_id) = backfill_progress(table)? else {
         return Ok(true);
     };
     let (mut expected, mut actual) = (Vec::new(), Vec::new());
@@ -294,7 +304,7 @@ pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError>
         },
     )?;
     expected.sort_unstable();
-    Ok(if last_indexed.is_none() {
+    Ok(if last_indexed_id.is_none() {
         actual == expected
     } else {
         actual.iter().all(|key| expected.contains(key))

@@ -1,5 +1,5 @@
-//! Key ownership: a group owns the keys in the slots that the cluster configuration group (group 0)
-//! has assigned to it.
+//! Key ownership. Each object key hashes to a key slot, and group 0 assigns each slot to the
+//! metadata group that stores its keys.
 
 use crate::state::keys::{self, tag};
 use crate::state::rows;
@@ -7,24 +7,31 @@ use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 
-/// The group of each key slot, as of this group's last fence.
-pub(super) struct SlotMap {
+/// The metadata group that owns each key slot, as of the last group 0 change that this group
+/// applied.
+pub(super) struct KeySlotMap {
     group: MetaGroupId,
     /// One big-endian `u16` group id per slot.
     slot_owners: Vec<u8>,
 }
 
-impl SlotMap {
+impl KeySlotMap {
     /// Returns `None` if group 0 has not assigned the slots yet; the group then owns all keys.
-    pub(super) fn load(table: &dyn Table, group: MetaGroupId) -> Result<Option<Self>, TableError> {
+    pub(super) fn load(
+        table: &dyn Table,
+        own_group_id: MetaGroupId,
+    ) -> Result<Option<Self>, TableError> {
         let slot_owners = table.get(Space::State, &keys::state(tag::SLOTS))?;
-        Ok(slot_owners.map(|slot_owners| Self { group, slot_owners }))
+        Ok(slot_owners.map(|slot_owners| Self {
+            group: own_group_id,
+            slot_owners,
+        }))
     }
 
-    pub(super) fn new(own_group: MetaGroupId, groups: &[MetaGroupId]) -> Self {
+    pub(super) fn new(own_group_id: MetaGroupId, slot_owners: &[MetaGroupId]) -> Self {
         Self {
-            group: own_group,
-            slot_owners: groups
+            group: own_group_id,
+            slot_owners: slot_owners
                 .iter()
                 .flat_map(|group| group.0.to_be_bytes())
                 .collect(),
@@ -39,48 +46,49 @@ impl SlotMap {
         );
     }
 
-    pub(super) fn owns(&self, slot: u16) -> bool {
+    pub(super) fn owns_slot(&self, slot: u16) -> bool {
         let offset = usize::from(slot) * 2;
         self.slot_owners.get(offset..offset + 2) == Some(&self.group.0.to_be_bytes())
     }
 
     pub(super) fn owns_key(&self, bucket: BucketId, key: &str) -> bool {
-        self.owns(key_slot(bucket, key))
+        self.owns_slot(key_slot(bucket, key))
     }
 
     /// Whether the group owns a row of the objects table.
-    pub(super) fn owns_row(&self, row_key: &[u8]) -> bool {
+    pub(super) fn owns_object_row(&self, row_key: &[u8]) -> bool {
         keys::parse_bucket_and_key(row_key).is_none_or(|(bucket, key)| self.owns_key(bucket, &key))
     }
 
     /// Whether the group owns a row of the uploads table.
-    pub(super) fn owns_upload(&self, row_key: &[u8]) -> bool {
-        let parsed = keys::bucket_of_upload(row_key).zip(keys::parse_upload(row_key));
-        parsed.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
+    pub(super) fn owns_upload_row(&self, row_key: &[u8]) -> bool {
+        let parsed_key = keys::bucket_of_upload(row_key).zip(keys::parse_upload(row_key));
+        parsed_key.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
     }
 }
 
-/// Returns a filter for the group's own rows, or `None` if no rows are left over from a split.
-pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<SlotMap>, TableError> {
+/// Returns the slot map that scans must use to skip other groups' rows, or `None` if no such rows
+/// are left over from a split.
+pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<KeySlotMap>, TableError> {
     if table.get(Space::State, &keys::state(tag::TRIM))?.is_none() {
         return Ok(None);
     }
-    SlotMap::load(table, rows::GroupHead::load(table)?.group)
+    KeySlotMap::load(table, rows::GroupHead::load(table)?.group)
 }
 
 /// Returns the config version of the last split that this group knows of; 0 before the first split.
-pub(super) fn grouping_version(table: &dyn Table) -> Result<ConfigVersion, TableError> {
+pub(super) fn last_split_version(table: &dyn Table) -> Result<ConfigVersion, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::GROUPING_VERSION))?.unwrap_or_default())
 }
 
-/// Whether stripes created in `origin` may have rows here: `origin` is this group or one of its
-/// ancestors.
+/// Whether this group may hold rows of stripes created in `origin_group_id`, which is the case if
+/// the origin is this group or one of its ancestors.
 pub(super) fn may_hold_stripes_of(
     table: &dyn Table,
-    group: MetaGroupId,
-    origin: MetaGroupId,
+    own_group_id: MetaGroupId,
+    origin_group_id: MetaGroupId,
 ) -> Result<bool, TableError> {
-    Ok(origin == group || ancestors(table)?.contains(&origin))
+    Ok(origin_group_id == own_group_id || ancestors(table)?.contains(&origin_group_id))
 }
 
 /// Returns the groups from which this one was split, directly or indirectly.
@@ -103,7 +111,7 @@ impl LeavingKeys {
     }
 
     /// Whether the split moves this key.
-    pub(super) fn has_key(&self, bucket: BucketId, key: &str) -> bool {
+    pub(super) fn moves_key(&self, bucket: BucketId, key: &str) -> bool {
         self.slots.binary_search(&key_slot(bucket, key)).is_ok()
     }
 }

@@ -2,16 +2,18 @@
 //! with the last reference.
 //!
 //! Invariant: a row's `live_bytes` is the total length of all extents that reference it, from
-//! objects, parts and replaced versions not yet released. No row has zero live bytes. (The sender's
-//! value of `live_bytes` is ignored.)
+//! objects, parts and replaced versions not yet released. No row has zero live bytes. (The value of
+//! `live_bytes` in the command is ignored.)
 //!
-//! **Late commits.** A commit's shards may have been written using a map older than the last map
-//! change (fence) that this group has applied. If a slot of the placement group has moved since,
-//! repair may already have marked the slot repaired, and the shard would be missing from its new
-//! home. Such a shard therefore gets an override that points to its disk in the older map. Fences
-//! carry each epoch's moves, and the last `MOVE_EPOCHS_MAX` epochs with moves are kept; older
-//! commits are rejected. A commit is also rejected if it has a shard on a disk that has since been
-//! emptied and closed, because that disk may leave the cluster at any moment.
+//! **Late commits.** A gateway may have written a commit's shards under a map older than the last
+//! map change (fence) that this group has applied. If a slot of the placement group has moved since
+//! then, repair may already have finished that slot, and the shard would be missing from the slot's
+//! new disk. Such a shard therefore gets an override, which points to its disk in the older map.
+//!
+//! Fences carry each epoch's slot moves. The group keeps the moves of the last `MOVE_EPOCHS_MAX`
+//! epochs that had any, and rejects commits whose map is older than those. It also rejects a commit
+//! with a shard on a disk that has since been emptied and closed to new shards, because that disk
+//! may leave the cluster at any moment.
 
 use super::{IndexTxn, malformed, reject, secondary_index, shapes, slots};
 use crate::state::keys;
@@ -48,8 +50,8 @@ impl ValidatedStripes {
 
 /// Validates a commit's stripes and extents. The extents must add up to `size`.
 pub(super) fn check(
-    group: &IndexTxn<'_>,
-    id: CommandId,
+    txn: &IndexTxn<'_>,
+    command_id: CommandId,
     lease: &LeaseRow,
     size: u64,
     extents: &[Extent],
@@ -57,16 +59,16 @@ pub(super) fn check(
 ) -> Result<Result<ValidatedStripes, IndexRejection>, TableError> {
     let mut referenced_stripes: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
     for row in stripes {
-        if !slots::may_hold_stripes_of(group.table, group.head.group, row.id.meta_group)?
-            || row.id.lease != id.lease
+        if !slots::may_hold_stripes_of(txn.table, txn.head.group, row.id.meta_group)?
+            || row.id.lease != command_id.lease
             || !row.is_well_formed()
         {
             return Ok(Err(malformed(
-                "a stripe belongs to another group or lease, or is empty",
+                "a stripe belongs to another metadata group or lease, or has an invalid size",
             )));
         }
         if referenced_stripes.insert(row.id, (row, 0)).is_some() {
-            return Ok(Err(malformed("duplicate stripe")));
+            return Ok(Err(malformed("the command lists a stripe twice")));
         }
     }
     let mut extent_bytes = 0u64;
@@ -76,8 +78,8 @@ pub(super) fn check(
                 "an extent refers to a stripe that is not in the command",
             )));
         };
-        let end = u64::from(extent.offset) + u64::from(extent.bytes);
-        if extent.bytes == 0 || end > u64::from(row.data_bytes) {
+        let extent_end = u64::from(extent.offset) + u64::from(extent.bytes);
+        if extent.bytes == 0 || extent_end > u64::from(row.data_bytes) {
             return Ok(Err(malformed(
                 "an extent is empty or extends beyond its stripe",
             )));
@@ -92,25 +94,20 @@ pub(super) fn check(
     }
     let mut validated_rows = Vec::with_capacity(referenced_stripes.len());
     for (row, referenced_bytes) in referenced_stripes.into_values() {
-        validated_rows.push(reject!(validate_stripe(
-            group,
-            lease,
-            row,
-            referenced_bytes
-        )?));
+        validated_rows.push(reject!(validate_stripe(txn, lease, row, referenced_bytes)?));
     }
     Ok(Ok(ValidatedStripes(validated_rows)))
 }
 
 /// Validates one stripe, and returns the row to store.
 fn validate_stripe(
-    group: &IndexTxn<'_>,
+    txn: &IndexTxn<'_>,
     lease: &LeaseRow,
     submitted_row: &StripeRow,
     referenced_bytes: u64,
 ) -> Result<Result<ValidatedRow, IndexRejection>, TableError> {
     let existing_row: Option<StripeRow> =
-        rows::get(group.table, Space::Stripes, &submitted_row.id.to_bytes())?;
+        rows::get(txn.table, Space::Stripes, &submitted_row.id.to_bytes())?;
     let total_live_bytes = existing_row
         .as_ref()
         .map_or(0, |row| u64::from(row.live_bytes))
@@ -122,10 +119,10 @@ fn validate_stripe(
         return Ok(Err(malformed("a stripe is not referenced by any extent")));
     }
     if let Some(existing_row) = existing_row {
-        let is_same = existing_row.digests == submitted_row.digests
+        let matches_stored_row = existing_row.digests == submitted_row.digests
             && existing_row.data_bytes == submitted_row.data_bytes
             && existing_row.group == submitted_row.group;
-        return Ok(if is_same {
+        return Ok(if matches_stored_row {
             Ok(ValidatedRow {
                 row: StripeRow {
                     live_bytes,
@@ -134,23 +131,27 @@ fn validate_stripe(
                 exists: true,
             })
         } else {
-            Err(malformed("a stripe differs from its existing row"))
+            Err(malformed(
+                "a stripe in the command differs from its stored row",
+            ))
         });
     }
     if submitted_row.id.counter < lease.watermark.stripes_below {
-        return Ok(Err(malformed("a stripe was already abandoned")));
+        return Ok(Err(malformed(
+            "the command references a stripe that its gateway has already abandoned",
+        )));
     }
-    if submitted_row.epoch < group.head.moves_kept_after {
+    if submitted_row.epoch < txn.head.moves_kept_after {
         return Ok(Err(IndexRejection::StaleEpoch {
-            oldest: group.head.moves_kept_after,
+            oldest: txn.head.moves_kept_after,
         }));
     }
     let mut row = StripeRow {
         live_bytes,
         ..submitted_row.clone()
     };
-    if row.epoch < group.head.last_move_epoch && !is_planted(Bug::NoEpochCheck) {
-        let moved_slots = slots_moved_since(group.table, &group.head, row.group, row.epoch)?;
+    if row.epoch < txn.head.last_move_epoch && !is_planted(Bug::NoEpochCheck) {
+        let moved_slots = slots_moved_since(txn.table, &txn.head, row.group, row.epoch)?;
         row.overrides.extend(
             moved_slots
                 .into_iter()
@@ -161,13 +162,13 @@ fn validate_stripe(
         row.overrides.sort_by_key(|entry| entry.index);
     }
     for entry in &row.overrides {
-        if group
+        if txn
             .table
             .get(Space::State, &keys::closed_disk(entry.disk))?
             .is_some()
         {
             return Ok(Err(IndexRejection::StaleEpoch {
-                oldest: group.head.epoch,
+                oldest: txn.head.epoch,
             }));
         }
     }
@@ -179,28 +180,28 @@ fn validate_stripe(
 pub(super) fn slots_moved_since(
     table: &dyn Table,
     head: &GroupHead,
-    group: PlacementGroupId,
+    placement_group_id: PlacementGroupId,
     epoch: Epoch,
 ) -> Result<BTreeMap<ShardIndex, DiskId>, TableError> {
     let mut moved_slots: BTreeMap<ShardIndex, (DiskId, DiskId)> = BTreeMap::new();
     let mut scan_epoch = Epoch(epoch.0 + 1);
     while scan_epoch <= head.last_move_epoch {
-        // One seek per epoch: it finds the group's moves in that epoch, or else the next epoch that
-        // has moves.
+        // Seek once per epoch. The seek finds either the placement group's moves in that epoch, or
+        // the next epoch that has moves.
         let mut next_epoch = None;
         table.scan(
             Space::State,
-            &keys::moves(scan_epoch, Some(group), None),
+            &keys::moves(scan_epoch, Some(placement_group_id), None),
             &mut |key, value| {
-                let Some((epoch, move_group, index)) = keys::parse_move(key) else {
+                let Some((epoch, moved_group_id, index)) = keys::parse_move(key) else {
                     return Ok(ScanControl::Stop);
                 };
-                if epoch != scan_epoch || move_group != group {
+                if epoch != scan_epoch || moved_group_id != placement_group_id {
                     next_epoch = Some(epoch);
                     return Ok(ScanControl::Stop);
                 }
-                let (from, to): (DiskId, DiskId) = rows::decode(value)?;
-                moved_slots.entry(index).or_insert((from, to)).1 = to;
+                let (from_disk, to_disk): (DiskId, DiskId) = rows::decode(value)?;
+                moved_slots.entry(index).or_insert((from_disk, to_disk)).1 = to_disk;
                 Ok(ScanControl::Continue)
             },
         )?;
@@ -211,22 +212,22 @@ pub(super) fn slots_moved_since(
     }
     Ok(moved_slots
         .into_iter()
-        .filter(|(_, (from, to))| from != to)
-        .map(|(index, (from, _))| (index, from))
+        .filter(|(_, (from_disk, to_disk))| from_disk != to_disk)
+        .map(|(index, (from_disk, _))| (index, from_disk))
         .collect())
 }
 
 /// Subtracts an extent from its stripe's live bytes, and removes the row when they reach zero.
 ///
-/// A missing row is not an error here, because an error would permanently stop every replica at the
-/// same entry over an accounting mismatch.
+/// A missing row is ignored, because it is only an accounting mismatch. Returning an error would
+/// permanently stop every replica at the same log entry.
 pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
     let key = extent.stripe.to_bytes();
     let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else {
         return Ok(());
     };
     row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
-    if is_planted(Bug::SubtractTwice) {
+    if is_planted(Bug::LiveBytesSubtractedTwice) {
         row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
     }
     if row.live_bytes == 0 {

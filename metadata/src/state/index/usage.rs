@@ -1,13 +1,15 @@
-//! Per-bucket usage in this group, maintained incrementally, and the group's shares of the buckets'
-//! quotas.
+//! Per-bucket usage in this metadata group, maintained incrementally, and the group's share of each
+//! bucket's quota.
 //!
-//! Invariant: a bucket's usage is the sum over its counted rows: versions up to one key, and
-//! unfinished uploads up to another.
-//! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) backfills tables
-//! that predate usage counting. Changes to rows behind the backfill cursor update the sum
-//! immediately; rows ahead of the cursor are counted when the backfill reaches them. Nothing is
-//! counted before the first such command, because an older replica would not maintain the sums.
-//! After a split, rows count only in the group that owns their key.
+//! In tables that predate usage counting,
+//! [`CountUsage`](tenfour_metadata_client::api::index::IndexCommand::CountUsage) commands count the
+//! existing rows in key order (the backfill): first versions, then unfinished uploads. Nothing is
+//! counted before the first such command, because a replica that runs an older release would not
+//! maintain the sums.
+//!
+//! Invariant: a bucket's usage is the sum over the rows that the backfill has covered. A change to
+//! a covered row updates the sum immediately. Any other row is counted when the backfill reaches
+//! it. After a split, a row counts only in the group that owns its key.
 
 pub(super) mod leaving;
 
@@ -27,9 +29,9 @@ use tenfour_types::{BucketId, MetaGroupId, UploadId};
 /// Progress of the usage backfill.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 enum CountProgress {
-    /// Versions are counted up to this key; uploads are not started.
+    /// Versions are counted up to this row key. Counting of uploads has not started.
     Versions(Vec<u8>),
-    /// All versions are counted, and uploads up to this key.
+    /// All versions are counted. Uploads are counted up to this row key.
     Uploads(Vec<u8>),
     All,
 }
@@ -46,14 +48,14 @@ impl CountProgress {
     fn covers(&self, row: UsageRow<'_>) -> bool {
         match (self, row) {
             (Self::All, _) | (Self::Uploads(_), UsageRow::Version(_)) => true,
-            (Self::Versions(up_to), UsageRow::Version(key))
-            | (Self::Uploads(up_to), UsageRow::Upload(key)) => key <= up_to.as_slice(),
+            (Self::Versions(last_key), UsageRow::Version(key))
+            | (Self::Uploads(last_key), UsageRow::Upload(key)) => key <= last_key.as_slice(),
             (Self::Versions(_), UsageRow::Upload(_)) => false,
         }
     }
 }
 
-fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
+fn load_count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
     load_progress(table, tag::COUNT_PROGRESS)
 }
 
@@ -61,13 +63,13 @@ fn load_progress(table: &dyn Table, tag: u8) -> Result<Option<CountProgress>, Ta
     rows::get(table, Space::State, &keys::state(tag))
 }
 
-/// Returns the usage rows with this tag, by bucket.
-fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
+/// Returns each bucket's usage, from the rows whose key starts with `tag`.
+fn load_all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
     let mut usage_rows = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, value| {
         let bucket_id = key
             .get(1..)
-            .and_then(|number| number.first_chunk())
+            .and_then(|id_bytes| id_bytes.first_chunk())
             .copied()
             .map(u64::from_be_bytes);
         usage_rows.push((BucketId(bucket_id.unwrap_or(0)), rows::decode(value)?));
@@ -76,17 +78,17 @@ fn all_usage(table: &dyn Table, tag: u8) -> Result<Vec<(BucketId, BucketUsage)>,
     Ok(usage_rows)
 }
 
-/// Returns the number of objects counted so far in the group.
+/// Returns the number of objects in the group, as far as the backfill has counted them.
 pub fn object_count(table: &dyn Table) -> Result<u64, TableError> {
-    let usage_rows = all_usage(table, tag::USAGE)?;
+    let usage_rows = load_all_usage(table, tag::USAGE)?;
     Ok(usage_rows.iter().fold(0u64, |sum, (_, usage)| {
         sum.saturating_add(usage.used.objects)
     }))
 }
 
-/// Whether all rows are counted.
+/// Whether the usage backfill has finished.
 pub fn is_usage_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(count_progress(table)? == Some(CountProgress::All))
+    Ok(load_count_progress(table)? == Some(CountProgress::All))
 }
 
 fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
@@ -127,8 +129,8 @@ fn adjust_usage(
     )
 }
 
-/// Records that a row's usage changed from `old_usage` to `new_usage`, including insertion and
-/// removal.
+/// Records that a row's usage changed from `old_usage` to `new_usage`. For an inserted or removed
+/// row, one of the two is zero.
 pub(super) fn record_change(
     table: &mut dyn TableMut,
     bucket: BucketId,
@@ -140,7 +142,7 @@ pub(super) fn record_change(
         return Ok(());
     }
     leaving::record_change(table, bucket, row, old_usage, new_usage)?;
-    if !count_progress(table)?.is_some_and(|progress| progress.covers(row)) {
+    if !load_count_progress(table)?.is_some_and(|progress| progress.covers(row)) {
         return Ok(());
     }
     adjust_usage(table, bucket, old_usage, new_usage)
@@ -151,18 +153,18 @@ pub(super) fn record_change(
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
-    [from, to]: [&[u8]; 2],
+    [old_key, new_key]: [&[u8]; 2],
     bytes: u64,
 ) -> Result<(), TableError> {
-    leaving::record_move(table, bucket, [from, to], bytes)?;
-    let Some(progress) = count_progress(table)? else {
+    leaving::record_move(table, bucket, [old_key, new_key], bytes)?;
+    let Some(progress) = load_count_progress(table)? else {
         return Ok(());
     };
     let (was_counted, is_counted) = (
-        progress.covers(UsageRow::Version(from)),
-        progress.covers(UsageRow::Version(to)),
+        progress.covers(UsageRow::Version(old_key)),
+        progress.covers(UsageRow::Version(new_key)),
     );
-    let usage_if = |is_included: bool| {
+    let usage_or_zero = |is_included: bool| {
         if is_included {
             Usage::object(bytes)
         } else {
@@ -172,7 +174,12 @@ pub(super) fn record_move(
     if was_counted == is_counted {
         Ok(())
     } else {
-        adjust_usage(table, bucket, usage_if(was_counted), usage_if(is_counted))
+        adjust_usage(
+            table,
+            bucket,
+            usage_or_zero(was_counted),
+            usage_or_zero(is_counted),
+        )
     }
 }
 
@@ -186,20 +193,24 @@ pub(super) fn check_quota(
 ) -> Result<Result<(), IndexRejection>, TableError> {
     let BucketUsage {
         used,
-        share: QuotaShare { objects, bytes },
+        share:
+            QuotaShare {
+                objects: objects_limit,
+                bytes: bytes_limit,
+            },
         ..
     } = load(table, bucket)?;
-    let (added, total) = (
+    let (added_usage, total_usage) = (
         new_usage.saturating_sub(old_usage),
         used.saturating_add(new_usage).saturating_sub(old_usage),
     );
-    let exceeds = |added: u64, total: u64, limit: Option<u64>| {
+    let exceeds_limit = |added: u64, total: u64, limit: Option<u64>| {
         added > 0 && limit.is_some_and(|limit| total > limit)
     };
-    let is_rejected =
-        exceeds(added.objects, total.objects, objects) || exceeds(added.bytes, total.bytes, bytes);
+    let is_rejected = exceeds_limit(added_usage.objects, total_usage.objects, objects_limit)
+        || exceeds_limit(added_usage.bytes, total_usage.bytes, bytes_limit);
     Ok(if is_rejected {
-        Err(IndexRejection::QuotaExceeded(added))
+        Err(IndexRejection::QuotaExceeded(added_usage))
     } else {
         Ok(())
     })
@@ -207,18 +218,18 @@ pub(super) fn check_quota(
 
 /// Sets the group's share of a bucket's quota.
 pub(super) fn set_share(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     bucket: BucketId,
     revision: u64,
     shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<(), TableError> {
     let share = shares
         .iter()
-        .find(|(share_group, _)| *share_group == group.head.group)
+        .find(|(share_group, _)| *share_group == txn.head.group)
         .map(|(_, share)| *share);
-    let stored_usage = load(group.table, bucket)?;
+    let stored_usage = load(txn.table, bucket)?;
     save(
-        group.table,
+        txn.table,
         bucket,
         &BucketUsage {
             share: share.unwrap_or_default(),
@@ -228,7 +239,7 @@ pub(super) fn set_share(
     )
 }
 
-/// Returns the usage of the buckets, or `None` while the backfill is incomplete.
+/// Returns the usage of each of `buckets`, or `None` while the backfill is incomplete.
 pub(super) fn bucket_usage(
     table: &dyn Table,
     buckets: &[BucketId],
@@ -244,7 +255,7 @@ pub(super) fn bucket_usage(
         .map(Some)
 }
 
-/// Returns the total size and the number of an upload's parts.
+/// Returns the total size of an upload's parts, and how many parts it has.
 pub(super) fn parts_size_and_count(
     table: &dyn Table,
     upload: UploadId,
@@ -258,26 +269,26 @@ pub(super) fn parts_size_and_count(
     Ok((bytes, part_count))
 }
 
-/// Counts the next batch of rows.
-pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+/// Adds the next batch of existing rows to the usage counts.
+pub(super) fn backfill(txn: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
-    let owned_slots = slots::ownership_filter(group.table)?;
+    let owned_slots = slots::ownership_filter(txn.table)?;
     let is_owned_row = |row: UsageRow<'_>| is_owned(owned_slots.as_ref(), row);
-    let (batch_usage, new_progress) = match count_progress(group.table)? {
-        None => count_versions(group.table, &[], limit, &is_owned_row)?,
-        Some(CountProgress::Versions(up_to)) => {
-            count_versions(group.table, &successor_key(up_to), limit, &is_owned_row)?
+    let (batch_usage, new_progress) = match load_count_progress(txn.table)? {
+        None => count_versions(txn.table, &[], limit, &is_owned_row)?,
+        Some(CountProgress::Versions(last_key)) => {
+            count_versions(txn.table, &successor_key(last_key), limit, &is_owned_row)?
         }
-        Some(CountProgress::Uploads(up_to)) => {
-            count_uploads(group.table, &successor_key(up_to), limit, &is_owned_row)?
+        Some(CountProgress::Uploads(last_key)) => {
+            count_uploads(txn.table, &successor_key(last_key), limit, &is_owned_row)?
         }
         Some(CountProgress::All) => return Ok(Ok(IndexDone::Done)),
     };
     for (bucket, usage) in batch_usage {
-        adjust_usage(group.table, bucket, Usage::default(), usage)?;
+        adjust_usage(txn.table, bucket, Usage::default(), usage)?;
     }
     rows::put(
-        group.table,
+        txn.table,
         Space::State,
         keys::state(tag::COUNT_PROGRESS),
         &new_progress,
@@ -285,11 +296,11 @@ pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexRepl
     Ok(Ok(IndexDone::Done))
 }
 
-/// Whether the group owns the row. Without a filter, it owns all rows.
-fn is_owned(owned_slots: Option<&slots::SlotMap>, row: UsageRow<'_>) -> bool {
+/// Whether the group owns the row. If `owned_slots` is `None`, the group owns all rows.
+fn is_owned(owned_slots: Option<&slots::KeySlotMap>, row: UsageRow<'_>) -> bool {
     owned_slots.is_none_or(|owned_slots| match row {
-        UsageRow::Version(key) => owned_slots.owns_row(key),
-        UsageRow::Upload(key) => owned_slots.owns_upload(key),
+        UsageRow::Version(key) => owned_slots.owns_object_row(key),
+        UsageRow::Upload(key) => owned_slots.owns_upload_row(key),
     })
 }
 
@@ -344,34 +355,34 @@ fn count_versions(
     ))
 }
 
-/// Counts the next batch of uploads. Always counts at least one, since all parts of an upload are
-/// counted in one step.
+/// Counts the next batch of uploads. Each upload is counted with all its parts, even if that
+/// exceeds `limit`.
 fn count_uploads(
     table: &dyn Table,
     start: &[u8],
     limit: usize,
     filter: &RowFilter<'_>,
 ) -> Result<(UsageByBucket, CountProgress), TableError> {
-    let (mut sums, mut last_key, mut budget, mut reached_end) =
+    let (mut sums, mut last_key, mut row_budget, mut reached_end) =
         (UsageByBucket::new(), Vec::new(), limit as u64, true);
     table.scan(Space::Uploads, start, &mut |key, _| {
         if key.first() != Some(&upload_tag::OPEN) {
             return Ok(ScanControl::Stop);
         }
-        if budget == 0 {
+        if row_budget == 0 {
             reached_end = false;
             return Ok(ScanControl::Stop);
         }
         let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-        let ((_, upload), bucket) =
-            parsed_key.ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
+        let ((_, upload), bucket) = parsed_key
+            .ok_or_else(|| TableError::Corrupt("invalid row key in the uploads table".into()))?;
         let (bytes, part_count) = if filter(UsageRow::Upload(key)) {
             parts_size_and_count(table, upload)?
         } else {
             (0, 0)
         };
         add_usage(&mut sums, bucket, Usage::parts(bytes));
-        budget = budget.saturating_sub(1 + part_count);
+        row_budget = row_budget.saturating_sub(1 + part_count);
         last_key = key.to_vec();
         Ok(ScanControl::Continue)
     })?;
@@ -388,7 +399,7 @@ fn count_uploads(
 /// Whether the stored usage matches a full scan of the rows counted so far.
 #[cfg(any(test, feature = "fuzzing"))]
 pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(progress) = count_progress(table)? else {
+    let Some(progress) = load_count_progress(table)? else {
         return Ok(true);
     };
     let owned_slots = slots::ownership_filter(table)?;
@@ -413,9 +424,9 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
         &[upload_tag::OPEN],
         &[],
         &mut |key, _| {
-            let parsed = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
+            let parsed_key = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
             if let Some(((_, upload), bucket)) =
-                parsed.filter(|_| is_counted(UsageRow::Upload(key)))
+                parsed_key.filter(|_| is_counted(UsageRow::Upload(key)))
             {
                 add_usage(
                     &mut expected,
@@ -434,7 +445,7 @@ pub fn is_usage_consistent(table: &dyn Table) -> Result<bool, TableError> {
         &mut |key, value| {
             let bucket_id = key
                 .get(1..)
-                .and_then(|number| number.first_chunk())
+                .and_then(|id_bytes| id_bytes.first_chunk())
                 .copied()
                 .map(u64::from_be_bytes);
             actual.insert(

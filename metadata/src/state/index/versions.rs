@@ -5,7 +5,7 @@
 //! markers are stored in a separate key range, newest first within a key.
 //!
 //! Invariant: a key without a current object either has no noncurrent versions, or its newest
-//! version is a delete marker. A key has at most one null version; if the null version is
+//! version is a delete marker. A key has at most one null version. If the null version is
 //! noncurrent, a separate row points to it.
 
 use super::conditions::check_precondition;
@@ -56,46 +56,47 @@ pub(super) fn find(
     version: Option<VersionRef>,
 ) -> Result<Option<FoundVersion>, TableError> {
     let (bucket, key) = (object.0, object.1.as_str());
-    let current = VersionRow::get(table, &keys::object(bucket, key))?;
+    let current_row = VersionRow::get(table, &keys::object(bucket, key))?;
     let is_requested = |id: VersionId| match version {
         None => true,
         Some(VersionRef::Null) => id.is_null(),
         Some(VersionRef::Id(requested_id)) => id == requested_id,
     };
-    if let Some(row) = current.filter(|row| is_requested(row.attributes.id)) {
+    if let Some(row) = current_row.filter(|row| is_requested(row.attributes.id)) {
         return Ok(Some(FoundVersion {
             row,
             is_current: true,
         }));
     }
     let id = match version {
-        None => newest_noncurrent(table, object)?,
+        None => newest_noncurrent_id(table, object)?,
         Some(VersionRef::Null) => {
             rows::get(table, Space::Objects, &keys::null_version(bucket, key))?
         }
         Some(VersionRef::Id(id)) => Some(id),
     };
     let Some(id) = id else { return Ok(None) };
-    let noncurrent = VersionRow::get(table, &keys::noncurrent(bucket, key, id))?;
-    Ok(noncurrent.map(|row| FoundVersion {
+    let noncurrent_row = VersionRow::get(table, &keys::noncurrent(bucket, key, id))?;
+    Ok(noncurrent_row.map(|row| FoundVersion {
         row,
         is_current: false,
     }))
 }
 
-fn newest_noncurrent(
+fn newest_noncurrent_id(
     table: &dyn Table,
     (bucket, key): ObjectPath<'_>,
 ) -> Result<Option<VersionId>, TableError> {
-    let (prefix, mut newest) = (keys::noncurrent_of_key(bucket, key.as_str()), None);
+    let (prefix, mut newest_id) = (keys::noncurrent_of_key(bucket, key.as_str()), None);
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, value| {
-        newest = Some(VersionRow::decode_head(value)?.0.id);
+        newest_id = Some(VersionRow::decode_head(value)?.0.id);
         Ok(ScanControl::Stop)
     })?;
-    Ok(newest)
+    Ok(newest_id)
 }
 
-/// Returns the cluster time in milliseconds, as agreed by a majority of machines; 0 if never set.
+/// Returns the cluster time in milliseconds since the Unix epoch, or 0 if it was never set. Cluster
+/// time is the time that a majority of machines agree on.
 pub(super) fn cluster_time(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::TIME))?.unwrap_or(0))
 }
@@ -117,12 +118,12 @@ impl PriorVersions {
 
 /// Looks up the versions that a new version affects. Rejects the new version if it would replace a
 /// locked one.
-pub(super) fn prior_versions(
-    group: &IndexTxn<'_>,
+pub(super) fn find_prior_versions(
+    txn: &IndexTxn<'_>,
     object: ObjectPath<'_>,
     versioning: Versioning,
 ) -> Result<Result<PriorVersions, IndexRejection>, TableError> {
-    let newest = find(group.table, object, None)?;
+    let newest = find(txn.table, object, None)?;
     if versioning == Versioning::Enabled {
         return Ok(Ok(PriorVersions {
             newest,
@@ -136,7 +137,7 @@ pub(super) fn prior_versions(
     let null_version = if is_newest_null {
         None
     } else {
-        find(group.table, object, Some(VersionRef::Null))?
+        find(txn.table, object, Some(VersionRef::Null))?
     };
     let replaced_version = if is_newest_null {
         newest.as_ref()
@@ -144,7 +145,7 @@ pub(super) fn prior_versions(
         null_version.as_ref()
     };
     if let Some(found_version) = replaced_version {
-        reject!(check_lock(group, &found_version.row.attributes, false)?);
+        reject!(check_lock(txn, &found_version.row.attributes, false)?);
     }
     let replaced_usage =
         replaced_version.map_or(Usage::default(), |found_version| found_version.row.usage());
@@ -155,10 +156,10 @@ pub(super) fn prior_versions(
     }))
 }
 
-/// Makes `manifest` the current version, and queues the event notification.
+/// Makes `manifest` the current version, and queues its event notification, if any.
 pub(super) fn add_object(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: ObjectPath<'_>,
     prior_versions: PriorVersions,
     new_version: &NewVersion,
@@ -168,22 +169,30 @@ pub(super) fn add_object(
         attributes: new_version.attributes.clone(),
         manifest: manifest.clone(),
     };
-    let version = add_version(group, id, object, prior_versions, new_version, row, false)?;
+    let version_id = add_version(
+        txn,
+        command_id,
+        object,
+        prior_versions,
+        new_version,
+        row,
+        false,
+    )?;
     if let Some(notification) = &new_version.notification {
         let attributes = Attributes {
-            id: version,
+            id: version_id,
             ..Attributes::default()
         };
-        events::enqueue(group, notification.clone(), object, &attributes, manifest)?;
+        events::enqueue(txn, notification.clone(), object, &attributes, manifest)?;
     }
-    Ok(version)
+    Ok(version_id)
 }
 
 /// Makes an object or delete marker the newest version of its key. The previous version becomes
 /// noncurrent or is released, depending on the bucket's versioning state.
 fn add_version(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: ObjectPath<'_>,
     prior_versions: PriorVersions,
     new_version: &NewVersion,
@@ -200,33 +209,39 @@ fn add_version(
     } else {
         0
     };
-    let version = VersionId {
-        order: order.max(group.log_index),
+    let version_id = VersionId {
+        order: order.max(txn.log_index),
         nonce,
     };
 
     if let Some(null_version) = prior_versions.null_version {
-        remove_version_row(group, id, object, null_version)?;
+        remove_version_row(txn, command_id, object, null_version)?;
     }
     match prior_versions.newest {
         Some(newest) if !is_versioned && newest.row.attributes.id.is_null() => {
-            remove_version_row(group, id, object, newest)?;
+            remove_version_row(txn, command_id, object, newest)?;
         }
         Some(FoundVersion {
             row: newest,
             is_current,
         }) => {
             if is_current {
-                let [from, to] = [true, false].map(|is_current| newest.row_key(object, is_current));
-                usage::record_move(group.table, object.0, [&from, &to], newest.manifest.size)?;
-                group.table.remove(Space::Objects, &from);
+                let [old_row_key, new_row_key] =
+                    [true, false].map(|is_current| newest.row_key(object, is_current));
+                usage::record_move(
+                    txn.table,
+                    object.0,
+                    [&old_row_key, &new_row_key],
+                    newest.manifest.size,
+                )?;
+                txn.table.remove(Space::Objects, &old_row_key);
             }
             let attributes = Attributes {
                 replaced_ms: row.manifest.modified_ms,
                 ..newest.attributes
             };
             put_noncurrent(
-                group,
+                txn,
                 object,
                 &VersionRow {
                     attributes,
@@ -237,7 +252,7 @@ fn add_version(
         None => {}
     }
     let attributes = Attributes {
-        id: version,
+        id: version_id,
         is_marker,
         replaced_ms: 0,
         ..row.attributes
@@ -245,45 +260,46 @@ fn add_version(
     let row = VersionRow { attributes, ..row };
     let row_key = row.row_key(object, !is_marker);
     usage::record_change(
-        group.table,
+        txn.table,
         object.0,
         UsageRow::Version(&row_key),
         Usage::default(),
         row.usage(),
     )?;
     if !is_marker {
-        row.put(group.table, row_key)?;
-    } else if !is_planted(Bug::MarkerLost) {
-        put_noncurrent(group, object, &row)?;
+        row.put(txn.table, row_key)?;
+    } else if !is_planted(Bug::DeleteMarkerLost) {
+        put_noncurrent(txn, object, &row)?;
     }
-    Ok(version)
+    Ok(version_id)
 }
 
-/// Deletes the current object, or permanently deletes one version.
+/// Deletes the current object (in a versioned bucket, by adding a delete marker), or permanently
+/// deletes one version.
 #[allow(clippy::too_many_arguments)] // The command's fields, plus the transaction.
 pub(super) fn delete(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: ObjectPath<'_>,
     version: Option<VersionRef>,
     conditions: &DeleteConditions,
-    marker: &NewVersion,
+    marker_version: &NewVersion,
     deleted_ms: u64,
     bypass_governance: bool,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_bucket_and_key(txn, object)?);
     // Without a version id, the request refers to the current object.
-    let found_version = find(group.table, object, version)?
+    let found_version = find(txn.table, object, version)?
         .filter(|found_version| version.is_some() || found_version.is_current);
     reject!(check_conditions(
-        group,
+        txn,
         object,
         conditions,
         found_version.as_ref()
     )?);
 
-    let is_permanent = version.is_some() || marker.versioning == Versioning::Off;
-    let removed = if is_permanent {
+    let is_permanent = version.is_some() || marker_version.versioning == Versioning::Off;
+    let id_and_is_marker = if is_permanent {
         let Some(found_version) = found_version else {
             return Ok(Ok(IndexDone::VersionDeleted {
                 id: None,
@@ -291,43 +307,51 @@ pub(super) fn delete(
             }));
         };
         reject!(check_lock(
-            group,
+            txn,
             &found_version.row.attributes,
             bypass_governance
         )?);
         let attributes = &found_version.row.attributes;
-        let id_and_marker_flag = (attributes.id, attributes.is_marker);
-        if let Some(notification) = &marker.notification {
+        let deleted_id_and_is_marker = (attributes.id, attributes.is_marker);
+        if let Some(notification) = &marker_version.notification {
             events::enqueue(
-                group,
+                txn,
                 notification.clone(),
                 object,
                 attributes,
                 &found_version.row.manifest,
             )?;
         }
-        remove(group, id, object, found_version)?;
-        id_and_marker_flag
+        remove(txn, command_id, object, found_version)?;
+        deleted_id_and_is_marker
     } else {
-        let existing_versions = reject!(prior_versions(group, object, marker.versioning)?);
-        let manifest = marker_manifest(id, deleted_ms);
+        let prior_versions = reject!(find_prior_versions(txn, object, marker_version.versioning)?);
+        let manifest = marker_manifest(command_id, deleted_ms);
         let row = VersionRow {
             attributes: Attributes::default(),
             manifest: manifest.clone(),
         };
-        let version = add_version(group, id, object, existing_versions, marker, row, true)?;
-        if let Some(notification) = &marker.notification {
+        let version_id = add_version(
+            txn,
+            command_id,
+            object,
+            prior_versions,
+            marker_version,
+            row,
+            true,
+        )?;
+        if let Some(notification) = &marker_version.notification {
             let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
                 _ => EventKind::MarkerCreated,
             };
             let attributes = Attributes {
-                id: version,
+                id: version_id,
                 is_marker: true,
                 ..Attributes::default()
             };
             events::enqueue(
-                group,
+                txn,
                 EventNotification {
                     kind,
                     ..notification.clone()
@@ -337,23 +361,23 @@ pub(super) fn delete(
                 &manifest,
             )?;
         }
-        (version, true)
+        (version_id, true)
     };
     Ok(Ok(IndexDone::VersionDeleted {
-        id: Some(removed.0),
-        is_marker: removed.1,
+        id: Some(id_and_is_marker.0),
+        is_marker: id_and_is_marker.1,
     }))
 }
 
 /// Changes a version's tags, grants, legal hold or retention.
 pub(super) fn change_attributes(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     object: ObjectPath<'_>,
     version: Option<VersionRef>,
     change: &AttributeChange,
     notification: Option<&EventNotification>,
 ) -> Result<IndexReply, TableError> {
-    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_bucket_and_key(txn, object)?);
     let not_found_error = if version.is_some() {
         IndexRejection::NoSuchVersion
     } else {
@@ -362,7 +386,7 @@ pub(super) fn change_attributes(
     let Some(FoundVersion {
         mut row,
         is_current,
-    }) = find(group.table, object, version)?
+    }) = find(txn.table, object, version)?
     else {
         return Ok(Err(not_found_error));
     };
@@ -379,8 +403,8 @@ pub(super) fn change_attributes(
             let owner = row.attributes.owner().map(str::to_owned);
             row.attributes.set_access(owner, grants.clone());
         }
-        AttributeChange::LegalHold(is_held) => {
-            (row.attributes.legal_hold, row.attributes.hold_was_set) = (*is_held, true);
+        AttributeChange::LegalHold(is_legal_hold_on) => {
+            (row.attributes.legal_hold, row.attributes.hold_was_set) = (*is_legal_hold_on, true);
         }
         AttributeChange::Retention {
             retention,
@@ -388,7 +412,7 @@ pub(super) fn change_attributes(
         } => {
             if !row.attributes.can_change_retention(
                 *retention,
-                cluster_time(group.table)?,
+                cluster_time(txn.table)?,
                 *bypass_governance,
             ) {
                 return Ok(Err(IndexRejection::Locked));
@@ -397,10 +421,10 @@ pub(super) fn change_attributes(
         }
     }
     let id = row.attributes.id;
-    row.put(group.table, row.row_key(object, is_current))?;
+    row.put(txn.table, row.row_key(object, is_current))?;
     if let Some(notification) = notification {
         events::enqueue(
-            group,
+            txn,
             notification.clone(),
             object,
             &row.attributes,
@@ -410,9 +434,9 @@ pub(super) fn change_attributes(
     Ok(Ok(IndexDone::Version(id)))
 }
 
-fn marker_manifest(id: CommandId, modified_ms: u64) -> Manifest {
+fn marker_manifest(command_id: CommandId, modified_ms: u64) -> Manifest {
     Manifest {
-        version: id,
+        version: command_id,
         size: 0,
         etag: ETag {
             md5: [0; 16],
@@ -426,31 +450,34 @@ fn marker_manifest(id: CommandId, modified_ms: u64) -> Manifest {
 }
 
 fn check_conditions(
-    group: &IndexTxn<'_>,
+    txn: &IndexTxn<'_>,
     object: ObjectPath<'_>,
     conditions: &DeleteConditions,
     found_version: Option<&FoundVersion>,
 ) -> Result<Result<(), IndexRejection>, TableError> {
-    let head =
+    let manifest_head =
         found_version.map(|found_version| ManifestHead::from_manifest(&found_version.row.manifest));
-    reject!(check_precondition(head.as_ref(), &conditions.object));
-    let field_matches = |expected_value: Option<u64>, matches: fn(&Manifest) -> u64| {
+    reject!(check_precondition(
+        manifest_head.as_ref(),
+        &conditions.object
+    ));
+    let field_matches = |expected_value: Option<u64>, get_field: fn(&Manifest) -> u64| {
         // As in S3, these conditions hold for a missing object.
         expected_value.is_none_or(|expected| {
             found_version
-                .is_none_or(|found_version| matches(&found_version.row.manifest) == expected)
+                .is_none_or(|found_version| get_field(&found_version.row.manifest) == expected)
         })
     };
-    let has_tags = |tags: &Vec<_>| {
+    let tags_match = |tags: &Vec<_>| {
         found_version.is_none_or(|found_version| found_version.row.attributes.tags == *tags)
     };
     let conditions_hold = field_matches(conditions.size, |manifest| manifest.size)
-        && conditions.tags.as_ref().is_none_or(has_tags)
+        && conditions.tags.as_ref().is_none_or(tags_match)
         && field_matches(conditions.modified_s, |manifest| {
             manifest.modified_ms / 1000
         })
-        && (!conditions.is_only_version || is_only_version(group.table, object)?)
-        && (!conditions.is_noncurrent || is_noncurrent(group.table, object, found_version)?);
+        && (!conditions.is_only_version || is_only_version(txn.table, object)?)
+        && (!conditions.is_noncurrent || is_noncurrent(txn.table, object, found_version)?);
     Ok(if conditions_hold {
         Ok(())
     } else {
@@ -459,21 +486,21 @@ fn check_conditions(
 }
 
 fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<bool, TableError> {
-    let (prefix, mut count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
-    count += u32::from(
+    let (prefix, mut version_count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
+    version_count += u32::from(
         table
             .get(Space::Objects, &keys::object(bucket, key.as_str()))?
             .is_some(),
     );
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, _| {
-        count += 1;
-        Ok(if count > 1 {
+        version_count += 1;
+        Ok(if version_count > 1 {
             ScanControl::Stop
         } else {
             ScanControl::Continue
         })
     })?;
-    Ok(count <= 1)
+    Ok(version_count <= 1)
 }
 
 fn is_noncurrent(
@@ -490,14 +517,14 @@ fn is_noncurrent(
 
 /// Rejects the removal of a locked version.
 pub(super) fn check_lock(
-    group: &IndexTxn<'_>,
+    txn: &IndexTxn<'_>,
     attributes: &Attributes,
     bypass_governance: bool,
 ) -> Result<Result<(), IndexRejection>, TableError> {
     if (attributes.retention.is_none() && !attributes.legal_hold) || is_planted(Bug::NoObjectLock) {
         return Ok(Ok(()));
     }
-    let can_delete = attributes.is_deletable(cluster_time(group.table)?, bypass_governance);
+    let can_delete = attributes.is_deletable(cluster_time(txn.table)?, bypass_governance);
     Ok(if can_delete {
         Ok(())
     } else {
@@ -508,15 +535,15 @@ pub(super) fn check_lock(
 /// Removes a version permanently. The newest remaining version becomes current, unless it is a
 /// delete marker.
 fn remove(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: ObjectPath<'_>,
     found_version: FoundVersion,
 ) -> Result<(), TableError> {
-    let newest = find(group.table, object, None)?.map(|newest| newest.row.attributes.id);
-    let is_newest = newest == Some(found_version.row.attributes.id);
-    remove_version_row(group, id, object, found_version)?;
-    let Some(FoundVersion { row, .. }) = find(group.table, object, None)?.filter(|_| is_newest)
+    let newest_id = find(txn.table, object, None)?.map(|newest| newest.row.attributes.id);
+    let is_newest = newest_id == Some(found_version.row.attributes.id);
+    remove_version_row(txn, command_id, object, found_version)?;
+    let Some(FoundVersion { row, .. }) = find(txn.table, object, None)?.filter(|_| is_newest)
     else {
         return Ok(());
     };
@@ -528,72 +555,75 @@ fn remove(
         ..row
     };
     if row.attributes.is_marker {
-        return put_noncurrent(group, object, &row);
+        return put_noncurrent(txn, object, &row);
     }
-    let [from, to] = [false, true].map(|is_current| row.row_key(object, is_current));
-    usage::record_move(group.table, object.0, [&from, &to], row.manifest.size)?;
-    remove_noncurrent(group, object, row.attributes.id);
-    row.put(group.table, to)
+    let [old_row_key, new_row_key] =
+        [false, true].map(|is_current| row.row_key(object, is_current));
+    usage::record_move(
+        txn.table,
+        object.0,
+        [&old_row_key, &new_row_key],
+        row.manifest.size,
+    )?;
+    remove_noncurrent(txn, object, row.attributes.id);
+    row.put(txn.table, new_row_key)
 }
 
 /// Removes a version and queues its data for release, without making another version current.
 fn remove_version_row(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     object: ObjectPath<'_>,
     FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
     let row_key = row.row_key(object, is_current);
     usage::record_change(
-        group.table,
+        txn.table,
         object.0,
         UsageRow::Version(&row_key),
         row.usage(),
         Usage::default(),
     )?;
     if is_current {
-        group
-            .table
+        txn.table
             .remove(Space::Objects, &keys::object(object.0, object.1.as_str()));
     } else {
-        remove_noncurrent(group, object, row.attributes.id);
+        remove_noncurrent(txn, object, row.attributes.id);
     }
-    queue_version_release(group, id, object, row)
+    queue_version_release(txn, command_id, object, row)
 }
 
 fn put_noncurrent(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     (bucket, key): ObjectPath<'_>,
     row: &VersionRow,
 ) -> Result<(), TableError> {
     let id = row.attributes.id;
     if id.is_null() {
         rows::put(
-            group.table,
+            txn.table,
             Space::Objects,
             keys::null_version(bucket, key.as_str()),
             &id,
         )?;
     }
-    row.put(group.table, keys::noncurrent(bucket, key.as_str(), id))
+    row.put(txn.table, keys::noncurrent(bucket, key.as_str(), id))
 }
 
-fn remove_noncurrent(group: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id: VersionId) {
+fn remove_noncurrent(txn: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id: VersionId) {
     if id.is_null() {
-        group
-            .table
+        txn.table
             .remove(Space::Objects, &keys::null_version(bucket, key.as_str()));
     }
-    group
-        .table
+    txn.table
         .remove(Space::Objects, &keys::noncurrent(bucket, key.as_str(), id));
 }
 
-/// Queues a removed version's data for release once no reader needs it. Called at most once per
-/// command, since a key has only one null version.
+/// Queues a removed version's data, to be freed once no reader needs it. A command calls this at
+/// most once: it either deletes one version or replaces the key's only null version.
 pub(super) fn queue_version_release(
-    group: &mut IndexTxn<'_>,
-    id: CommandId,
+    txn: &mut IndexTxn<'_>,
+    command_id: CommandId,
     (bucket, key): ObjectPath<'_>,
     VersionRow {
         attributes,
@@ -605,16 +635,16 @@ pub(super) fn queue_version_release(
     }
     let version = manifest.version;
     let replaced_row = ReplacedRow {
-        replaced_at_index: group.log_index,
+        replaced_at_index: txn.log_index,
         bucket,
         key: key.as_str().to_owned(),
         manifest,
     };
     rows::put(
-        group.table,
-        Space::Past,
+        txn.table,
+        Space::ReplacedVersions,
         keys::command(version),
         &replaced_row,
     )?;
-    queue_release(group, id, 0, ReleaseItem::Version(version))
+    queue_release(txn, command_id, 0, ReleaseItem::Version(version))
 }

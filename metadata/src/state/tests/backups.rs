@@ -5,8 +5,8 @@ use super::cluster::GroupZero;
 use super::model::{ops, replay};
 use crate::state::{
     backup_series, backups, cluster_config, cluster_map, cluster_overview, init_index,
-    last_backup_before_restore, last_fence, pending_fences, prepare_restored_state, restore_series,
-    resume_fences,
+    last_backup_before_restore, last_fence, pending_fences, prepare_restored_state,
+    reset_series_after_restore, resume_fences,
 };
 use crate::table::{
     FjallStore, MemoryStore, Overlay, Store, digest, read_increment, write_increment,
@@ -56,7 +56,7 @@ proptest! {
                 restored_store.install(&mut &*backup_bytes).unwrap();
             }
             let digests = (restored_store.read(|table| digest(table)).unwrap(), digest(&*table).unwrap());
-            prop_assert!(digests.0 == digests.1, "at entry {log_index}");
+            prop_assert!(digests.0 == digests.1, "the restored state differs at log index {log_index}");
         }
     }
 }
@@ -116,30 +116,31 @@ fn only_one_concurrent_backup_starts_and_newest_complete_backups_are_kept() {
         (backup_list.retained.len(), backup_list.last_started),
         (BACKUPS_RETAINED, 9)
     );
-    let obsolete: Vec<u64> = (1..=12)
+    let obsolete_numbers: Vec<u64> = (1..=12)
         .filter(|number| backup_list.is_obsolete(*number))
         .collect();
     assert_eq!(
-        obsolete,
+        obsolete_numbers,
         [1, 2, 3, 4, 5, 8],
         "kept and newer backups are not obsolete"
     );
 }
 
-/// Returns the command that finishes a backup taken at log index `applied`.
-fn finish_command(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
-    let applied_indexes = vec![(MetaGroupId(1), applied)];
+/// Returns the command that finishes a backup taken at `log_index`, which also serves as the
+/// backup's timestamp.
+fn finish_command(number: u64, log_index: u64, is_full: bool, keep_from_ms: u64) -> ClusterCommand {
+    let applied_indexes = vec![(MetaGroupId(1), log_index)];
     let backup = BackupInfo {
         number,
-        taken_ms: applied,
+        taken_ms: log_index,
         bytes: 1,
         applied: applied_indexes,
     };
-    let lost = is_full.then(Vec::new);
+    let lost_disks = is_full.then(Vec::new);
     ClusterCommand::FinishSeriesBackup(FinishedBackup {
         backup,
         series: 7,
-        lost_disks: lost,
+        lost_disks,
         keep_from_ms,
     })
 }
@@ -172,65 +173,67 @@ impl GroupZero {
 }
 
 #[test]
-fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
+fn incremental_backups_are_kept_with_their_base_and_can_finish_during_a_full_backup() {
     let mut group_zero = GroupZero::new();
-    let increment = group_zero.start_backup(false);
-    let reply = group_zero.run(finish_command(increment, 1, false, 0));
+    let incremental_without_base = group_zero.start_backup(false);
+    let reply = group_zero.run(finish_command(incremental_without_base, 1, false, 0));
     assert_eq!(
         reply,
         Err(ClusterRejection::BackupSuperseded),
         "an incremental backup needs a full one"
     );
-    let first_full = group_zero.start_backup(true);
+    let first_full_backup = group_zero.start_backup(true);
     group_zero
-        .run(finish_command(first_full, 10, true, 0))
+        .run(finish_command(first_full_backup, 10, true, 0))
         .unwrap();
-    for applied in [20, 30] {
+    for log_index in [20, 30] {
         let number = group_zero.start_backup(false);
         group_zero
-            .run(finish_command(number, applied, false, 0))
+            .run(finish_command(number, log_index, false, 0))
             .unwrap();
     }
-    // Taken at log index 35, but finished after the next incremental backup.
-    let second_full = group_zero.start_backup(true);
-    let next_increment = group_zero.start_backup(false);
+    // This full backup takes its snapshot at log index 35, but finishes after the next incremental
+    // backup.
+    let second_full_backup = group_zero.start_backup(true);
+    let next_incremental_backup = group_zero.start_backup(false);
     group_zero
-        .run(finish_command(next_increment, 40, false, 0))
+        .run(finish_command(next_incremental_backup, 40, false, 0))
         .unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert!(
         series.is_full_in_progress()
-            && !series.is_obsolete(second_full)
-            && series.is_obsolete(increment)
+            && !series.is_obsolete(second_full_backup)
+            && series.is_obsolete(incremental_without_base)
     );
     group_zero
-        .run(finish_command(second_full, 35, true, 0))
+        .run(finish_command(second_full_backup, 35, true, 0))
         .unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert!(!series.is_full_in_progress());
-    let newest = series.backups.newest().unwrap();
+    let newest_backup = series.backups.newest().unwrap();
     assert_eq!(
-        (newest.number, newest.applied.len()),
-        (next_increment, 1),
-        "the incremental backup was taken later"
+        (newest_backup.number, newest_backup.applied.len()),
+        (next_incremental_backup, 1),
+        "the incremental backup is the newest, because its snapshot is later than the full backup's"
     );
     assert_eq!(group_zero.retained_backups(), [2, 3, 4, 5, 6]);
-    // The first of these two full backups is presumed dead, so the second supersedes it.
-    let (abandoned_backup, third_full) =
+    // Starting a full backup supersedes any unfinished one, which is presumed abandoned.
+    let (abandoned_backup, third_full_backup) =
         (group_zero.start_backup(true), group_zero.start_backup(true));
     assert_eq!(
         group_zero.run(finish_command(abandoned_backup, 50, true, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
     group_zero
-        .run(finish_command(third_full, 50, true, 45))
+        .run(finish_command(third_full_backup, 50, true, 45))
         .unwrap();
     assert_eq!(
         group_zero.retained_backups(),
         [5, 6, 8],
-        "restoring to 45 needs the second full backup and its successors"
+        "restoring to time 45 needs the second full backup and its successors"
     );
-    // At least two full backups are kept whatever the retention, and at most `FULL_BACKUPS_RETAINED_MAX`.
+    // Whatever the retention period, at least two and at most `FULL_BACKUPS_RETAINED_MAX` full
+    // backups are kept.
     for iteration in 0..10 {
         let number = group_zero.start_backup(true);
         group_zero
@@ -261,27 +264,28 @@ fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
     assert_eq!(
         group_zero.run(legacy_finish),
         Err(ClusterRejection::BackupSuperseded),
-        "the backup was started below level 3"
+        "a backup started below feature level 3 cannot finish once full backups are recorded"
     );
 }
 
 #[test]
 fn restore_keeps_needed_backups_and_starts_new_series() {
     let mut group_zero = GroupZero::new();
-    let first_full = group_zero.start_backup(true);
+    let first_full_backup = group_zero.start_backup(true);
     group_zero
-        .run(finish_command(first_full, 10, true, 0))
+        .run(finish_command(first_full_backup, 10, true, 0))
         .unwrap();
     let snapshot = group_zero.table.clone();
-    // The restored state predates the second full backup, on which it depends.
-    let (second_full, increment) = (
+    // The restored tables do not list the second full backup, although the restored incremental
+    // backup depends on it.
+    let (second_full_backup, incremental_backup) = (
         group_zero.start_backup(true),
         group_zero.start_backup(false),
     );
     group_zero.table = snapshot;
     let newest_backup = BackupInfo {
         applied: vec![(MetaGroupId(1), 30)],
-        ..backup_info(increment)
+        ..backup_info(incremental_backup)
     };
     prepare_restored_state(
         &mut group_zero.table,
@@ -290,20 +294,20 @@ fn restore_keeps_needed_backups_and_starts_new_series() {
         0,
     )
     .unwrap();
-    restore_series(&mut group_zero.table, &[backup_info(second_full)]).unwrap();
+    reset_series_after_restore(&mut group_zero.table, &[backup_info(second_full_backup)]).unwrap();
     let series = backup_series(&group_zero.table).unwrap();
     assert_eq!(
         (series.backups.newest().unwrap().number, series.full.series),
-        (increment, 0)
+        (incremental_backup, 0)
     );
     assert!(
-        [first_full, second_full, increment]
+        [first_full_backup, second_full_backup, incremental_backup]
             .iter()
             .all(|number| !series.is_obsolete(*number))
     );
-    let next_increment = group_zero.start_backup(false);
+    let next_incremental_backup = group_zero.start_backup(false);
     assert_eq!(
-        group_zero.run(finish_command(next_increment, 40, false, 0)),
+        group_zero.run(finish_command(next_incremental_backup, 40, false, 0)),
         Err(ClusterRejection::BackupSuperseded)
     );
 }
@@ -316,7 +320,7 @@ fn restore_never_reissues_ids() {
     let Ok(ClusterSuccess::Lease(old_lease)) =
         group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
-        panic!("no lease")
+        panic!("GrantLease did not return a lease")
     };
     let epoch = cluster_map(&group_zero.table).unwrap().epoch;
     let disks = vec![(NodeId(1), DiskId(11)), (NodeId(2), DiskId(1_000_003))];
@@ -339,7 +343,7 @@ fn restore_never_reissues_ids() {
     let Ok(ClusterSuccess::Lease(new_lease)) =
         group_zero.run(ClusterCommand::GrantLease { holder: "a".into() })
     else {
-        panic!("no lease")
+        panic!("GrantLease did not return a lease")
     };
     assert!(new_lease > used_ids.lease);
     assert_eq!(
@@ -348,8 +352,8 @@ fn restore_never_reissues_ids() {
         }),
         Ok(ClusterSuccess::Backup(31))
     );
-    // A second restore of the same backup must appear newer to processes that saw the first
-    // restore.
+    // Restoring the same backup again must give a higher epoch and config version, so that
+    // processes that saw the first restore accept the second.
     let epoch_and_config_version = |now_s| {
         let mut table = backed_up_table.clone();
         prepare_restored_state(&mut table, &used_ids, Some(backup_info(12)), now_s).unwrap();
@@ -366,7 +370,8 @@ fn restore_never_reissues_ids() {
         first_restore.0 + 60_000 < second_restore.0 && first_restore.1 + 60_000 < second_restore.1,
         "{first_restore:?} {second_restore:?}"
     );
-    // A disk that replaced a lost one after the backup is recognised when it registers.
+    // If a lost disk was replaced after the backup, the replacement is recognised when it
+    // registers.
     group_zero.register(2, &[1_000_003]).unwrap();
     let map = cluster_map(&group_zero.table).unwrap();
     assert!(map.is_lost(DiskId(21)) && !map.is_lost(DiskId(11)) && !map.is_lost(DiskId(1_000_003)));
@@ -376,16 +381,16 @@ fn restore_never_reissues_ids() {
 fn restore_detects_replaced_disk_after_earlier_replacements() {
     let mut group_zero = GroupZero::new();
     group_zero.register(1, &[11, 12]).unwrap();
-    let replace = ClusterCommand::ReplaceDisk {
+    let replace_command = ClusterCommand::ReplaceDisk {
         node: NodeId(1),
         disk: DiskId(11),
     };
-    let Ok(ClusterSuccess::Disk(second_disk)) = group_zero.run(replace) else {
-        panic!("no new id")
+    let Ok(ClusterSuccess::Disk(second_disk)) = group_zero.run(replace_command) else {
+        panic!("ReplaceDisk did not return a new disk id")
     };
     group_zero.register(1, &[second_disk.0, 12]).unwrap();
     assert!(cluster_map(&group_zero.table).unwrap().is_lost(DiskId(11)));
-    // The replacement was also lost, after the backup.
+    // After the backup, the replacement disk was lost and replaced too.
     let third_disk = DiskId(second_disk.0 + 1);
     let disks = vec![(NodeId(1), DiskId(12)), (NodeId(1), third_disk)];
     prepare_restored_state(
@@ -429,14 +434,15 @@ fn fences_resume_unless_a_group_is_too_far_behind() {
     assert_eq!(
         pending_fences(&restored_table, groups[1], 1).unwrap()[0].0,
         older_fence + 1,
-        "the missing fences come first"
+        "the lagging group first receives the fences that it missed"
     );
     assert!(
         backups(&restored_table).unwrap().last_started > 0,
         "backups unknown to this replica may have been started"
     );
 
-    // A group is ahead of group 0; then a group needs fences that group 0 has already pruned.
+    // Resuming fails in two cases: when a group is ahead of group 0, and when a group needs fences
+    // that group 0 has already pruned.
     let inconsistent_fences = [(groups[0], newer_fence + 1), (groups[1], older_fence)];
     assert_eq!(
         resume_fences(&mut group_zero.table.clone(), &inconsistent_fences).unwrap(),

@@ -1,4 +1,4 @@
-//! Scenario tests, one for each rule of the index state machine.
+//! Scenario tests for the state machine of metadata groups 1..n, one test per rule.
 
 use super::*;
 use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, SlotMove};
@@ -13,7 +13,7 @@ fn duplicate_commit_after_another_put_applies_once() {
         replica.apply(&put_envelope(id(2, 1), "k", 200, etag(2))),
         Ok(IndexDone::Done)
     );
-    let before = replica.table.clone();
+    let table_before = replica.table.clone();
     assert_eq!(
         replica.apply(&first_put),
         Ok(IndexDone::Done),
@@ -24,7 +24,10 @@ fn duplicate_commit_after_another_put_applies_once() {
         Some((id(2, 1), 200)),
         "the second PUT should remain"
     );
-    assert_eq!(replica.table, before, "a duplicate should change no rows");
+    assert_eq!(
+        replica.table, table_before,
+        "a duplicate should change no rows"
+    );
 }
 
 #[test]
@@ -89,15 +92,15 @@ fn stale_config_is_rejected_without_recording_reply() {
     let stale_config_error = Err(IndexRejection::StaleConfig {
         current: ConfigVersion(3),
     });
-    let before = replica.table.clone();
+    let table_before = replica.table.clone();
     assert_eq!(replica.apply(&put), stale_config_error);
-    assert_eq!(replica.table, before);
+    assert_eq!(replica.table, table_before);
     put.config = ConfigVersion(3);
     assert_eq!(replica.apply(&put), Ok(IndexDone::Done));
 }
 
 #[test]
-fn ended_lease_gets_recorded_replies_but_cannot_commit() {
+fn ended_lease_still_gets_recorded_replies_but_cannot_commit() {
     let mut replica = Replica::new();
     let committed_put = put_envelope(id(1, 1), "k", 5, etag(1));
     assert_eq!(replica.apply(&committed_put), Ok(IndexDone::Done));
@@ -129,7 +132,7 @@ fn ended_lease_gets_recorded_replies_but_cannot_commit() {
 }
 
 #[test]
-fn watermark_prunes_replies_and_rejects_older_ids() {
+fn watermark_prunes_replies_and_rejects_older_command_ids() {
     let mut replica = Replica::new();
     for sequence in 1..=10 {
         replica
@@ -153,17 +156,17 @@ fn watermark_prunes_replies_and_rejects_older_ids() {
         manifest, stripes, ..
     } = &mut late_put.command
     {
-        let (row, extent) = stripe(id(1, 7), 5, 5);
-        (*stripes, manifest.body) = (vec![row], Body::Extents(vec![extent]));
+        let (stripe_row, extent) = stripe(id(1, 7), 5, 5);
+        (*stripes, manifest.body) = (vec![stripe_row], Body::Extents(vec![extent]));
     }
     assert!(
         matches!(replica.apply(&late_put), Err(IndexRejection::Malformed(_))),
         "a stripe below the watermark should be rejected"
     );
     // A lower watermark changes nothing.
-    let before = replica.table.clone();
+    let table_before = replica.table.clone();
     replica.publish_watermark(1, 3, 0).unwrap();
-    assert_eq!(replica.table, before);
+    assert_eq!(replica.table, table_before);
 }
 
 #[test]
@@ -220,26 +223,32 @@ fn key_of_another_group_is_rejected_once_slots_are_known() {
     replica.fence(Fence::Slots(
         (0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect(),
     ));
-    let outcomes: Vec<bool> = (2..40)
+    let ownership_flags: Vec<bool> = (2..40)
         .map(|sequence| {
-            let name = format!("key-{sequence}");
-            let is_owned = tenfour_types::key_slot(BUCKET, &name).is_multiple_of(2);
-            let reply = replica.apply(&put_envelope(id(1, sequence), &name, 5, etag(1)));
-            assert_eq!(reply.is_ok(), is_owned, "{name}");
+            let object_key = format!("key-{sequence}");
+            let is_owned = tenfour_types::key_slot(BUCKET, &object_key).is_multiple_of(2);
+            let reply = replica.apply(&put_envelope(id(1, sequence), &object_key, 5, etag(1)));
+            assert_eq!(reply.is_ok(), is_owned, "{object_key}");
             is_owned
         })
         .collect();
-    assert!(outcomes.contains(&true) && outcomes.contains(&false));
+    assert!(ownership_flags.contains(&true) && ownership_flags.contains(&false));
 }
 
 #[test]
 fn inconsistent_commands_are_rejected() {
     type Mutation = fn(&mut Manifest, &mut Vec<StripeRow>);
     let mutations: [(&str, Mutation); 9] = [
-        ("another version", |manifest, _| manifest.version = id(9, 9)),
-        ("another size", |manifest, _| manifest.size += 1),
-        ("no stripe", |_, stripes| stripes.clear()),
-        ("a stripe twice", |_, stripes| {
+        (
+            "a manifest version that is not the command id",
+            |manifest, _| manifest.version = id(9, 9),
+        ),
+        (
+            "a manifest size that differs from the extents",
+            |manifest, _| manifest.size += 1,
+        ),
+        ("a missing stripe", |_, stripes| stripes.clear()),
+        ("a duplicate stripe", |_, stripes| {
             stripes.extend_from_within(..);
         }),
         ("a stripe of another group", |_, stripes| {
@@ -263,8 +272,8 @@ fn inconsistent_commands_are_rejected() {
     ];
     let mut replica = Replica::new();
     for (sequence, (description, mutate)) in mutations.into_iter().enumerate() {
-        let id = id(1, sequence as u64 + 1);
-        let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
+        let command_id = id(1, sequence as u64 + 1);
+        let mut command = put_command(command_id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject {
             manifest, stripes, ..
         } = &mut command
@@ -272,7 +281,10 @@ fn inconsistent_commands_are_rejected() {
             mutate(manifest, stripes);
         }
         assert!(
-            matches!(replica.run(id, command), Err(IndexRejection::Malformed(_))),
+            matches!(
+                replica.run(command_id, command),
+                Err(IndexRejection::Malformed(_))
+            ),
             "{description}"
         );
     }
@@ -288,16 +300,16 @@ fn inconsistent_commands_are_rejected() {
 #[test]
 fn objects_can_share_a_stripe() {
     let mut replica = Replica::new();
-    let (row, extent) = stripe(id(1, 1), 0, 30);
+    let (stripe_row, extent) = stripe(id(1, 1), 0, 30);
     for (position, name) in ["a", "b", "c"].into_iter().enumerate() {
-        let id = id(1, position as u64 + 1);
+        let command_id = id(1, position as u64 + 1);
         let extent = Extent {
             offset: position as u32 * 10,
             bytes: 10,
             ..extent
         };
-        let manifest = manifest(id, 10, etag(1), Body::Extents(vec![extent]));
-        let (key, stripes) = (key(name), vec![row.clone()]);
+        let manifest = manifest(command_id, 10, etag(1), Body::Extents(vec![extent]));
+        let (key, stripes) = (key(name), vec![stripe_row.clone()]);
         let put = IndexCommand::PutObject {
             bucket: BUCKET,
             key,
@@ -305,12 +317,12 @@ fn objects_can_share_a_stripe() {
             manifest,
             stripes,
         };
-        assert_eq!(replica.run(id, put), Ok(IndexDone::Done));
+        assert_eq!(replica.run(command_id, put), Ok(IndexDone::Done));
     }
-    assert_eq!(replica.live_bytes(), [(row.id, 30)]);
+    assert_eq!(replica.live_bytes(), [(stripe_row.id, 30)]);
     for (position, (name, expected_live_bytes)) in [
-        ("b", vec![(row.id, 20)]),
-        ("a", vec![(row.id, 10)]),
+        ("b", vec![(stripe_row.id, 20)]),
+        ("a", vec![(stripe_row.id, 10)]),
         ("c", Vec::new()),
     ]
     .into_iter()
@@ -328,11 +340,11 @@ fn objects_can_share_a_stripe() {
 fn shard_placed_by_old_map_gets_override_if_slot_moved() {
     let mut replica = Replica::new();
     let shard = |index| ShardIndex::new(index).unwrap();
-    let slot_move = |group, index, from, to| SlotMove {
-        group: PlacementGroupId(group),
+    let slot_move = |placement_group, index, old_disk, new_disk| SlotMove {
+        group: PlacementGroupId(placement_group),
         index: shard(index),
-        from: DiskId(from),
-        to: DiskId(to),
+        from: DiskId(old_disk),
+        to: DiskId(new_disk),
     };
     let apply_moves = |replica: &mut Replica, epoch, moves| {
         replica.fence(Fence::Moves {
@@ -361,22 +373,23 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
         vec![slot_move(0, 4, 41, 40), slot_move(2, 1, 1, 2)],
     );
     let mut commit_and_get_overrides = |sequence, epoch, command_overrides: Vec<Override>| {
-        let id = id(1, sequence);
-        let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
+        let command_id = id(1, sequence);
+        let mut command = put_command(command_id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject { stripes, .. } = &mut command {
             (stripes[0].epoch, stripes[0].overrides) = (Epoch(epoch), command_overrides);
         }
-        replica.run(id, command).unwrap();
+        replica.run(command_id, command).unwrap();
         let stripe_id = StripeId {
             meta_group: GROUP,
             lease: LeaseId(1),
             counter: sequence * 1000,
         };
-        let row: StripeRow =
+        let stripe_row: StripeRow =
             crate::state::rows::get(&replica.table, Space::Stripes, &stripe_id.to_bytes())
                 .unwrap()
                 .unwrap();
-        row.overrides
+        stripe_row
+            .overrides
             .iter()
             .map(|entry| (entry.index.get(), entry.disk.0))
             .collect::<Vec<_>>()
@@ -395,7 +408,7 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
     assert_eq!(
         commit_and_get_overrides(5, 9, Vec::new()),
         [],
-        "a newer epoch than the group's needs no overrides"
+        "a commit needs no overrides if its map is newer than the metadata group's"
     );
     let command_overrides = vec![
         Override {
@@ -412,7 +425,8 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
         [(3, 77), (9, 90), (13, 78)],
         "the command's own overrides should be kept"
     );
-    // An epoch that is far too old is rejected, and the reply is not recorded.
+    // A commit whose epoch is older than the stored slot moves is rejected, and the reply is not
+    // recorded.
     for epoch in 10..10 + 256 {
         apply_moves(&mut replica, epoch, vec![slot_move(7, 0, 1, 2)]);
     }
@@ -420,45 +434,45 @@ fn shard_placed_by_old_map_gets_override_if_slot_moved() {
     if let IndexCommand::PutObject { stripes, .. } = &mut command {
         stripes[0].epoch = Epoch(5);
     }
-    let before = replica.table.clone();
+    let table_before = replica.table.clone();
     assert_eq!(
         replica.run(id(1, 7), command),
         Err(IndexRejection::StaleEpoch { oldest: Epoch(6) })
     );
-    assert_eq!(replica.table, before);
+    assert_eq!(replica.table, table_before);
 }
 
 #[test]
 fn fences_are_idempotent_and_gaps_are_rejected() {
     let mut replica = Replica::new();
-    let before = replica.table.clone();
+    let table_before = replica.table.clone();
     let fence = |number, fence| IndexCommand::Fence { number, fence };
-    let duplicate_reply = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
+    let duplicate_fence_reply = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
     assert_eq!(
-        (duplicate_reply, &replica.table),
-        (Ok(IndexDone::Done), &before)
+        (duplicate_fence_reply, &replica.table),
+        (Ok(IndexDone::Done), &table_before)
     );
     let gap_reply = replica.run(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
     assert!(matches!(gap_reply, Err(IndexRejection::Malformed(_))));
-    assert_eq!(replica.table, before);
+    assert_eq!(replica.table, table_before);
     assert_eq!(crate::state::last_fence(&replica.table).unwrap(), 2);
 }
 
 #[test]
 fn shared_stripe_lives_until_last_object_is_deleted() {
     let mut replica = Replica::new();
-    let (row, full_extent) = stripe(id(1, 9), 0, 39_040);
+    let (stripe_row, full_extent) = stripe(id(1, 9), 0, 39_040);
     let put = |sequence, name, offset, bytes, precondition| {
-        let id = id(1, sequence);
+        let command_id = id(1, sequence);
         let body = Body::Extents(vec![Extent {
             offset,
             bytes,
             ..full_extent
         }]);
-        let manifest = manifest(id, u64::from(bytes), etag(1), body);
-        let stripes = vec![row.clone()];
+        let manifest = manifest(command_id, u64::from(bytes), etag(1), body);
+        let stripes = vec![stripe_row.clone()];
         envelope(
-            id,
+            command_id,
             IndexCommand::PutObject {
                 bucket: BUCKET,
                 key: key(name),
@@ -481,18 +495,19 @@ fn shared_stripe_lives_until_last_object_is_deleted() {
         Ok(IndexDone::Done),
         "a duplicate should get the original reply"
     );
-    assert_eq!(replica.live_bytes(), [(row.id, 40)]);
+    assert_eq!(replica.live_bytes(), [(stripe_row.id, 40)]);
     for (sequence, name) in [(4, "a"), (5, "c")] {
         replica.run(id(1, sequence), delete_command(name)).unwrap();
     }
     replica.release_all();
     assert_eq!(replica.live_bytes(), []);
-    // The stripe's last object is committed after the others have been created and deleted.
+    // The stripe's last object is committed only after all its other objects have been deleted and
+    // released.
     assert_eq!(
         replica.apply(&put(6, "d", 11_712, 50, Precondition::None)),
         Ok(IndexDone::Done)
     );
-    assert_eq!(replica.live_bytes(), [(row.id, 50)]);
+    assert_eq!(replica.live_bytes(), [(stripe_row.id, 50)]);
     assert_eq!(replica.object("d"), Some((id(1, 6), 50)));
     let mut conflicting_put = put(7, "e", 0, 1, Precondition::None);
     if let IndexCommand::PutObject { stripes, .. } = &mut conflicting_put.command {

@@ -74,14 +74,15 @@ impl GroupZero {
             disks,
         })
     }
-    /// Applies a group's pending fences to its replica.
+    /// Applies the fences that are pending for `group` to `replica`, and acknowledges them in group
+    /// 0.
     pub(super) fn apply_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
-            let pending = pending_fences(&self.table, group, 3).unwrap();
-            let Some(&(last_number, _)) = pending.last() else {
+            let fence_batch = pending_fences(&self.table, group, 3).unwrap();
+            let Some(&(last_number, _)) = fence_batch.last() else {
                 break;
             };
-            for (number, fence) in pending {
+            for (number, fence) in fence_batch {
                 replica
                     .run(id(0, 0), IndexCommand::Fence { number, fence })
                     .unwrap();
@@ -110,14 +111,14 @@ pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
 fn cluster_is_bootstrapped_once() {
     let mut table = MemoryTable::default();
     let grant_lease = ClusterCommand::GrantLease { holder: "x".into() };
-    let before_bootstrap = apply_cluster(&mut table, None, &grant_lease).unwrap();
+    let outcome_before_bootstrap = apply_cluster(&mut table, None, &grant_lease).unwrap();
     assert_eq!(
-        before_bootstrap.reply,
+        outcome_before_bootstrap.reply,
         Err(ClusterRejection::WrongBootstrapState)
     );
     let mut group_0 = GroupZero::new();
-    let bootstrap = |cluster| ClusterCommand::Bootstrap {
-        cluster: ClusterId([cluster; 16]),
+    let bootstrap = |cluster_id_byte| ClusterCommand::Bootstrap {
+        cluster: ClusterId([cluster_id_byte; 16]),
         index_groups: 2,
         root: None,
     };
@@ -153,46 +154,49 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
     );
     let version = cluster_config(&group_0.table).unwrap().version;
 
-    let close = ClusterCommand::CloseBucket { bucket: bucket.id };
-    let Ok(ClusterSuccess::Closing { round }) = group_0.run(close.clone()) else {
+    let close_command = ClusterCommand::CloseBucket { bucket: bucket.id };
+    let Ok(ClusterSuccess::Closing { round }) = group_0.run(close_command.clone()) else {
         panic!()
     };
     assert_eq!(
-        group_0.run(close.clone()),
+        group_0.run(close_command.clone()),
         Ok(ClusterSuccess::Closing { round }),
-        "a second close should join the same round"
+        "a second CloseBucket should join the deletion attempt in progress"
     );
     let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(config.buckets[&bucket.name].state, BucketState::Closing);
     assert!(config.version > version);
-    let finish = |round, empty| ClusterCommand::FinishCloseBucket {
+    let finish_command = |round, is_empty| ClusterCommand::FinishCloseBucket {
         bucket: bucket.id,
         round,
-        is_empty: empty,
+        is_empty,
     };
-    assert_eq!(group_0.run(finish(round, false)), Ok(ClusterSuccess::Done));
     assert_eq!(
-        group_0.run(finish(round, true)),
+        group_0.run(finish_command(round, false)),
+        Ok(ClusterSuccess::Done)
+    );
+    assert_eq!(
+        group_0.run(finish_command(round, true)),
         Err(ClusterRejection::NotClosing),
         "the bucket should have been reopened"
     );
     let Ok(ClusterSuccess::Closing {
         round: second_round,
-    }) = group_0.run(close)
+    }) = group_0.run(close_command)
     else {
         panic!()
     };
     assert_eq!(
-        group_0.run(finish(round, true)),
+        group_0.run(finish_command(round, true)),
         Err(ClusterRejection::NotClosing),
-        "the result of an earlier round should be rejected"
+        "the result of an earlier deletion attempt should be rejected"
     );
     assert_eq!(
-        group_0.run(finish(second_round, true)),
+        group_0.run(finish_command(second_round, true)),
         Ok(ClusterSuccess::Done)
     );
     assert_eq!(
-        group_0.run(finish(second_round, true)),
+        group_0.run(finish_command(second_round, true)),
         Err(ClusterRejection::NoSuchBucket)
     );
     let Ok(ClusterSuccess::Bucket(recreated_bucket)) = group_0.create_bucket("photos", "eve")
@@ -205,21 +209,21 @@ fn bucket_names_are_unique_and_ids_are_not_reused() {
 #[test]
 fn access_key_length_is_limited() {
     let mut group_0 = GroupZero::new();
-    let put = |group_0: &mut GroupZero, bytes: usize| {
+    let put_user = |group_0: &mut GroupZero, key_length: usize| {
         group_0.run(ClusterCommand::PutUser {
-            user: user(&"k".repeat(bytes)),
+            user: user(&"k".repeat(key_length)),
         })
     };
     assert_eq!(
-        put(&mut group_0, ACCESS_KEY_BYTES_MAX),
+        put_user(&mut group_0, ACCESS_KEY_BYTES_MAX),
         Ok(ClusterSuccess::Done)
     );
     let version = cluster_config(&group_0.table).unwrap().version;
-    for bytes in [0, ACCESS_KEY_BYTES_MAX + 1, 5000] {
+    for key_length in [0, ACCESS_KEY_BYTES_MAX + 1, 5000] {
         assert_eq!(
-            put(&mut group_0, bytes),
+            put_user(&mut group_0, key_length),
             Err(ClusterRejection::InvalidAccessKeyLength),
-            "{bytes}"
+            "key length {key_length}"
         );
     }
     let config = cluster_config(&group_0.table).unwrap();
@@ -233,10 +237,16 @@ fn access_key_length_is_limited() {
             .to_string()
             .contains("1 to 128 bytes")
     );
-    // An existing user with an overlong key, from an older release, can still be disabled.
+    // A user whose overlong key was stored by an older release can still be disabled.
     let overlong_key = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
-    let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &overlong_key);
-    crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&overlong_key)).unwrap();
+    let row_key = crate::state::keys::state_text(crate::state::keys::tag::USER, &overlong_key);
+    crate::state::rows::put(
+        &mut group_0.table,
+        Space::State,
+        row_key,
+        &user(&overlong_key),
+    )
+    .unwrap();
     let disabled_user = User {
         enabled: false,
         ..user(&overlong_key)
@@ -251,7 +261,7 @@ fn access_key_length_is_limited() {
 }
 
 #[test]
-fn removed_users_buckets_are_reassigned_to_root() {
+fn buckets_of_removed_user_are_reassigned_to_root() {
     let mut group_0 = GroupZero::new();
     group_0
         .run(ClusterCommand::PutUser { user: user("eve") })
@@ -275,12 +285,12 @@ fn removed_users_buckets_are_reassigned_to_root() {
         .run(ClusterCommand::PutUser { user: user("eve") })
         .unwrap();
     let config = cluster_config(&group_0.table).unwrap();
-    let owner = |name: &str| {
+    let owner_of = |name: &str| {
         config.buckets[&BucketName::new(name).unwrap()]
             .owner
             .as_str()
     };
-    assert_eq!((owner("photos"), owner("others")), ("boss", "root"));
+    assert_eq!((owner_of("photos"), owner_of("others")), ("boss", "root"));
 }
 
 #[test]
@@ -304,16 +314,16 @@ fn buckets_per_owner_are_limited() {
 #[test]
 fn duplicate_command_applies_once() {
     let mut group_0 = GroupZero::new();
-    let grant = ClusterCommand::GrantLease {
+    let grant_command = ClusterCommand::GrantLease {
         holder: "gateway".into(),
     };
-    let first_reply = group_0.run_with_sequence(1000, &grant);
-    assert_eq!(group_0.run_with_sequence(1000, &grant), first_reply);
+    let first_reply = group_0.run_with_sequence(1000, &grant_command);
+    assert_eq!(group_0.run_with_sequence(1000, &grant_command), first_reply);
     assert_eq!(
         cluster_overview(&group_0.table).unwrap().leases,
         [(LeaseId(1), "gateway".to_owned())]
     );
-    // The reply is forgotten after 4,096 more commands.
+    // The stored reply is discarded after 4,096 more commands.
     for sequence in 2000..2000 + 4096 {
         group_0
             .run_with_sequence(
@@ -324,7 +334,7 @@ fn duplicate_command_applies_once() {
             )
             .unwrap_err();
     }
-    assert_ne!(group_0.run_with_sequence(1000, &grant), first_reply);
+    assert_ne!(group_0.run_with_sequence(1000, &grant_command), first_reply);
     assert_eq!(group_0.table.len(Space::Replies), 4096);
 }
 
@@ -356,16 +366,16 @@ fn scrub_requests_are_numbered_and_deduplicated() {
 }
 
 #[test]
-fn new_lease_ends_only_same_holders_leases() {
+fn new_lease_ends_only_leases_of_the_same_holder() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
-    let mut grant = |holder: &str| match group_0.run(ClusterCommand::GrantLease {
+    let mut grant_lease = |holder: &str| match group_0.run(ClusterCommand::GrantLease {
         holder: holder.into(),
     }) {
         Ok(ClusterSuccess::Lease(lease)) => lease,
         other => panic!("{other:?}"),
     };
-    let leases = ["a", "b", "", "a", "", "a"].map(&mut grant);
+    let leases = ["a", "b", "", "a", "", "a"].map(&mut grant_lease);
     let live_leases = [
         (leases[1], "b"),
         (leases[2], ""),
@@ -459,7 +469,7 @@ fn fences_reach_all_groups_in_order_and_are_pruned() {
 }
 
 #[test]
-fn placement_group_count_is_limited_by_level() {
+fn placement_group_count_is_limited_by_feature_level() {
     let mut group_0 = GroupZero {
         table: MemoryTable::default(),
         sequence: 0,
@@ -476,23 +486,23 @@ fn placement_group_count_is_limited_by_level() {
         })
         .unwrap();
     group_0.register(1, &[1]).unwrap();
-    let build = |count| ClusterCommand::BuildGroups { count: Some(count) };
+    let build_command = |count| ClusterCommand::BuildGroups { count: Some(count) };
     assert_eq!(
-        group_0.run(build(16_385)),
+        group_0.run(build_command(16_385)),
         Err(ClusterRejection::InvalidGroupCount)
     );
     group_0
         .run(ClusterCommand::RaiseLevel { level: Level(3) })
         .unwrap();
     assert_eq!(
-        group_0.run(build(131_073)),
+        group_0.run(build_command(131_073)),
         Err(ClusterRejection::InvalidGroupCount)
     );
     assert_eq!(
-        group_0.run(build(0)),
+        group_0.run(build_command(0)),
         Err(ClusterRejection::InvalidGroupCount)
     );
-    group_0.run(build(16_385)).unwrap();
+    group_0.run(build_command(16_385)).unwrap();
     assert_eq!(cluster_map(&group_0.table).unwrap().groups.len(), 16_385);
 }
 
@@ -555,8 +565,8 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         initial_map.groups
     );
 
-    // A fifteenth node awaits admission, and a poisoned disk loses all its slots. Fences carry the
-    // moves to the other metadata groups.
+    // A fifteenth node registers but is not yet admitted. A failed (poisoned) disk then loses all
+    // its slots, and fences carry those slot moves to the other metadata groups.
     let mut replica = empty_replica(GROUP);
     group_0.apply_fences(GROUP, &mut replica);
     group_0.register(15, &[15]).unwrap();
@@ -582,8 +592,8 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
         })
         .sum();
     assert!(moves_in_fences >= 64, "{moves_in_fences}");
-    // A poisoned disk is never used again. Its node may still list it, and rejoins with its other
-    // disks.
+    // A poisoned disk is never used again. Its node may still list the disk when it registers, and
+    // then rejoins with only its other disks.
     group_0.run(set_state(2, NodeState::Down)).unwrap();
     group_0.register(2, &[2, 16]).unwrap();
     let map = cluster_map(&group_0.table).unwrap();
@@ -598,11 +608,11 @@ fn each_node_change_creates_a_new_epoch_with_its_slot_moves() {
     assert_eq!(
         group_0.register(3, &[2]),
         Err(ClusterRejection::DiskRejected(DiskId(2))),
-        "another node's"
+        "registering another node's disk should be rejected"
     );
     group_0.apply_fences(GROUP, &mut replica);
 
-    // A node that was marked out does not return by registering.
+    // A node that was marked out stays out when it registers again.
     group_0.run(set_state(7, NodeState::Out)).unwrap();
     group_0.register(7, &[7]).unwrap();
     assert_eq!(

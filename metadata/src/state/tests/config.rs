@@ -3,7 +3,7 @@
 use super::cluster::GroupZero;
 use super::*;
 use crate::state::keys::{self, tag};
-use crate::state::{cluster_config, cluster_config_after, config_page, config_updates, rows};
+use crate::state::{cluster_config, config_page, config_updates, rows, update_cluster_config};
 use tenfour_metadata_client::api::cluster::{
     BucketChange, ClusterCommand, ClusterRejection, ClusterReply, ClusterSuccess, Config,
     IdentityChange, Quota, User,
@@ -15,7 +15,7 @@ use tenfour_types::limits::{
 use tenfour_types::{BucketName, ConfigVersion, Level};
 
 const DONE: ClusterReply = Ok(ClusterSuccess::Done);
-const OWNER_FULL: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
+const OWNER_SETTINGS_FULL: ClusterReply = Err(ClusterRejection::OwnerSettingsFull {
     limit_bytes: OWNER_SETTINGS_BYTES_MAX,
 });
 
@@ -67,7 +67,7 @@ fn remove_bucket(group_0: &mut GroupZero, bucket: BucketId) {
         .unwrap();
 }
 
-/// Sets a document whose name and text together take `bytes` bytes.
+/// Sets a bucket configuration document whose name and text together take `bytes` bytes.
 fn set_document(
     group_0: &mut GroupZero,
     bucket: BucketId,
@@ -105,10 +105,10 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         create_buckets(&mut group_0, 66, "team"),
         create_buckets(&mut group_0, 1, "root")[0],
     );
-    let large_bytes = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
+    let large_document_bytes = BUCKET_ALLOWANCE_BYTES + OWNER_SETTINGS_BYTES_MAX as usize / 64;
     for bucket in &buckets[..64] {
         assert_eq!(
-            set_document(&mut group_0, *bucket, "lifecycle", large_bytes),
+            set_document(&mut group_0, *bucket, "lifecycle", large_document_bytes),
             DONE
         );
     }
@@ -123,7 +123,7 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
     );
     assert_eq!(
         set_document(&mut group_0, buckets[64], "cors", 10),
-        OWNER_FULL
+        OWNER_SETTINGS_FULL
     );
 
     assert_eq!(
@@ -157,47 +157,57 @@ fn owner_at_settings_limit_can_change_access_control_and_does_not_block_other_ow
         DONE
     );
 
-    // Removing a bucket or shrinking its rules frees exactly the bytes that they used.
+    // Removing a bucket or shrinking its lifecycle rules frees exactly the bytes that were removed.
     remove_bucket(&mut group_0, buckets[0]);
     assert_eq!(
-        set_document(&mut group_0, buckets[64], "lifecycle", large_bytes + 1),
-        OWNER_FULL
+        set_document(
+            &mut group_0,
+            buckets[64],
+            "lifecycle",
+            large_document_bytes + 1
+        ),
+        OWNER_SETTINGS_FULL
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[64], "lifecycle", large_bytes),
+        set_document(&mut group_0, buckets[64], "lifecycle", large_document_bytes),
         DONE
     );
     assert_eq!(
-        set_document(&mut group_0, buckets[1], "lifecycle", large_bytes - 10),
+        set_document(
+            &mut group_0,
+            buckets[1],
+            "lifecycle",
+            large_document_bytes - 10
+        ),
         DONE
     );
     assert_eq!(
         set_document(&mut group_0, buckets[2], "cors", 11),
-        OWNER_FULL
+        OWNER_SETTINGS_FULL
     );
     assert_eq!(set_document(&mut group_0, buckets[2], "cors", 10), DONE);
 
-    // Root inherits the buckets and has a higher limit; a new user with the same access key starts
-    // with no usage.
+    // A root user, who has a higher limit, inherits the removed user's buckets. A new user with the
+    // same access key starts with no usage.
     group_0
         .run(ClusterCommand::RemoveUser {
             access_key: "team".into(),
         })
         .unwrap();
     assert_eq!(
-        set_document(&mut group_0, buckets[65], "lifecycle", large_bytes),
+        set_document(&mut group_0, buckets[65], "lifecycle", large_document_bytes),
         DONE
     );
     put_user(&mut group_0, "team").unwrap();
     let new_bucket = try_create_bucket(&mut group_0, "fresh", "team").unwrap();
     assert_eq!(
-        set_document(&mut group_0, new_bucket, "lifecycle", large_bytes),
+        set_document(&mut group_0, new_bucket, "lifecycle", large_document_bytes),
         DONE
     );
 }
 
 #[test]
-fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
+fn old_limits_and_row_format_apply_until_feature_level_4() {
     let mut group_0 = GroupZero::at_level(Level(3));
     set_identity(
         &mut group_0,
@@ -247,12 +257,12 @@ fn level_3_keeps_its_limits_and_rows_until_it_is_raised() {
     );
     remove_bucket(&mut group_0, buckets[0]);
     assert!(try_create_bucket(&mut group_0, "more", "root").is_ok());
-    let count =
+    let entry_count =
         rows::get::<u64>(&group_0.table, Space::State, &keys::state(tag::ENTRY_COUNT)).unwrap();
     assert_eq!(
-        count,
+        entry_count,
         Some(20 + 17 + 2),
-        "buckets, their settings, root and its quota"
+        "the count should include the buckets, their settings, the root user and its quota"
     );
 }
 
@@ -367,7 +377,7 @@ fn incremental_updates_reproduce_current_config() {
     ];
     let initial_config = cluster_config(&group_0.table).unwrap();
     let mut updated_config = initial_config.clone();
-    for (step, expected_entries) in steps {
+    for (step, expected_entry_count) in steps {
         step(&mut group_0);
         assert_eq!(
             config_updates(&group_0.table, updated_config.version)
@@ -375,15 +385,16 @@ fn incremental_updates_reproduce_current_config() {
                 .unwrap()
                 .entries
                 .len(),
-            expected_entries
+            expected_entry_count
         );
-        updated_config = cluster_config_after(&group_0.table, &updated_config).unwrap();
+        updated_config = update_cluster_config(&group_0.table, &updated_config).unwrap();
         assert_eq!(updated_config, cluster_config(&group_0.table).unwrap());
         assert_eq!(
             updated_config,
-            cluster_config_after(&group_0.table, &initial_config).unwrap()
+            update_cluster_config(&group_0.table, &initial_config).unwrap()
         );
-        // Both configurations share their derived indexes, so these are updated in both directions.
+        // The two configurations share their lookup indexes. Querying them alternately makes the
+        // indexes update from the older version to the newer, and back.
         for config in [
             &updated_config,
             &std::sync::Arc::new(Config::clone(&initial_config)),
@@ -395,11 +406,14 @@ fn incremental_updates_reproduce_current_config() {
                 );
             }
             for owner in ["admin", "team", "other"] {
-                let owned = config
+                let owned_buckets = config
                     .buckets
                     .values()
                     .filter(|bucket| bucket.owner == owner);
-                assert_eq!(config.buckets_owned_by(owner), owned.collect::<Vec<_>>());
+                assert_eq!(
+                    config.buckets_owned_by(owner),
+                    owned_buckets.collect::<Vec<_>>()
+                );
             }
             assert!(
                 config
@@ -412,7 +426,7 @@ fn incremental_updates_reproduce_current_config() {
 }
 
 #[test]
-fn pages_and_updates_are_bounded() {
+fn config_pages_and_updates_are_limited_in_size() {
     let mut group_0 = GroupZero::new();
     let initial_config = cluster_config(&group_0.table).unwrap();
     for bucket in create_buckets(&mut group_0, 6, "root") {
@@ -451,7 +465,7 @@ fn pages_and_updates_are_bounded() {
 }
 
 #[test]
-fn the_change_log_is_trimmed_and_reports_gaps() {
+fn config_change_log_is_trimmed_and_reports_gaps() {
     let mut group_0 = GroupZero::new();
     for _ in 0..=CONFIG_LOG_VERSIONS {
         put_user(&mut group_0, "team").unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the per-target event backlogs.
+//! Tests of each notification target's backlog of undelivered events.
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{
@@ -58,20 +58,20 @@ fn acknowledge(
     target: &str,
     delivered_below: u64,
     error: &str,
-    dropped: &[u64],
+    dropped_numbers: &[u64],
 ) {
-    let (target, error, dropped) = (target.into(), error.into(), dropped.to_vec());
+    let (target, error, dropped_numbers) = (target.into(), error.into(), dropped_numbers.to_vec());
     let command = IndexCommand::RemoveEvents {
         target,
         below: delivered_below,
         error,
-        dropped,
+        dropped: dropped_numbers,
     };
     replica.run(id(0, 0), command).unwrap();
 }
 
 #[test]
-fn events_queue_per_target_in_commit_order() {
+fn events_are_queued_per_target_in_commit_order() {
     let mut replica = Replica::new();
     for (sequence, (name, target)) in (1..).zip([
         ("a", "one"),
@@ -99,9 +99,9 @@ fn events_queue_per_target_in_commit_order() {
     acknowledge(&mut replica, "nobody", 9, "away", &[]);
     assert_eq!(event_numbers(query_events(&replica, "one", 9)), [4]);
     let backlogs = query_events(&replica, "", 0).backlogs;
-    let backlog = |dropped, delivered_below, error: &str| Backlog {
+    let backlog = |dropped_count, delivered_below, error: &str| Backlog {
         pending: 1,
-        dropped,
+        dropped: dropped_count,
         delivered_below,
         error: error.into(),
     };
@@ -138,12 +138,12 @@ fn delete_emits_event_unless_object_is_missing() {
     // A duplicate command emits no second event.
     replica.run(id(1, 2), delete(None)).unwrap();
     let events = query_events(&replica, "one", 9).events;
-    let summary: Vec<_> = events
+    let kinds_and_etag_flags: Vec<_> = events
         .iter()
         .map(|event| (event.notification.kind, event.etag.is_some()))
         .collect();
     assert_eq!(
-        summary,
+        kinds_and_etag_flags,
         [(EventKind::Put, true), (EventKind::MarkerCreated, false)]
     );
 }

@@ -36,7 +36,7 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     if let IndexCommand::PutObject { stripes, .. } = &mut put {
         stripes[0].overrides = vec![shard_override];
     }
-    let referenced = StripeState::Referenced {
+    let referenced_state = StripeState::Referenced {
         group: PlacementGroupId(0),
         overrides: vec![shard_override],
     };
@@ -47,10 +47,11 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
     replica.run(id(1, 3), put).unwrap();
     assert_eq!(
         stripe_states(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
-        [referenced.clone(), StripeState::Undecided]
+        [referenced_state.clone(), StripeState::Undecided]
     );
 
-    // All stripe ids below 4000 are now decided: those without a row can never be committed.
+    // The watermark now covers all stripe ids below 4000, so any of them that has no row can never
+    // be committed.
     replica.publish_watermark(1, 4, 0).unwrap();
     let stripe_ids = [
         stripe_id(1, 3000),
@@ -59,15 +60,15 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         stripe_id(1, 4000),
         stripe_id(2, 1),
     ];
-    let (undecided, garbage) = (StripeState::Undecided, StripeState::Garbage);
+    let (undecided_state, garbage_state) = (StripeState::Undecided, StripeState::Garbage);
     assert_eq!(
         stripe_states(&replica, &stripe_ids),
         [
-            referenced.clone(),
-            garbage.clone(),
-            garbage.clone(),
-            undecided.clone(),
-            undecided
+            referenced_state.clone(),
+            garbage_state.clone(),
+            garbage_state.clone(),
+            undecided_state.clone(),
+            undecided_state
         ]
     );
     let late_put = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
@@ -99,11 +100,17 @@ fn stripe_is_garbage_only_when_no_commit_can_reference_it() {
         "a stripe reported as garbage must never be committed"
     );
 
-    // A deleted object's stripe row stays for as long as it may have readers.
+    // A deleted object's stripe row stays for as long as the object may have readers.
     replica.run(id(1, 6), delete_command("k")).unwrap();
-    assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [referenced]);
+    assert_eq!(
+        stripe_states(&replica, &[stripe_id(1, 3000)]),
+        [referenced_state]
+    );
     replica.release_all();
-    assert_eq!(stripe_states(&replica, &[stripe_id(1, 3000)]), [garbage]);
+    assert_eq!(
+        stripe_states(&replica, &[stripe_id(1, 3000)]),
+        [garbage_state]
+    );
 }
 
 #[test]
@@ -116,7 +123,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
         )
         .unwrap();
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
-    let referenced = StripeState::Referenced {
+    let referenced_state = StripeState::Referenced {
         group: PlacementGroupId(0),
         overrides: Vec::new(),
     };
@@ -129,7 +136,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
     assert_eq!(
         stripe_states(&replica, &stripe_ids),
         [
-            referenced,
+            referenced_state,
             StripeState::Garbage,
             StripeState::Undecided,
             StripeState::Unknown
@@ -144,7 +151,7 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
         [StripeState::Unknown],
         "the stripe belongs to another group"
     );
-    // Even after the first leases have been pruned, their stripes are still garbage.
+    // The stripes of an ended lease are still garbage after the lease's row has been pruned.
     for lease in 3..200 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
@@ -170,13 +177,14 @@ fn uncommitted_stripes_of_ended_lease_are_garbage_but_unknown_stripes_are_not() 
 #[test]
 fn state_mark_is_replaced_only_by_compare_and_swap() {
     let mut group_0 = GroupZero::new();
-    let state_mark = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
-    assert_eq!(state_mark(&group_0), None);
+    let load_state_mark =
+        |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().state_mark;
+    assert_eq!(load_state_mark(&group_0), None);
     let [first_mark, second_mark, adopting_mark] = [(1, false), (2, false), (1, true)]
         .map(|(mark, adopts_all)| StateMark { mark, adopts_all });
-    let mut set_mark = |replaces, state_mark| {
+    let mut set_mark = |expected_mark, state_mark| {
         group_0.run(ClusterCommand::SetStateMark {
-            expected_mark: replaces,
+            expected_mark,
             state_mark,
         })
     };
@@ -201,11 +209,11 @@ fn state_mark_is_replaced_only_by_compare_and_swap() {
         set_mark(Some(1), second_mark),
         Ok(ClusterSuccess::StateMark(second_mark))
     );
-    assert_eq!(state_mark(&group_0), Some(second_mark));
+    assert_eq!(load_state_mark(&group_0), Some(second_mark));
 }
 
 #[test]
-fn lease_holder_sees_pending_and_releasable_rows() {
+fn pending_release_becomes_releasable_once_all_watermarks_pass_it() {
     let mut replica = Replica::new();
     let pending_release = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease) {
         IndexResponse::PendingRelease(pending_release) => pending_release,
@@ -229,24 +237,24 @@ fn lease_holder_sees_pending_and_releasable_rows() {
     assert_eq!(
         pending_release(&replica),
         pinned_release,
-        "the other lease may still be reading"
+        "the other lease's gateway may still be reading the object"
     );
     replica.publish_watermark(2, 0, delete_index).unwrap();
-    let mut rounds = 0;
-    while let Some(pending) = pending_release(&replica) {
+    let mut batch_count = 0;
+    while let Some(release) = pending_release(&replica) {
         assert_eq!(
-            pending,
+            release,
             PendingRelease {
                 replaced_at_index: delete_index,
                 is_releasable: true
             }
         );
         replica.publish_watermark(2, 0, delete_index).unwrap();
-        rounds += 1;
+        batch_count += 1;
     }
     assert!(
-        (2..9).contains(&rounds),
-        "900 stripes should be released in batches: {rounds}"
+        (2..9).contains(&batch_count),
+        "900 stripes should be released in batches: {batch_count}"
     );
     assert_eq!(replica.live_bytes(), []);
 }

@@ -1,5 +1,5 @@
-//! Tests of admitting, draining, replacing and removing nodes, and the effects on slots and on
-//! commits in flight.
+//! Tests of admitting, draining, replacing and removing nodes, and of how these operations affect
+//! slots and in-flight commits.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::*;
@@ -29,7 +29,7 @@ fn load_map(group_0: &GroupZero) -> Arc<ClusterMap> {
 fn count_slots(map: &ClusterMap, node: u32) -> usize {
     map.groups
         .iter()
-        .flat_map(|row| &row.slots)
+        .flat_map(|placement_group| &placement_group.slots)
         .filter(|slot| slot.disk == DiskId(node))
         .count()
 }
@@ -41,10 +41,10 @@ fn repair_all(group_0: &mut GroupZero) {
         let slots = (0..)
             .map(PlacementGroupId)
             .zip(&current_map.groups)
-            .flat_map(|(group, row)| {
+            .flat_map(|(group_id, placement_group)| {
                 ShardIndex::all()
-                    .zip(&row.slots)
-                    .map(move |(index, slot)| (group, index, slot))
+                    .zip(&placement_group.slots)
+                    .map(move |(index, slot)| (group_id, index, slot))
             });
         let moving_slots =
             slots.filter(|(_, _, slot)| slot.disk == disk && !slot.sources.is_empty());
@@ -95,16 +95,16 @@ fn rebalance(group_0: &mut GroupZero) -> usize {
 #[test]
 fn new_nodes_get_slots_only_after_admission() {
     let mut group_0 = cluster_with_fourteen_nodes();
-    let before = load_map(&group_0);
+    let map_before = load_map(&group_0);
     group_0.register(15, &[15]).unwrap();
     group_0.register(16, &[16]).unwrap();
-    assert_eq!(load_map(&group_0).groups, before.groups);
+    assert_eq!(load_map(&group_0).groups, map_before.groups);
     assert_eq!(rebalance(&mut group_0), 0, "no node has been admitted yet");
-    let admit = |nodes: &[u32]| ClusterCommand::AdmitNodes {
+    let admit_command = |nodes: &[u32]| ClusterCommand::AdmitNodes {
         nodes: nodes.iter().copied().map(NodeId).collect(),
     };
     assert_eq!(
-        group_0.run(admit(&[15, 99])),
+        group_0.run(admit_command(&[15, 99])),
         Err(ClusterRejection::NoSuchNode)
     );
     assert_eq!(
@@ -112,15 +112,15 @@ fn new_nodes_get_slots_only_after_admission() {
         DiskState::Held,
         "the command should be rejected as a whole"
     );
-    group_0.run(admit(&[15, 16])).unwrap();
+    group_0.run(admit_command(&[15, 16])).unwrap();
     let moved_slots = rebalance(&mut group_0);
-    let after = load_map(&group_0);
-    let new_node_slots = count_slots(&after, 15) + count_slots(&after, 16);
+    let map_after = load_map(&group_0);
+    let new_node_slots = count_slots(&map_after, 15) + count_slots(&map_after, 16);
     assert!(
         (90..=130).contains(&new_node_slots) && moved_slots * 10 <= new_node_slots * 13,
-        "{moved_slots} slots moved for a share of {new_node_slots}"
+        "{moved_slots} slots moved, and the new nodes got {new_node_slots}"
     );
-    assert_eq!(after.groups_at_full_width(), 64);
+    assert_eq!(map_after.groups_at_full_width(), 64);
 }
 
 #[test]
@@ -133,50 +133,55 @@ fn stale_or_invalid_slot_move_has_no_effect() {
             nodes: vec![NodeId(15)],
         })
         .unwrap();
-    let before = load_map(&group_0);
+    let map_before = load_map(&group_0);
     let (group, index) = (PlacementGroupId(0), ShardIndex::new(0).unwrap());
-    let from = before.groups[0].slots[0].disk;
-    let move_command = |epoch, from, to| ClusterCommand::MoveSlots {
+    let source_disk = map_before.groups[0].slots[0].disk;
+    let move_command = |epoch, from, new_disk| ClusterCommand::MoveSlots {
         epoch,
         moves: vec![SlotMove {
             group,
             index,
             from,
-            to: DiskId(to),
+            to: DiskId(new_disk),
         }],
     };
     assert_eq!(
-        group_0.run(move_command(Epoch(before.epoch.0 - 1), from, 15)),
+        group_0.run(move_command(Epoch(map_before.epoch.0 - 1), source_disk, 15)),
         Err(ClusterRejection::StaleMap)
     );
-    for no_op in [
-        move_command(before.epoch, DiskId(99), 15),
-        move_command(before.epoch, from, 99),
-        move_command(before.epoch, from, 16),
+    for invalid_move in [
+        move_command(map_before.epoch, DiskId(99), 15),
+        move_command(map_before.epoch, source_disk, 99),
+        move_command(map_before.epoch, source_disk, 16),
     ] {
-        assert_eq!(group_0.run(no_op), Ok(ClusterSuccess::Epoch(before.epoch)));
+        assert_eq!(
+            group_0.run(invalid_move),
+            Ok(ClusterSuccess::Epoch(map_before.epoch))
+        );
     }
-    group_0.run(move_command(before.epoch, from, 15)).unwrap();
-    let after = load_map(&group_0);
+    group_0
+        .run(move_command(map_before.epoch, source_disk, 15))
+        .unwrap();
+    let map_after = load_map(&group_0);
     assert_eq!(
         (
-            after.groups[0].slots[0].disk,
-            &after.groups[0].slots[0].sources[..]
+            map_after.groups[0].slots[0].disk,
+            &map_after.groups[0].slots[0].sources[..]
         ),
-        (DiskId(15), &[from][..])
+        (DiskId(15), &[source_disk][..])
     );
     group_0
-        .run(move_command(after.epoch, DiskId(15), from.0))
+        .run(move_command(map_after.epoch, DiskId(15), source_disk.0))
         .unwrap();
     assert_eq!(
         load_map(&group_0).groups,
-        after.groups,
+        map_after.groups,
         "an unrepaired slot should not move again"
     );
 }
 
 #[test]
-fn draining_node_serves_and_is_removable_only_when_empty() {
+fn draining_node_stays_usable_and_cannot_be_removed_until_empty() {
     let mut group_0 = cluster_with_fourteen_nodes();
     group_0.register(15, &[15]).unwrap();
     group_0
@@ -185,9 +190,9 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
         })
         .unwrap();
     rebalance(&mut group_0);
-    let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
+    let remove_command = ClusterCommand::RemoveNode { node: NodeId(5) };
     assert_eq!(
-        group_0.run(remove.clone()),
+        group_0.run(remove_command.clone()),
         Err(ClusterRejection::NotDrained(NodeId(5)))
     );
     let slot_count = count_slots(&load_map(&group_0), 5);
@@ -200,10 +205,10 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
     assert_eq!(
         load_map(&group_0).groups_at_full_width(),
         64,
-        "draining should not degrade any group"
+        "draining should not degrade any placement group"
     );
     assert_eq!(
-        group_0.run(remove.clone()),
+        group_0.run(remove_command.clone()),
         Err(ClusterRejection::NodeStillNeeded {
             node: NodeId(5),
             slots: slot_count as u32
@@ -212,14 +217,17 @@ fn draining_node_serves_and_is_removable_only_when_empty() {
     let moved_slots = rebalance(&mut group_0);
     assert!(
         moved_slots >= slot_count && moved_slots * 10 <= slot_count * 13,
-        "{moved_slots} slots moved to drain {slot_count}"
+        "{moved_slots} slots moved to drain a node that had {slot_count}"
     );
-    group_0.run(remove.clone()).unwrap();
+    group_0.run(remove_command.clone()).unwrap();
     assert!(
         !load_map(&group_0).nodes.contains_key(&NodeId(5))
             && !load_map(&group_0).disks.contains_key(&DiskId(5))
     );
-    assert_eq!(group_0.run(remove), Err(ClusterRejection::NoSuchNode));
+    assert_eq!(
+        group_0.run(remove_command),
+        Err(ClusterRejection::NoSuchNode)
+    );
     assert_eq!(
         group_0.register(5, &[77]),
         Err(ClusterRejection::WasRemoved)
@@ -243,7 +251,7 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
     group_0
         .run(ClusterCommand::BuildGroups { count: Some(8) })
         .unwrap();
-    let before = load_map(&group_0);
+    let map_before = load_map(&group_0);
     group_0
         .run(ClusterCommand::DrainNode { node: NodeId(1) })
         .unwrap();
@@ -257,47 +265,48 @@ fn drain_can_be_cancelled_and_last_node_cannot_drain() {
         })
         .unwrap();
     assert_eq!(rebalance(&mut group_0), 0);
-    assert_eq!(load_map(&group_0).groups, before.groups);
+    assert_eq!(load_map(&group_0).groups, map_before.groups);
 }
 
 #[test]
 fn replacement_takes_only_the_replaced_nodes_slots() {
     let mut group_0 = cluster_with_fourteen_nodes();
     group_0.register(15, &[15, 16]).unwrap();
-    let replace = |from, to| ClusterCommand::ReplaceNode {
-        from: NodeId(from),
-        to: NodeId(to),
+    let replace_command = |old_node, new_node| ClusterCommand::ReplaceNode {
+        from: NodeId(old_node),
+        to: NodeId(new_node),
     };
     assert_eq!(
-        group_0.run(replace(5, 6)),
+        group_0.run(replace_command(5, 6)),
         Err(ClusterRejection::NotAwaitingAdmission(NodeId(6)))
     );
-    let before = load_map(&group_0);
-    group_0.run(replace(5, 15)).unwrap();
-    let after = load_map(&group_0);
-    let moves = diff(&before.groups, &after.groups);
-    assert_eq!((moves.len(), count_slots(&after, 5)), (64, 0));
-    assert!(
-        moves.iter().all(|slot_move| slot_move.from == DiskId(5)
-            && after.node_of(slot_move.to) == Some(NodeId(15)))
+    let map_before = load_map(&group_0);
+    group_0.run(replace_command(5, 15)).unwrap();
+    let map_after = load_map(&group_0);
+    let moves = diff(&map_before.groups, &map_after.groups);
+    assert_eq!((moves.len(), count_slots(&map_after, 5)), (64, 0));
+    assert!(moves.iter().all(|slot_move| slot_move.from == DiskId(5)
+        && map_after.node_of(slot_move.to) == Some(NodeId(15))));
+    assert_eq!(
+        (count_slots(&map_after, 15), count_slots(&map_after, 16)),
+        (32, 32)
     );
-    assert_eq!((count_slots(&after, 15), count_slots(&after, 16)), (32, 32));
-    let remove = ClusterCommand::RemoveNode { node: NodeId(5) };
+    let remove_command = ClusterCommand::RemoveNode { node: NodeId(5) };
     assert!(
         matches!(
-            group_0.run(remove.clone()),
+            group_0.run(remove_command.clone()),
             Err(ClusterRejection::NodeStillNeeded { slots: 64, .. })
         ),
         "the node should still be needed as a repair source"
     );
     repair_all(&mut group_0);
-    group_0.run(remove).unwrap();
+    group_0.run(remove_command).unwrap();
 }
 
 #[test]
 fn unrepaired_slots_return_to_readmitted_node() {
     let mut group_0 = cluster_with_fourteen_nodes();
-    let before = load_map(&group_0);
+    let map_before = load_map(&group_0);
     let set_state = |state| ClusterCommand::SetNodeState {
         node: NodeId(5),
         state,
@@ -305,13 +314,14 @@ fn unrepaired_slots_return_to_readmitted_node() {
     group_0.run(set_state(NodeState::Out)).unwrap();
     assert_eq!(count_slots(&load_map(&group_0), 5), 0);
     group_0.run(set_state(NodeState::Up)).unwrap();
-    assert_eq!(diff(&before.groups, &load_map(&group_0).groups), []);
+    assert_eq!(diff(&map_before.groups, &load_map(&group_0).groups), []);
     repair_all(&mut group_0);
     assert_eq!(rebalance(&mut group_0), 0);
 }
 
-/// A commit based on a map in which a drained node still had slots would reference that node, which
-/// may have been removed by then.
+/// A commit may be based on an old map, in which a drained node still had slots. Once the node is
+/// closed to new shards, such a commit must be rejected, because the node may be removed at any
+/// time.
 #[test]
 fn commit_with_shards_on_closed_node_is_rejected() {
     let mut group_0 = cluster_with_fourteen_nodes();
@@ -329,18 +339,18 @@ fn commit_with_shards_on_closed_node_is_rejected() {
             to: NodeId(15),
         })
         .unwrap();
-    let close = ClusterCommand::CloseNode { node: NodeId(5) };
+    let close_command = ClusterCommand::CloseNode { node: NodeId(5) };
     assert!(matches!(
-        group_0.run(close.clone()),
+        group_0.run(close_command.clone()),
         Err(ClusterRejection::NodeStillNeeded { .. })
     ));
     repair_all(&mut group_0);
     let current_epoch = load_map(&group_0).epoch;
     group_0.apply_fences(GROUP, &mut replica);
-    let config = GroupHead::load(&replica.table).unwrap().config;
+    let config_version = GroupHead::load(&replica.table).unwrap().config;
     let put = |replica: &mut Replica, sequence, epoch| {
         let mut put = put_envelope(CommandId { lease, sequence }, "k", 5, etag(1));
-        put.config = config;
+        put.config = config_version;
         if let IndexCommand::PutObject { stripes, .. } = &mut put.command {
             stripes[0].epoch = epoch;
         }
@@ -348,9 +358,9 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     };
     assert!(
         put(&mut replica, 1, old_epoch).is_ok(),
-        "the shard on node 5 should become an override"
+        "the commit should succeed, with an override for its shard on node 5"
     );
-    group_0.run(close).unwrap();
+    group_0.run(close_command).unwrap();
     group_0.apply_fences(GROUP, &mut replica);
     assert!(matches!(
         put(&mut replica, 2, old_epoch),
@@ -368,7 +378,7 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     group_0.apply_fences(GROUP, &mut replica);
     assert!(
         put(&mut replica, 4, old_epoch).is_ok(),
-        "readmitting the node should reopen it"
+        "a readmitted node should accept shards again"
     );
     let set_state = |state| ClusterCommand::SetNodeState {
         node: NodeId(5),
@@ -388,6 +398,6 @@ fn commit_with_shards_on_closed_node_is_rejected() {
     group_0.apply_fences(GROUP, &mut replica);
     assert!(
         put(&mut replica, 6, old_epoch).is_ok(),
-        "returning the node to service should reopen it"
+        "a node that is back in service should accept shards again"
     );
 }

@@ -1,60 +1,61 @@
-//! Tests of the state machine's support for lifecycle: conditional deletion and scan progress.
+//! Tests of the state machine's support for lifecycle rules: conditional deletion and scan
+//! progress.
 
 use super::{BUCKET, Replica, etag, id, key, put_command};
 use tenfour_metadata_client::api::index::{
     DeleteConditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexResponse,
-    LifecycleRound, NewVersion, Precondition,
+    LifecycleScanProgress, NewVersion, Precondition,
 };
 use tenfour_types::{ObjectKey, VersionId, VersionRef, Versioning};
 
 #[test]
 fn lifecycle_progress_is_monotonic() {
     let mut replica = Replica::new();
-    let mut record_progress = |round: &LifecycleRound| {
-        let reply = replica.run(id(0, 0), IndexCommand::RecordLifecycle(round.clone()));
+    let mut record_progress = |scan: &LifecycleScanProgress| {
+        let reply = replica.run(id(0, 0), IndexCommand::RecordLifecycle(scan.clone()));
         assert_eq!(reply, Ok(IndexDone::Done));
         match replica.query(&IndexQuery::Lifecycle) {
-            IndexResponse::Lifecycle(round) => round,
+            IndexResponse::Lifecycle(scan) => scan,
             other => panic!("{other:?}"),
         }
     };
     let cursor = |name: &str| Some(ObjectKey::new(name).expect("a key"));
-    let started_round = LifecycleRound {
+    let started_scan = LifecycleScanProgress {
         midnight_ms: 5,
         bucket: BUCKET,
         after: cursor("b"),
         ..Default::default()
     };
-    assert_eq!(record_progress(&started_round), started_round);
+    assert_eq!(record_progress(&started_scan), started_scan);
     assert_eq!(
-        record_progress(&LifecycleRound {
+        record_progress(&LifecycleScanProgress {
             after: cursor("a"),
             rows: 9,
-            ..started_round.clone()
+            ..started_scan.clone()
         }),
-        started_round
+        started_scan
     );
-    let finished_round = LifecycleRound {
+    let finished_scan = LifecycleScanProgress {
         is_done: true,
         after: None,
-        ..started_round.clone()
+        ..started_scan.clone()
     };
     assert_eq!(
         (
-            record_progress(&finished_round),
-            record_progress(&started_round)
+            record_progress(&finished_scan),
+            record_progress(&started_scan)
         ),
-        (finished_round.clone(), finished_round)
+        (finished_scan.clone(), finished_scan)
     );
-    let next_round = LifecycleRound {
+    let next_scan = LifecycleScanProgress {
         midnight_ms: 6,
         ..Default::default()
     };
-    assert_eq!(record_progress(&next_round), next_round);
+    assert_eq!(record_progress(&next_scan), next_scan);
 }
 
 #[test]
-fn promoted_version_is_not_expired_as_noncurrent() {
+fn version_that_became_current_again_is_not_expired_as_noncurrent() {
     let mut replica = Replica::new();
     let new_version = |nonce| NewVersion {
         versioning: Versioning::Enabled,
@@ -82,7 +83,8 @@ fn promoted_version_is_not_expired_as_noncurrent() {
         Ok(IndexDone::Version(version)) => version,
         other => panic!("{other:?}"),
     };
-    let [first, second] = [1, 2].map(|sequence| commit_version(sequence, put(sequence)));
+    let [first_version, second_version] =
+        [1, 2].map(|sequence| commit_version(sequence, put(sequence)));
     let delete = |version: VersionId, is_noncurrent| IndexCommand::DeleteVersion {
         bucket: BUCKET,
         key: key("k"),
@@ -96,12 +98,12 @@ fn promoted_version_is_not_expired_as_noncurrent() {
         bypass_governance: false,
     };
     assert_eq!(
-        replica.run(id(1, 3), delete(second, true)),
+        replica.run(id(1, 3), delete(second_version, true)),
         Err(IndexRejection::PreconditionFailed)
     );
-    assert!(replica.run(id(1, 4), delete(second, false)).is_ok());
+    assert!(replica.run(id(1, 4), delete(second_version, false)).is_ok());
     assert_eq!(
-        replica.run(id(1, 5), delete(first, true)),
+        replica.run(id(1, 5), delete(first_version, true)),
         Err(IndexRejection::PreconditionFailed)
     );
     assert!(replica.object("k").is_some());

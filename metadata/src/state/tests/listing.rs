@@ -1,4 +1,4 @@
-//! Tests listings against a naive model, and checks their cost.
+//! Tests that compare listings with a naive model, and that check the cost of a listing.
 
 use super::*;
 use crate::table::{RowVisitor, TableError};
@@ -28,7 +28,8 @@ fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
     page
 }
 
-/// Computes a listing page from all keys, as S3 defines it.
+/// Computes a listing page from all keys, as S3 defines it. Returns its entries, and whether more
+/// follow.
 fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) {
     let key_or_common_prefix = |key: &String| {
         let rest = key.strip_prefix(&request.prefix)?;
@@ -43,8 +44,12 @@ fn naive_listing(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>
         }))
     };
     let entries: BTreeSet<String> = keys.iter().filter_map(key_or_common_prefix).collect();
-    let is_after_cursor =
-        |entry: &&String| request.after.as_ref().is_none_or(|after| *entry > after);
+    let is_after_cursor = |entry: &&String| {
+        request
+            .after
+            .as_ref()
+            .is_none_or(|start_after| *entry > start_after)
+    };
     let entries: Vec<String> = entries.iter().filter(is_after_cursor).cloned().collect();
     let limit = request.limit as usize;
     (
@@ -103,13 +108,13 @@ proptest! {
 /// Counts the seeks and rows read from a table.
 pub(super) struct CountingTable<'a> {
     pub(super) table: &'a MemoryTable,
-    pub(super) seeks: Cell<usize>,
+    pub(super) seek_count: Cell<usize>,
     pub(super) rows: Cell<usize>,
 }
 
 impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
-        self.seeks.set(self.seeks.get() + 1);
+        self.seek_count.set(self.seek_count.get() + 1);
         self.table.get(space, key)
     }
     fn scan(
@@ -118,7 +123,7 @@ impl Table for CountingTable<'_> {
         start: &[u8],
         visit: &mut RowVisitor<'_>,
     ) -> Result<(), TableError> {
-        self.seeks.set(self.seeks.get() + 1);
+        self.seek_count.set(self.seek_count.get() + 1);
         self.table.scan(space, start, &mut |key, value| {
             self.rows.set(self.rows.get() + 1);
             visit(key, value)
@@ -134,7 +139,7 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     let table = table_with_keys(keys.iter().map(String::as_str));
     let counting_table = CountingTable {
         table: &table,
-        seeks: Cell::new(0),
+        seek_count: Cell::new(0),
         rows: Cell::new(0),
     };
     let request = ListRequest {
@@ -147,9 +152,9 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     let page = list(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (10, false));
     assert!(
-        counting_table.seeks.get() <= 14,
+        counting_table.seek_count.get() <= 14,
         "{} seeks",
-        counting_table.seeks.get()
+        counting_table.seek_count.get()
     );
     assert!(
         counting_table.rows.get() <= 12,
@@ -157,8 +162,8 @@ fn delimited_listing_costs_one_seek_per_prefix() {
         counting_table.rows.get()
     );
 
-    // A page of keys reads as many rows as it returns, plus one.
-    let (seeks, rows) = (counting_table.seeks.take(), counting_table.rows.take());
+    // Listing a page of keys reads one more row than it returns.
+    let (seeks, rows) = (counting_table.seek_count.take(), counting_table.rows.take());
     assert!(seeks > 0 && rows > 0);
     let request = ListRequest {
         prefix: "p3/".into(),
@@ -167,11 +172,11 @@ fn delimited_listing_costs_one_seek_per_prefix() {
     };
     let page = list(&counting_table, &request);
     assert_eq!((page.entries.len(), page.has_more), (1000, true));
-    assert!(counting_table.seeks.get() <= 4 && counting_table.rows.get() <= 1001);
+    assert!(counting_table.seek_count.get() <= 4 && counting_table.rows.get() <= 1001);
 }
 
 #[test]
-fn listing_matches_manifest() {
+fn listing_entry_matches_object_manifest() {
     let mut replica = Replica::new();
     replica
         .apply(&put_envelope(id(1, 1), "k", 300, etag(9)))
@@ -183,18 +188,18 @@ fn listing_matches_manifest() {
         after: None,
         limit: 5,
     };
-    let object = ListEntry::Object {
+    let expected_entry = ListEntry::Object {
         key: "k".into(),
         size: 300,
         etag: etag(9),
         modified_ms: 1,
         checksums: Vec::new(),
     };
-    assert_eq!(list(&replica.table, &request).entries, [object]);
+    assert_eq!(list(&replica.table, &request).entries, [expected_entry]);
 }
 
 #[test]
-fn listing_shows_requested_storage_class() {
+fn listing_shows_storage_class_of_each_object() {
     let mut table = table_with_keys(["a"]);
     let attributes = Attributes {
         storage_class: Some("STANDARD_IA".into()),

@@ -1,5 +1,5 @@
-//! Tests of metadata group locations: only one move runs at a time, none runs during a split, and
-//! late reports are ignored.
+//! Tests of metadata group locations (which replicas host each group). Only one group moves at a
+//! time, no group moves during a split, and late location reports are ignored.
 
 use super::cluster::GroupZero;
 use super::*;
@@ -14,19 +14,19 @@ fn current_locations(group_0: &GroupZero) -> Locations {
     locations(&group_0.table).unwrap().unwrap()
 }
 
-fn move_command(group: u16, from: u64, to: u64) -> ClusterCommand {
+fn move_command(group: u16, from_replica: u64, to_replica: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup {
         group: MetaGroupId(group),
-        from,
-        to,
+        from: from_replica,
+        to: to_replica,
     }
 }
 
-fn location_command(group: u16, replicas: &[u64], since: u64) -> ClusterCommand {
+fn location_command(group: u16, replicas: &[u64], membership_index: u64) -> ClusterCommand {
     ClusterCommand::GroupLocated {
         group: MetaGroupId(group),
         replicas: replicas.iter().copied().collect(),
-        membership_index: since,
+        membership_index,
     }
 }
 
@@ -54,7 +54,7 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
         group_0.run(move_command(2, 1, 4)),
         Err(ClusterRejection::MoveInProgress(GROUP))
     );
-    // A report from before the move took effect.
+    // A location report from before the move took effect does not end the move.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     let current_move = GroupMove {
         group: GROUP,
@@ -65,18 +65,18 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
     assert_eq!(current_locations(&group_0).current_move, Some(current_move));
     group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
     assert_eq!(current_locations(&group_0).current_move, None);
-    // A late report from an earlier leader.
+    // A late report from an earlier leader is ignored.
     group_0.run(location_command(1, &[1, 2, 3], 7)).unwrap();
     assert_eq!(
         current_locations(&group_0).groups[&GROUP].replicas,
         BTreeSet::from([2, 3, 4])
     );
 
-    for (from, to) in [(1, 5), (2, 3), (2, 2)] {
+    for (from_replica, to_replica) in [(1, 5), (2, 3), (2, 2)] {
         assert_eq!(
-            group_0.run(move_command(1, from, to)),
+            group_0.run(move_command(1, from_replica, to_replica)),
             Err(ClusterRejection::CannotMove(GROUP)),
-            "{from} to {to}"
+            "move from replica {from_replica} to replica {to_replica}"
         );
     }
     group_0.run(move_command(1, 4, 1)).unwrap();
@@ -94,7 +94,7 @@ fn moves_run_one_at_a_time_and_end_when_the_location_is_reported() {
 #[test]
 fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     let mut group_0 = GroupZero::new();
-    let split = |group| ClusterCommand::SplitGroup {
+    let split_command = |group| ClusterCommand::SplitGroup {
         group: MetaGroupId(group),
     };
     group_0
@@ -102,20 +102,20 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
         .unwrap();
     group_0.run(move_command(1, 1, 4)).unwrap();
     assert_eq!(
-        group_0.run(split(1)),
+        group_0.run(split_command(1)),
         Err(ClusterRejection::MoveInProgress(GROUP))
     );
     group_0.run(location_command(1, &[2, 3, 4], 9)).unwrap();
-    group_0.run(split(1)).unwrap();
+    group_0.run(split_command(1)).unwrap();
     assert_eq!(
         group_0.run(move_command(1, 2, 5)),
         Err(ClusterRejection::SplitInProgress(GROUP))
     );
-    let child = MetaGroupId(3);
+    let child_group = MetaGroupId(3);
     for replica in 2..=4 {
         group_0
             .run(ClusterCommand::GroupCopied {
-                group: child,
+                group: child_group,
                 replica,
                 has_copy: true,
             })
@@ -123,12 +123,12 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
     }
     group_0
         .run(ClusterCommand::DivideGroup {
-            group: child,
+            group: child_group,
             voters: [2, 3, 4].into(),
         })
         .unwrap();
     assert_eq!(
-        current_locations(&group_0).groups[&child],
+        current_locations(&group_0).groups[&child_group],
         current_locations(&group_0).groups[&GROUP]
     );
     assert_eq!(
@@ -136,12 +136,12 @@ fn split_and_move_are_mutually_exclusive_and_child_inherits_location() {
         Err(ClusterRejection::SplitInProgress(GROUP))
     );
     group_0
-        .run(ClusterCommand::SplitDone { group: child })
+        .run(ClusterCommand::SplitDone { group: child_group })
         .unwrap();
     assert_eq!(splits(&group_0.table).unwrap().current, None);
     group_0.run(move_command(3, 2, 5)).unwrap();
 
-    // After a restore, every replica has all groups.
+    // After a restore, every replica hosts all groups.
     prepare_restored_state(&mut group_0.table, &UsedIds::default(), None, 1).unwrap();
     assert_eq!(locations(&group_0.table).unwrap(), None);
 }

@@ -1,5 +1,5 @@
-//! Tests of the state machine: against a naive model, on all three stores, and by individual
-//! scenario.
+//! Tests of the state machine: comparisons with a naive model, comparisons of the three storage
+//! engines, and individual scenarios.
 
 mod backups;
 mod cases;
@@ -48,8 +48,8 @@ pub(super) fn id(lease: u64, sequence: u64) -> CommandId {
     }
 }
 
-pub(super) fn key(name: &str) -> ObjectKey {
-    ObjectKey::new(name).unwrap()
+pub(super) fn key(key_name: &str) -> ObjectKey {
+    ObjectKey::new(key_name).unwrap()
 }
 
 pub(super) fn etag(seed: u64) -> ETag {
@@ -59,16 +59,16 @@ pub(super) fn etag(seed: u64) -> ETag {
     }
 }
 
-/// Builds a stripe whose id derives from a command id. `number` distinguishes the stripes of one
-/// command.
+/// Builds a stripe row and an extent that covers it. The stripe id is derived from the command id;
+/// `number` distinguishes the stripes of one command.
 pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Extent) {
-    let stripe = StripeId {
+    let stripe_id = StripeId {
         meta_group: GROUP,
         lease: id.lease,
         counter: id.sequence * 1000 + number,
     };
     let row = StripeRow {
-        id: stripe,
+        id: stripe_id,
         group: PlacementGroupId(0),
         epoch: Epoch(1),
         data_bytes: bytes,
@@ -79,7 +79,7 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
     (
         row,
         Extent {
-            stripe,
+            stripe: stripe_id,
             offset: 0,
             bytes,
         },
@@ -89,9 +89,9 @@ pub(super) fn stripe(id: CommandId, number: u64, bytes: u32) -> (StripeRow, Exte
 /// Builds enough stripes to hold `bytes` bytes.
 pub(super) fn stripes(id: CommandId, bytes: u64) -> (Vec<StripeRow>, Vec<Extent>) {
     let stripe_bytes = 10 * MIB;
-    let lengths = (0..bytes.div_ceil(stripe_bytes))
+    let stripe_lengths = (0..bytes.div_ceil(stripe_bytes))
         .map(|index| (bytes - index * stripe_bytes).min(stripe_bytes) as u32);
-    lengths
+    stripe_lengths
         .enumerate()
         .map(|(number, bytes)| stripe(id, number as u64, bytes))
         .unzip()
@@ -112,7 +112,7 @@ pub(super) fn manifest(id: CommandId, size: u64, object_etag: ETag, body: Body) 
 
 pub(super) fn put_command(
     id: CommandId,
-    name: &str,
+    key_name: &str,
     size: u64,
     object_etag: ETag,
     precondition: Precondition,
@@ -121,7 +121,7 @@ pub(super) fn put_command(
     let manifest = manifest(id, size, object_etag, Body::Extents(extents));
     IndexCommand::PutObject {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         precondition,
         manifest,
         stripes,
@@ -130,19 +130,19 @@ pub(super) fn put_command(
 
 pub(super) fn put_envelope(
     id: CommandId,
-    name: &str,
+    key_name: &str,
     size: u64,
     object_etag: ETag,
 ) -> Envelope<IndexCommand> {
     envelope(
         id,
-        put_command(id, name, size, object_etag, Precondition::None),
+        put_command(id, key_name, size, object_etag, Precondition::None),
     )
 }
 
 pub(super) fn part_command(
     id: CommandId,
-    name: &str,
+    key_name: &str,
     upload: UploadId,
     number: u32,
     size: u64,
@@ -159,7 +159,7 @@ pub(super) fn part_command(
     };
     IndexCommand::PutPart {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         upload,
         part,
         stripes,
@@ -168,7 +168,7 @@ pub(super) fn part_command(
 
 pub(super) fn complete_command(
     id: CommandId,
-    name: &str,
+    key_name: &str,
     upload: UploadId,
     parts: &[(u32, CommandId, u64)],
 ) -> IndexCommand {
@@ -196,26 +196,26 @@ pub(super) fn complete_command(
     );
     IndexCommand::CompleteUpload {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         upload,
         precondition: Precondition::None,
         manifest,
     }
 }
 
-pub(super) fn delete_command(name: &str) -> IndexCommand {
+pub(super) fn delete_command(key_name: &str) -> IndexCommand {
     IndexCommand::DeleteObject {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         precondition: Precondition::None,
     }
 }
 
-pub(super) fn create_upload_command(name: &str) -> IndexCommand {
+pub(super) fn create_upload_command(key_name: &str) -> IndexCommand {
     let (headers, checksum) = (Headers::default(), None);
     IndexCommand::CreateUpload {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         headers,
         checksum,
         created_ms: 5,
@@ -223,10 +223,10 @@ pub(super) fn create_upload_command(name: &str) -> IndexCommand {
 }
 
 /// Builds a command that moves an object's data into new stripes.
-pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> IndexCommand {
+pub(super) fn repack_command(replica: &Replica, id: CommandId, key_name: &str) -> IndexCommand {
     let query = IndexQuery::Object {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         range: Some((0, u64::MAX)),
     };
     let IndexResponse::Object(view) = replica.query(&query) else {
@@ -243,7 +243,7 @@ pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> In
     );
     IndexCommand::Repack {
         bucket: BUCKET,
-        key: key(name),
+        key: key(key_name),
         version: VersionRef::Null,
         from: old_extents,
         to: new_extents,
@@ -332,10 +332,10 @@ impl Replica {
     }
 
     /// Returns an object's version and size, and asserts that its segments cover exactly its bytes.
-    pub(super) fn object(&self, name: &str) -> Option<(CommandId, u64)> {
+    pub(super) fn object(&self, key_name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object {
             bucket: BUCKET,
-            key: key(name),
+            key: key(key_name),
             range: Some((0, u64::MAX)),
         };
         let IndexResponse::Object(view) = self.query(&query) else {
@@ -345,17 +345,18 @@ impl Replica {
         assert_eq!(
             covered_bytes(&view.segments),
             view.manifest.size,
-            "{name}: the segments should cover the whole object"
+            "{key_name}: the segments should cover the whole object"
         );
         Some((view.manifest.version, view.manifest.size))
     }
 
-    /// Returns the number of readable bytes of a version, or `None` if it is unknown.
-    pub(super) fn readable_bytes(&self, name: &str, version: CommandId) -> Option<u64> {
+    /// Returns the number of readable bytes of an object version, or `None` if the version is not
+    /// found.
+    pub(super) fn readable_bytes(&self, key_name: &str, version: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
         let IndexResponse::Segments(segments) = self.query(&IndexQuery::Segments {
             bucket: BUCKET,
-            key: key(name),
+            key: key(key_name),
             version,
             range,
         }) else {
@@ -376,7 +377,8 @@ impl Replica {
             .collect()
     }
 
-    /// Counts the usage of up to `limit` more rows, or of all rows if `limit` is `u32::MAX`.
+    /// Runs the usage backfill over up to `limit` more rows, or over all rows if `limit` is
+    /// `u32::MAX`.
     pub(super) fn count_usage(&mut self, limit: u32) {
         let command_count = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..command_count {
@@ -402,12 +404,12 @@ impl Replica {
     /// Releases all replaced data.
     pub(super) fn release_all(&mut self) {
         for _ in 0..10_000 {
-            if self.row_count(Space::Released) == 0 {
+            if self.row_count(Space::ReleaseQueue) == 0 {
                 return;
             }
-            let index = self.applied_index;
+            let log_index = self.applied_index;
             let accepted_per_lease: Vec<bool> = [1, 2]
-                .map(|lease| self.publish_watermark(lease, 0, index).is_ok())
+                .map(|lease| self.publish_watermark(lease, 0, log_index).is_ok())
                 .to_vec();
             if !accepted_per_lease.contains(&true) {
                 // With no live lease, any fence triggers the release.

@@ -100,7 +100,7 @@ struct Model {
     uploads: BTreeMap<UploadId, (String, Parts)>,
     completed_uploads: BTreeMap<UploadId, (CommandId, ETag)>,
     replies: BTreeMap<CommandId, IndexReply>,
-    commands_below: BTreeMap<u64, u64>,
+    command_watermarks: BTreeMap<u64, u64>,
     is_lease_2_ended: bool,
     is_bucket_closed: bool,
     config_version: u64,
@@ -115,7 +115,7 @@ impl Model {
         if self.is_lease_2_ended && lease == 2 {
             return Err(IndexRejection::LeaseEnded);
         }
-        if envelope.id.sequence < self.commands_below.get(&lease).copied().unwrap_or(0) {
+        if envelope.id.sequence < self.command_watermarks.get(&lease).copied().unwrap_or(0) {
             return Err(IndexRejection::BelowWatermark);
         }
         if envelope.config.0 < self.config_version {
@@ -188,7 +188,7 @@ impl Model {
                     .get(upload)
                     .ok_or(IndexRejection::NoSuchUpload)?;
                 let Body::Parts { parts, .. } = &manifest.body else {
-                    panic!("a completion must have a `Body::Parts`")
+                    panic!("the manifest of a CompleteUpload must have a `Body::Parts`")
                 };
                 if parts.is_empty() {
                     return Err(IndexRejection::Malformed(
@@ -230,7 +230,9 @@ impl Model {
             | IndexCommand::ClearOverrides { .. }
             | IndexCommand::SpreadShards { .. }
             | IndexCommand::IndexStripes { .. }
-            | IndexCommand::CountUsage { .. } => panic!("not sent by clients"),
+            | IndexCommand::CountUsage { .. } => {
+                panic!("the model handles only the commands that clients send")
+            }
             other => panic!("unexpected command for an unversioned bucket: {other:?}"),
         }
     }
@@ -269,7 +271,8 @@ impl Model {
     }
 }
 
-/// Rewrites a PUT of a one-byte object to use a stripe that neighbouring commands share.
+/// Rewrites a PUT of a one-byte object so that it shares its stripe with the PUTs that have nearby
+/// sequence numbers. Other commands are returned unchanged.
 pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> IndexCommand {
     const OBJECTS_PER_STRIPE: u64 = 16;
     if let IndexCommand::PutObject {
@@ -280,8 +283,8 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
     } = &mut command
         && manifest.size == 1
     {
-        // Derive the stripe id from the last of those commands, so that the watermark has not
-        // passed it.
+        // Derive the stripe id from the last command that shares the stripe, so that the id is not
+        // yet below the watermark.
         let last_command_id = CommandId {
             sequence: id.sequence / OBJECTS_PER_STRIPE * OBJECTS_PER_STRIPE + OBJECTS_PER_STRIPE
                 - 1,
@@ -353,11 +356,11 @@ impl Harness {
                 if let Some((id, command)) = self.build_command(client_op) {
                     // Every seventh command uses the previous configuration version.
                     let version_lag = u64::from(id.sequence.is_multiple_of(7));
-                    let config =
+                    let config_version =
                         ConfigVersion(self.model.config_version.saturating_sub(version_lag));
                     let envelope = Envelope {
                         id,
-                        config,
+                        config: config_version,
                         command,
                     };
                     self.sent_commands.push(envelope.clone());
@@ -371,7 +374,8 @@ impl Harness {
         let reply = self.replica.apply(envelope);
         let expected = self.model.apply(envelope);
         if reply != expected {
-            // A completed upload is forgotten once its object has been replaced and released.
+            // The replica may differ in one case: it forgets a completed upload once the upload's
+            // object has been replaced and released.
             let is_forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
                 if self.model.objects.values().all(|(stored_version, _, _)| *stored_version != version));
             assert!(
@@ -398,7 +402,7 @@ impl Harness {
             .publish_watermark(lease, commands_below, reads_below);
         assert_eq!(reply.is_err(), self.model.is_lease_2_ended && lease == 2);
         if reply.is_ok() {
-            let model_watermark = self.model.commands_below.entry(lease).or_default();
+            let model_watermark = self.model.command_watermarks.entry(lease).or_default();
             *model_watermark = (*model_watermark).max(commands_below);
             let model_watermark = *model_watermark;
             self.model
@@ -410,18 +414,19 @@ impl Harness {
     fn build_command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
         self.next_sequence += 1;
         let sequence = self.next_sequence;
-        let precondition = |name: usize, etag_seed, precondition_kind| match precondition_kind {
-            1 => Precondition::Absent,
-            2 => Precondition::Present,
-            3 => Precondition::Match(vec![etag(etag_seed)]),
-            4 => Precondition::Version(
-                self.model
-                    .objects
-                    .get(NAMES[name])
-                    .map_or(id(9, 9), |(version, _, _)| *version),
-            ),
-            _ => Precondition::None,
-        };
+        let build_precondition =
+            |key_index: usize, etag_seed, precondition_kind| match precondition_kind {
+                1 => Precondition::Absent,
+                2 => Precondition::Present,
+                3 => Precondition::Match(vec![etag(etag_seed)]),
+                4 => Precondition::Version(
+                    self.model
+                        .objects
+                        .get(NAMES[key_index])
+                        .map_or(id(9, 9), |(version, _, _)| *version),
+                ),
+                _ => Precondition::None,
+            };
         Some(match *op {
             Op::Put {
                 lease,
@@ -436,7 +441,7 @@ impl Harness {
                     NAMES[name],
                     size,
                     etag(etag_seed),
-                    precondition(name, etag_seed, precondition_kind),
+                    build_precondition(name, etag_seed, precondition_kind),
                 );
                 (id, into_shared_stripe(id, command))
             }
@@ -446,7 +451,7 @@ impl Harness {
                 etag_seed,
                 precondition: precondition_kind,
             } => {
-                let precondition = precondition(name, etag_seed, precondition_kind);
+                let precondition = build_precondition(name, etag_seed, precondition_kind);
                 (
                     id(lease, sequence),
                     IndexCommand::DeleteObject {
@@ -510,7 +515,7 @@ impl Harness {
         })
     }
 
-    /// Returns the `age`-th most recent upload.
+    /// Returns a recent upload: `age` 0 is the newest, 1 the one before it, and so on.
     fn recent_upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
         self.uploads
             .len()
@@ -557,7 +562,7 @@ impl Harness {
             .map(|(_, bytes)| u64::from(*bytes))
             .sum();
         assert_eq!(live_bytes, object_bytes + part_bytes);
-        assert_eq!(self.replica.row_count(Space::Past), 0);
+        assert_eq!(self.replica.row_count(Space::ReplacedVersions), 0);
         assert_eq!(
             self.replica.row_count(Space::Objects),
             self.model.objects.len()

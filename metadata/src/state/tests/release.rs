@@ -12,7 +12,7 @@ fn create_upload(replica: &mut Replica, sequence: u64, name: &str) -> UploadId {
 }
 
 #[test]
-fn replaced_version_is_readable_until_all_leases_advance() {
+fn replaced_version_is_readable_until_all_read_watermarks_pass_it() {
     let mut replica = Replica::new();
     replica
         .apply(&put_envelope(id(1, 1), "k", 25 * MIB, etag(1)))
@@ -37,8 +37,8 @@ fn replaced_version_is_readable_until_all_leases_advance() {
     assert_eq!(replica.live_bytes().len(), 1);
     assert_eq!(
         (
-            replica.row_count(Space::Past),
-            replica.row_count(Space::Released)
+            replica.row_count(Space::ReplacedVersions),
+            replica.row_count(Space::ReleaseQueue)
         ),
         (0, 0)
     );
@@ -77,44 +77,47 @@ fn release_work_is_bounded_per_command_and_keeps_up_without_watermarks() {
         .apply(&put_envelope(id(1, 1), "huge", huge_size, etag(1)))
         .unwrap();
     replica.run(id(1, 2), delete_command("huge")).unwrap();
-    let index = replica.applied_index;
-    replica.publish_watermark(1, 0, index).unwrap();
-    replica.publish_watermark(2, 0, index).unwrap();
+    let log_index = replica.applied_index;
+    replica.publish_watermark(1, 0, log_index).unwrap();
+    replica.publish_watermark(2, 0, log_index).unwrap();
     assert_eq!(
         replica.readable_bytes("huge", id(1, 1)),
         None,
         "a partly released version should be unreadable"
     );
-    let stripes_left = replica.row_count(Space::Stripes);
+    let remaining_stripes = replica.row_count(Space::Stripes);
     assert_eq!(
-        stripes_left,
+        remaining_stripes,
         4000 - 256,
         "one command should release 256 stripes"
     );
-    replica.publish_watermark(1, 0, index).unwrap();
-    assert_eq!(replica.row_count(Space::Stripes), stripes_left - 256);
+    replica.publish_watermark(1, 0, log_index).unwrap();
+    assert_eq!(replica.row_count(Space::Stripes), remaining_stripes - 256);
     replica.release_all();
     assert_eq!(
-        (replica.live_bytes().len(), replica.row_count(Space::Past)),
+        (
+            replica.live_bytes().len(),
+            replica.row_count(Space::ReplacedVersions)
+        ),
         (0, 0)
     );
 
-    // Even if leases rarely publish watermarks, the release queue holds only the entries that the
-    // leases still pin.
+    // Even if gateways rarely publish watermarks, the release queue holds only the items that their
+    // reads may still need.
     for sequence in 3..2003 {
         replica
             .apply(&put_envelope(id(1, sequence), "k", 5, etag(1)))
             .unwrap();
         if sequence == 1000 {
-            let index = replica.applied_index;
-            replica.publish_watermark(1, 0, index).unwrap();
-            replica.publish_watermark(2, 0, index).unwrap();
+            let log_index = replica.applied_index;
+            replica.publish_watermark(1, 0, log_index).unwrap();
+            replica.publish_watermark(2, 0, log_index).unwrap();
         }
     }
     assert!(
-        replica.row_count(Space::Released) <= 1003,
+        replica.row_count(Space::ReleaseQueue) <= 1003,
         "{}",
-        replica.row_count(Space::Released)
+        replica.row_count(Space::ReleaseQueue)
     );
 }
 
@@ -137,7 +140,7 @@ fn complete_upload_is_atomic() {
             )
             .unwrap();
     }
-    let rejections: [(Vec<_>, IndexRejection); 5] = [
+    let rejected_cases: [(Vec<_>, IndexRejection); 5] = [
         (
             vec![part(2, 3, PART_BYTES_MIN), part(1, 6, 15 * MIB)],
             IndexRejection::InvalidPartOrder,
@@ -150,8 +153,8 @@ fn complete_upload_is_atomic() {
         ),
         (vec![part(7, 4, 4)], IndexRejection::InvalidPart(7)),
     ];
-    for (offset, (parts, error)) in rejections.into_iter().enumerate() {
-        let id = id(1, 10 + offset as u64);
+    for (case_index, (parts, error)) in rejected_cases.into_iter().enumerate() {
+        let id = id(1, 10 + case_index as u64);
         assert_eq!(
             replica.run(id, complete_command(id, "k", upload, &parts)),
             Err(error)
@@ -176,8 +179,8 @@ fn complete_upload_is_atomic() {
         completion_reply
     );
     assert_eq!(replica.object("k"), Some((id(1, 20), 20 * MIB + 3)));
-    // A repeated completion, with another id and from another gateway, gets the original reply and
-    // changes nothing.
+    // Repeating CompleteUpload, even with another command id and from another gateway, returns the
+    // original reply and changes nothing.
     assert_eq!(
         replica.run(id(2, 1), complete_command(id(2, 1), "k", upload, &parts)),
         completion_reply
@@ -186,13 +189,13 @@ fn complete_upload_is_atomic() {
         replica.run(id(1, 21), part_command(id(1, 21), "k", upload, 1, 5)),
         Err(IndexRejection::NoSuchUpload)
     );
-    let abort = IndexCommand::AbortUpload {
+    let abort_command = IndexCommand::AbortUpload {
         bucket: BUCKET,
         key: key("k"),
         upload,
     };
     assert_eq!(
-        replica.run(id(1, 22), abort),
+        replica.run(id(1, 22), abort_command),
         Err(IndexRejection::NoSuchUpload)
     );
     // The replaced part and the unlisted part are released; the others stay live.
@@ -206,13 +209,13 @@ fn complete_upload_is_atomic() {
         (live_bytes, replica.row_count(Space::Parts)),
         (20 * MIB + 3, 3)
     );
-    let view = replica.query(&IndexQuery::Object {
+    let response = replica.query(&IndexQuery::Object {
         bucket: BUCKET,
         key: key("k"),
         range: Some((15 * MIB - 1, 15 * MIB + 1)),
     });
-    let IndexResponse::Object(Some(view)) = view else {
-        panic!("{view:?}")
+    let IndexResponse::Object(Some(view)) = response else {
+        panic!("{response:?}")
     };
     let offsets: Vec<u64> = view
         .segments
@@ -301,14 +304,14 @@ fn partly_released_multipart_object_is_unreadable() {
         )
         .unwrap();
     replica.run(id(1, 501), delete_command("k")).unwrap();
-    // One response holds only a page of segments.
+    // One response holds at most 256 segments, so only that many parts are returned.
     assert_eq!(
         replica.readable_bytes("k", id(1, 500)),
         Some(256 * PART_BYTES_MIN)
     );
-    let index = replica.applied_index;
-    replica.publish_watermark(1, 0, index).unwrap();
-    replica.publish_watermark(2, 0, index).unwrap();
+    let log_index = replica.applied_index;
+    replica.publish_watermark(1, 0, log_index).unwrap();
+    replica.publish_watermark(2, 0, log_index).unwrap();
     assert!(
         (1..400).contains(&replica.row_count(Space::Parts)),
         "{}",
@@ -334,12 +337,12 @@ fn uploads_and_parts_are_listed_in_pages() {
         .zip(names)
         .map(|(sequence, name)| create_upload(&mut replica, sequence, name))
         .collect();
-    let list_uploads = |prefix: &str, after: Option<(&str, Option<UploadId>)>, limit| {
-        let after = after.map(|(key, upload)| (key.to_owned(), upload));
+    let list_uploads = |prefix: &str, start_after: Option<(&str, Option<UploadId>)>, limit| {
+        let start_after = start_after.map(|(key, upload)| (key.to_owned(), upload));
         let query = IndexQuery::Uploads {
             bucket: BUCKET,
             prefix: prefix.into(),
-            after,
+            after: start_after,
             limit,
         };
         let IndexResponse::Uploads(upload_views) = replica.query(&query) else {
@@ -350,21 +353,30 @@ fn uploads_and_parts_are_listed_in_pages() {
             .map(|view| (view.key, view.upload))
             .collect::<Vec<_>>()
     };
-    let entry = |index: usize| (names[index].to_owned(), uploads[index]);
+    let expected_entry = |position: usize| (names[position].to_owned(), uploads[position]);
     assert_eq!(
         list_uploads("", None, 100),
-        [entry(0), entry(1), entry(4), entry(2), entry(3)]
+        [
+            expected_entry(0),
+            expected_entry(1),
+            expected_entry(4),
+            expected_entry(2),
+            expected_entry(3)
+        ]
     );
-    assert_eq!(list_uploads("", None, 2), [entry(0), entry(1)]);
+    assert_eq!(
+        list_uploads("", None, 2),
+        [expected_entry(0), expected_entry(1)]
+    );
     assert_eq!(
         list_uploads("a", Some(("a", Some(uploads[0]))), 2),
-        [entry(1), entry(4)]
+        [expected_entry(1), expected_entry(4)]
     );
     assert_eq!(
         list_uploads("a", Some(("a", None)), 9),
-        [entry(4), entry(2)]
+        [expected_entry(4), expected_entry(2)]
     );
-    assert_eq!(list_uploads("b", Some(("a", None)), 9), [entry(3)]);
+    assert_eq!(list_uploads("b", Some(("a", None)), 9), [expected_entry(3)]);
     assert_eq!(list_uploads("", Some(("b", None)), 9), []);
 
     for number in 1..=5 {
@@ -373,12 +385,12 @@ fn uploads_and_parts_are_listed_in_pages() {
             .run(id, part_command(id, "b", uploads[3], number, 5))
             .unwrap();
     }
-    let list_parts = |after, limit| {
+    let list_parts = |start_after, limit| {
         let query = IndexQuery::Parts {
             bucket: BUCKET,
             key: key("b"),
             upload: uploads[3],
-            after,
+            after: start_after,
             limit,
         };
         let IndexResponse::Parts(Some(view)) = replica.query(&query) else {
@@ -408,24 +420,24 @@ fn uploads_and_parts_are_listed_in_pages() {
 #[test]
 fn upload_listing_keeps_only_storage_class_and_acl() {
     let mut replica = Replica::new();
-    let class = ("x-amz-storage-class".to_owned(), "STANDARD_IA".to_owned());
-    let acl = (
+    let storage_class_header = ("x-amz-storage-class".to_owned(), "STANDARD_IA".to_owned());
+    let acl_header = (
         "x-amz-access-control-policy".to_owned(),
         r#"["BOB",null]"#.to_owned(),
     );
     let headers = Headers(vec![
         ("content-type".to_owned(), "text/plain".to_owned()),
-        class.clone(),
-        acl.clone(),
+        storage_class_header.clone(),
+        acl_header.clone(),
     ]);
-    let create = IndexCommand::CreateUpload {
+    let create_command = IndexCommand::CreateUpload {
         bucket: BUCKET,
         key: key("k"),
         headers,
         checksum: None,
         created_ms: 5,
     };
-    replica.run(id(1, 1), create).unwrap();
+    replica.run(id(1, 1), create_command).unwrap();
     let query = IndexQuery::Uploads {
         bucket: BUCKET,
         prefix: String::new(),
@@ -440,7 +452,7 @@ fn upload_listing_keeps_only_storage_class_and_acl() {
             .into_iter()
             .map(|view| view.headers)
             .collect::<Vec<_>>(),
-        [Headers(vec![class, acl])]
+        [Headers(vec![storage_class_header, acl_header])]
     );
 }
 
@@ -451,7 +463,7 @@ fn large_object_segments_are_paginated() {
     replica
         .apply(&put_envelope(id(1, 1), "k", size, etag(1)))
         .unwrap();
-    let (mut offset, mut pages) = (0, 0);
+    let (mut offset, mut page_count) = (0, 0);
     while offset < size {
         let query = IndexQuery::Segments {
             bucket: BUCKET,
@@ -465,7 +477,7 @@ fn large_object_segments_are_paginated() {
         assert_eq!(segments[0].object_offset, offset);
         let last_segment = segments.last().unwrap();
         offset = last_segment.object_offset + u64::from(last_segment.extent.bytes);
-        pages += 1;
+        page_count += 1;
     }
-    assert_eq!((offset, pages), (size, 3));
+    assert_eq!((offset, page_count), (size, 3));
 }

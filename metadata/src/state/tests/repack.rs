@@ -34,7 +34,7 @@ fn repack_candidates(replica: &Replica, rows_per_query: u32) -> Vec<String> {
     }
 }
 
-/// Stores ten images in one stripe, one per shard.
+/// Stores ten image-sized objects in one stripe, one per data shard.
 fn put_ten_images(replica: &mut Replica) {
     for number in 0..10 {
         let id = id(1, 100 + number);
@@ -63,7 +63,7 @@ fn put_ten_images(replica: &mut Replica) {
 }
 
 #[test]
-fn small_objects_spread_over_shards_or_in_mostly_dead_stripes_are_candidates() {
+fn small_objects_spanning_shards_or_in_mostly_dead_stripes_are_repack_candidates() {
     let mut replica = Replica::new();
     put_ten_images(&mut replica);
     for (sequence, (name, bytes)) in (1..).zip([
@@ -81,11 +81,11 @@ fn small_objects_spread_over_shards_or_in_mostly_dead_stripes_are_candidates() {
             ))
             .unwrap();
     }
-    for rows in [1, 3, 1000] {
+    for rows_per_query in [1, 3, 1000] {
         assert_eq!(
-            repack_candidates(&replica, rows),
+            repack_candidates(&replica, rows_per_query),
             ["alone", "tiny"],
-            "{rows} rows at a time"
+            "{rows_per_query} rows at a time"
         );
     }
     for number in 0..6 {
@@ -104,7 +104,7 @@ fn small_objects_spread_over_shards_or_in_mostly_dead_stripes_are_candidates() {
 }
 
 #[test]
-fn noncurrent_versions_are_candidates_unless_customer_encrypted() {
+fn noncurrent_versions_are_repack_candidates_unless_they_use_sse_c() {
     let mut replica = Replica::new();
     for (sequence, kind) in (1..).zip([
         None,
@@ -187,7 +187,7 @@ fn repack_preserves_object_and_releases_old_extents() {
     assert_eq!(
         replica.run(id(2, 3), stale_repack),
         Err(IndexRejection::PreconditionFailed),
-        "a repack from the old extents should fail"
+        "a second repack that expects the old extents should fail"
     );
     replica.release_all();
     assert_eq!(

@@ -39,14 +39,15 @@ fn replace_disk(group_0: &mut GroupZero, node: u32, disk: u32) -> DiskId {
 
 /// Returns the disk's slots that still await repair.
 fn moving_slots(map: &ClusterMap, disk: DiskId) -> Vec<(PlacementGroupId, ShardIndex)> {
-    let slots = (0..)
-        .map(PlacementGroupId)
-        .zip(&map.groups)
-        .flat_map(|(group, row)| {
-            ShardIndex::all()
-                .zip(&row.slots)
-                .map(move |(index, slot)| ((group, index), slot))
-        });
+    let slots =
+        (0..)
+            .map(PlacementGroupId)
+            .zip(&map.groups)
+            .flat_map(|(group_id, placement_group)| {
+                ShardIndex::all()
+                    .zip(&placement_group.slots)
+                    .map(move |(index, slot)| ((group_id, index), slot))
+            });
     let is_moving = |slot: &tenfour_placement::Slot| slot.disk == disk && !slot.sources.is_empty();
     slots
         .filter(|(_, slot)| is_moving(slot))
@@ -65,14 +66,14 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
     assert_eq!(
         group_0.run(invalid_command),
         Err(ClusterRejection::DiskRejected(DiskId(5))),
-        "another node's"
+        "replacing another node's disk should be rejected"
     );
     let first_replacement = replace_disk(&mut group_0, 5, 5);
     assert!(!map_before.disks.contains_key(&first_replacement));
     assert_eq!(
         replace_disk(&mut group_0, 5, 5),
         first_replacement,
-        "an unregistered replacement id should be reused"
+        "the same replacement id should be returned until the disk registers"
     );
     let other_replacement = replace_disk(&mut group_0, 6, 6);
     assert_ne!(other_replacement, first_replacement);
@@ -101,7 +102,8 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
         );
     }
 
-    // The replacement is lost too, and is replaced under the originally configured id.
+    // The replacement disk is lost too. The request to replace it uses the originally configured
+    // disk id.
     let second_replacement = replace_disk(&mut group_0, 5, 5);
     assert!(second_replacement != first_replacement && second_replacement != other_replacement);
     assert_eq!(
@@ -128,7 +130,7 @@ fn lost_disk_is_replaced_in_one_epoch_with_unique_id() {
 }
 
 #[test]
-fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
+fn slot_is_marked_repaired_only_by_report_not_older_than_its_move() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let replacement = replace_disk(&mut group_0, 5, 5);
     group_0.register(5, &[replacement.0]).unwrap();
@@ -141,7 +143,7 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
             slots: slots.to_vec(),
         };
     let earlier_epoch = Epoch(map_after_move.epoch.0 - 1);
-    for no_op in [
+    for ignored_report in [
         repair_report(earlier_epoch, replacement, &slots),
         repair_report(map_after_move.epoch, DiskId(6), &slots),
         repair_report(
@@ -151,7 +153,7 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
         ),
     ] {
         assert_eq!(
-            group_0.run(no_op),
+            group_0.run(ignored_report),
             Ok(ClusterSuccess::Epoch(map_after_move.epoch))
         );
     }
@@ -173,24 +175,27 @@ fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
     group_0.run(set_state(5, NodeState::Out)).unwrap();
     group_0.run(set_state(5, NodeState::Up)).unwrap();
     let map_after_return = load_map(&group_0);
-    let still_moving = moving_slots(&map_after_return, replacement);
-    assert!(!still_moving.is_empty());
+    let unrepaired_slots = moving_slots(&map_after_return, replacement);
+    assert!(!unrepaired_slots.is_empty());
     group_0
         .run(repair_report(map_after_move.epoch, replacement, &slots))
         .unwrap();
-    assert_eq!(moving_slots(&load_map(&group_0), replacement), still_moving);
+    assert_eq!(
+        moving_slots(&load_map(&group_0), replacement),
+        unrepaired_slots
+    );
     group_0
         .run(repair_report(
             map_after_return.epoch,
             replacement,
-            &still_moving,
+            &unrepaired_slots,
         ))
         .unwrap();
     assert_eq!(moving_slots(&load_map(&group_0), replacement), []);
 }
 
 #[test]
-fn repaired_slots_create_epoch_without_moves() {
+fn marking_slots_repaired_creates_epoch_without_moves() {
     let mut group_0 = cluster_with_fourteen_nodes();
     let mut replica = empty_replica(GROUP);
     let replacement = replace_disk(&mut group_0, 5, 5);
@@ -214,8 +219,8 @@ fn repaired_slots_create_epoch_without_moves() {
     assert_eq!(fences, [Fence::Epoch(Epoch(map_after_move.epoch.0 + 1))]);
 }
 
-/// Creates a metadata group at epoch 5, in which slot 4 of placement group 0 moved, with stripes
-/// that have overrides for shards 3 and 4.
+/// Creates a replica at map epoch 5, in which slot 4 of placement group 0 moved. Two of the
+/// replica's three stripes have overrides for shards 3 and 4.
 fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let shard_index = |index| ShardIndex::new(index).unwrap();
@@ -265,10 +270,13 @@ fn stripe_id(sequence: u64) -> StripeId {
 /// Lists the stripes with overrides, each with its overridden shard indexes.
 fn stripes_with_overrides(
     replica: &Replica,
-    after: Option<StripeId>,
+    start_after: Option<StripeId>,
     limit: u32,
 ) -> Vec<(StripeId, Vec<usize>)> {
-    let query = IndexQuery::StripesWithOverrides { after, limit };
+    let query = IndexQuery::StripesWithOverrides {
+        after: start_after,
+        limit,
+    };
     let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response
     else {
         panic!()
@@ -287,14 +295,14 @@ fn stripes_with_overrides(
 }
 
 fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
-    let shard = |&(sequence, index, disk): &(u64, usize, u32)| DisplacedShard {
+    let displaced_shard = |&(sequence, index, disk): &(u64, usize, u32)| DisplacedShard {
         stripe: stripe_id(sequence),
         index: ShardIndex::new(index).unwrap(),
         disk: DiskId(disk),
     };
     IndexCommand::ClearOverrides {
         epoch: Epoch(epoch),
-        shards: shards.iter().map(shard).collect(),
+        shards: shards.iter().map(displaced_shard).collect(),
     }
 }
 
@@ -312,8 +320,8 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
         initial_overrides[1..]
     );
     let mut send = |command| replica.run(id(0, 0), command);
-    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
-    // slot that has since moved.
+    // Nothing is cleared in these cases: the override points to another disk, the stripe is
+    // unknown, the stripe has no overrides, or the slot has moved since the command's epoch.
     assert_eq!(
         send(clear_overrides_command(
             5,
@@ -330,7 +338,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
             send(clear_overrides_command(6, &[(1, 3, 77)])),
             Err(IndexRejection::Malformed(_))
         ),
-        "an epoch newer than the group's should be rejected"
+        "a map epoch newer than the metadata group's should be rejected"
     );
     assert_eq!(stripes_with_overrides(&replica, None, 9), initial_overrides);
 
@@ -354,7 +362,7 @@ fn override_is_cleared_only_if_override_and_slot_are_unchanged() {
     assert_eq!(
         stripes_with_overrides(&replica, None, 9),
         [(stripe_id(1), vec![4])],
-        "this slot has not moved since that epoch"
+        "the override of slot 3 should be cleared, since that slot has not moved since epoch 4"
     );
 }
 
@@ -363,7 +371,7 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
     let mut replica = replica_with_overrides();
     replica.fence(Fence::DisksClosed(vec![DiskId(60)]));
     let spread_command = |shards: &[(u64, usize, u32, u32)]| {
-        let shard = |&(sequence, index, disk, to): &(u64, usize, u32, u32)| {
+        let relocation = |&(sequence, index, disk, new_disk): &(u64, usize, u32, u32)| {
             let index = ShardIndex::new(index).unwrap();
             (
                 DisplacedShard {
@@ -371,15 +379,15 @@ fn override_is_relocated_unless_it_changed_meanwhile() {
                     index,
                     disk: DiskId(disk),
                 },
-                DiskId(to),
+                DiskId(new_disk),
             )
         };
         IndexCommand::SpreadShards {
-            shards: shards.iter().map(shard).collect(),
+            shards: shards.iter().map(relocation).collect(),
         }
     };
-    // All are no-ops: a different override, an unknown stripe, a stripe without overrides, and a
-    // closed disk.
+    // Nothing changes in these cases: the override points to another disk, the stripe is unknown,
+    // the stripe has no overrides, or the new disk no longer accepts shards.
     let no_op = spread_command(&[
         (1, 3, 78, 50),
         (9, 3, 77, 50),

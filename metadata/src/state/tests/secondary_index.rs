@@ -1,4 +1,4 @@
-//! Tests the stripe table's secondary index against the table itself.
+//! Tests that the stripe table's secondary index agrees with the table itself.
 
 use super::*;
 use crate::state::is_stripe_index_consistent;
@@ -13,7 +13,8 @@ fn shard(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
 }
 
-/// Stores a one-stripe object in a placement group. Every fifth has an override.
+/// Stores a one-stripe object, in the placement group that `sequence` selects. Every fifth object
+/// has an override.
 fn put(replica: &mut Replica, sequence: u64) {
     let name = format!("k{sequence}");
     let mut command = put_command(id(1, sequence), &name, 5, etag(1), Precondition::None);
@@ -165,7 +166,7 @@ fn index_is_backfilled_during_concurrent_changes() {
 }
 
 #[test]
-fn id_range_query_does_not_read_rows() {
+fn stripe_id_query_returns_ids_in_range_for_given_placement_groups() {
     let mut replica = Replica::new();
     backfill(&mut replica, 9);
     (1..=200).for_each(|sequence| put(&mut replica, sequence));
@@ -175,8 +176,8 @@ fn id_range_query_does_not_read_rows() {
         PlacementGroupId(4),
         PlacementGroupId(99),
     ];
-    let (after_id, last_id) = (rows[20].id, rows[170].id);
-    let (mut stripe_ids, mut cursor) = (Vec::new(), Some(after_id));
+    let (start_after_id, last_id) = (rows[20].id, rows[170].id);
+    let (mut stripe_ids, mut cursor) = (Vec::new(), Some(start_after_id));
     while cursor.is_some() {
         let query = IndexQuery::StripeIds {
             groups: groups.clone(),
@@ -203,7 +204,7 @@ fn id_range_query_does_not_read_rows() {
 struct CountingTable<'a> {
     table: &'a MemoryTable,
     rows: Cell<u64>,
-    seeks: Cell<u64>,
+    seek_count: Cell<u64>,
 }
 
 impl Table for CountingTable<'_> {
@@ -217,7 +218,7 @@ impl Table for CountingTable<'_> {
         start: &[u8],
         visit: &mut crate::table::RowVisitor<'_>,
     ) -> Result<(), crate::table::TableError> {
-        self.seeks.update(|seeks| seeks + 1);
+        self.seek_count.update(|seeks| seeks + 1);
         self.table.scan(space, start, &mut |key, value| {
             self.rows.update(|rows| rows + 1);
             visit(key, value)
@@ -231,11 +232,11 @@ fn disk_query_reads_only_that_disks_rows() {
     backfill(&mut replica, 9);
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));
     let measure_query = |selectors: &[StripeSelector]| {
-        let (rows, seeks) = (Cell::default(), Cell::default());
+        let (rows, seek_count) = (Cell::default(), Cell::default());
         let counting_table = CountingTable {
             table: &replica.table,
             rows,
-            seeks,
+            seek_count,
         };
         let stripe_count = matching_stripes(&counting_table, selectors, 512)
             .unwrap()
@@ -243,25 +244,28 @@ fn disk_query_reads_only_that_disks_rows() {
         (
             stripe_count,
             counting_table.rows.get(),
-            counting_table.seeks.get(),
+            counting_table.seek_count.get(),
         )
     };
-    let (matched, rows, seeks) = measure_query(&[StripeSelector::Group(PlacementGroupId(3))]);
-    assert_eq!(matched, 500);
+    let (stripe_count, rows, seek_count) =
+        measure_query(&[StripeSelector::Group(PlacementGroupId(3))]);
+    assert_eq!(stripe_count, 500);
     assert!(
-        rows < 3 * matched && seeks < 5,
-        "{rows} rows and {seeks} seeks for {matched} stripes"
+        rows < 3 * stripe_count && seek_count < 5,
+        "{rows} rows and {seek_count} seeks for {stripe_count} stripes"
     );
 
-    // The query that a node repeats while none of its shards is displaced.
-    let slots: BTreeSet<StripeSelector> = (100..700)
+    // A node repeats this query to find shards that are assigned to it but stored on other disks.
+    // Here there are none.
+    let slot_selectors: BTreeSet<StripeSelector> = (100..700)
         .map(|group| {
             StripeSelector::OverrideFrom(PlacementGroupId(group), shard(group as usize % 14))
         })
         .collect();
-    let (matched, rows, seeks) = measure_query(&slots.into_iter().collect::<Vec<_>>());
+    let (stripe_count, row_count, seek_count) =
+        measure_query(&slot_selectors.into_iter().collect::<Vec<_>>());
     assert!(
-        (matched, seeks) == (0, 1) && rows < 10,
-        "{rows} rows and {seeks} seeks for an empty result"
+        (stripe_count, seek_count) == (0, 1) && row_count < 10,
+        "{row_count} rows and {seek_count} seeks for an empty result"
     );
 }

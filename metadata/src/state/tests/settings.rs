@@ -142,14 +142,14 @@ fn only_actual_changes_advance_the_config_version() {
     let bucket = create_bucket(&mut group_0, "photos", BucketSettings::default())
         .unwrap()
         .id;
-    let version = |group_0: &GroupZero| cluster_config(&group_0.table).unwrap().version;
-    let old_version = version(&group_0);
+    let config_version = |group_0: &GroupZero| cluster_config(&group_0.table).unwrap().version;
+    let old_version = config_version(&group_0);
     change_bucket(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
-    let new_version = version(&group_0);
+    let new_version = config_version(&group_0);
     assert!(new_version > old_version);
     change_bucket(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
     change_bucket(&mut group_0, bucket, document("lifecycle", None)).unwrap();
-    assert_eq!(version(&group_0), new_version);
+    assert_eq!(config_version(&group_0), new_version);
     group_0.apply_fences(GROUP, &mut replica);
     assert_eq!(
         crate::state::rows::GroupHead::load(&replica.table)
@@ -181,7 +181,7 @@ fn settings_are_removed_with_their_bucket() {
     assert_eq!(
         settings(&group_0, bucket),
         versioned_settings,
-        "a closing bucket should keep its settings"
+        "a bucket should keep its settings while it is being deleted"
     );
     group_0
         .run(ClusterCommand::FinishCloseBucket {
@@ -226,21 +226,24 @@ fn duplicate_change_applies_once() {
 fn cluster_time_is_monotonic_and_reaches_other_groups() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
-    let time = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().time_ms;
-    assert_eq!(time(&group_0), 0);
-    for (now_ms, expected) in [(500, 500), (400, 500), (500, 500), (501, 501)] {
+    let cluster_time_ms = |group_0: &GroupZero| cluster_overview(&group_0.table).unwrap().time_ms;
+    assert_eq!(cluster_time_ms(&group_0), 0);
+    for (now_ms, expected_time_ms) in [(500, 500), (400, 500), (500, 500), (501, 501)] {
         let last_fence = cluster_overview(&group_0.table).unwrap().last_fence;
-        let previous_time_ms = time(&group_0);
+        let previous_time_ms = cluster_time_ms(&group_0);
         group_0.run(ClusterCommand::SetTime { now_ms }).unwrap();
-        let new_fences = cluster_overview(&group_0.table).unwrap().last_fence - last_fence;
+        let new_fence_count = cluster_overview(&group_0.table).unwrap().last_fence - last_fence;
         assert_eq!(
-            (time(&group_0), new_fences),
-            (expected, u64::from(expected > previous_time_ms))
+            (cluster_time_ms(&group_0), new_fence_count),
+            (
+                expected_time_ms,
+                u64::from(expected_time_ms > previous_time_ms)
+            )
         );
         group_0.apply_fences(GROUP, &mut replica);
         assert_eq!(
             replica.query(&IndexQuery::Time),
-            IndexResponse::Time(expected)
+            IndexResponse::Time(expected_time_ms)
         );
     }
 }

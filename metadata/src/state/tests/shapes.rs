@@ -41,10 +41,10 @@ fn rows_that_fit_no_shape_are_rejected() {
         put_with(&mut replica, 1, MIB + 1, |row| shorten(row, 1)),
         put_with(&mut replica, 2, 9, |row| shorten(row, 0)),
         put_with(&mut replica, 3, 9, |row| {
-            row.digests[4] = StripeRow::OMITTED
+            row.digests[4] = StripeRow::OMITTED;
         }),
         put_with(&mut replica, 4, 9, |row| {
-            row.digests[13] = StripeRow::OMITTED
+            row.digests[13] = StripeRow::OMITTED;
         }),
     ];
     assert!(

@@ -1,12 +1,12 @@
-//! Tests of group splits: every row ends up in exactly one of the two groups, and each serves its
-//! half.
+//! Tests of metadata group splits: every row ends up in exactly one of the two groups, and each
+//! group serves its half of the keys.
 
 use super::{
     BUCKET, GROUP, MIB, Replica, complete_command, create_upload_command, delete_command, etag, id,
     key, manifest, part_command, put_command, stripe,
 };
 use crate::state::{
-    is_leaving_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent,
+    is_moving_usage_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent,
     split_log_index, split_off,
 };
 use crate::table::Space;
@@ -30,7 +30,8 @@ fn moves_to_child(name: &str) -> bool {
     key_slot(BUCKET, name) % 2 == 1
 }
 
-/// Returns `count` keys that either move to the child or stay in the parent.
+/// Returns `count` keys. The split moves all of them to the child if `is_moved_to_child` is set,
+/// and none of them otherwise.
 fn key_names(count: usize, is_moved_to_child: bool) -> Vec<String> {
     (0..)
         .map(|number| format!("key-{number:03}"))
@@ -79,8 +80,8 @@ fn assert_consistent(replica: &Replica) {
     assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
-/// Starts a split, counts the usage that will move to the child while the given closure writes, and
-/// divides the group. Returns the child.
+/// Splits the group and returns the child. `concurrent_writes` runs while the usage of the moving
+/// keys is being counted.
 fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> Replica {
     parent.fence(Fence::SplitStarted {
         parent: GROUP,
@@ -91,7 +92,7 @@ fn split(parent: &mut Replica, concurrent_writes: impl FnOnce(&mut Replica)) -> 
         .run(id(0, 0), IndexCommand::CountLeavingUsage { limit: 3 })
         .unwrap();
     concurrent_writes(parent);
-    while !is_leaving_counted(&parent.table, CHILD).unwrap() {
+    while !is_moving_usage_counted(&parent.table, CHILD).unwrap() {
         parent
             .run(id(0, 0), IndexCommand::CountLeavingUsage { limit: 3 })
             .unwrap();
@@ -144,10 +145,10 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         .unwrap();
     parent.count_usage(u32::MAX);
     let (parent_keys, child_keys) = (key_names(9, false), key_names(9, true));
-    let mut sequence = 0;
+    let mut last_sequence = 0;
     let mut next_id = || {
-        sequence += 1;
-        id(1, sequence)
+        last_sequence += 1;
+        id(1, last_sequence)
     };
     for name in parent_keys.iter().chain(&child_keys) {
         let put_id = next_id();
@@ -158,17 +159,17 @@ fn split_partitions_keys_without_loss_or_duplicates() {
             )
             .unwrap();
     }
-    // Two objects in one stripe, one from each half.
-    let (row, _) = stripe(id(1, 500), 0, 100);
+    // Two objects share a stripe: one stays in the parent, and the other moves to the child.
+    let (shared_stripe, _) = stripe(id(1, 500), 0, 100);
     for (name, offset) in [(&parent_keys[0], 0), (&child_keys[0], 40)] {
         let put_id = next_id();
         let extent = Extent {
-            stripe: row.id,
+            stripe: shared_stripe.id,
             offset,
             bytes: 40,
         };
         let manifest = manifest(put_id, 40, etag(2), Body::Extents(vec![extent]));
-        let (precondition, stripes) = (Precondition::None, vec![row.clone()]);
+        let (precondition, stripes) = (Precondition::None, vec![shared_stripe.clone()]);
         let command = IndexCommand::PutObject {
             bucket: BUCKET,
             key: key(name),
@@ -261,7 +262,8 @@ fn split_partitions_keys_without_loss_or_duplicates() {
         (1, 2)
     );
 
-    // The upload continues in its key's new group, even with stripe ids that name the parent.
+    // An upload continues in the group that now owns its key, even if the new part's stripe ids
+    // contain the parent's group id.
     let part_id = next_id();
     let command = part_command(part_id, &child_keys[2], uploads[1], 2, 5);
     child.run(part_id, command.clone()).unwrap();
@@ -342,20 +344,20 @@ fn split_preserves_total_quota() {
         shares: vec![(GROUP, share)],
     });
     let child = split(&mut parent, |_| {});
-    let usage = |objects, limit| BucketUsage {
+    let expected_usage = |object_count, max_objects| BucketUsage {
         used: Usage {
-            objects,
-            bytes: 10 * objects,
+            objects: object_count,
+            bytes: 10 * object_count,
         },
         share: QuotaShare {
-            objects: Some(limit),
+            objects: Some(max_objects),
             bytes: None,
         },
         revision: 4,
     };
     assert_eq!(
         [bucket_usage(&parent), bucket_usage(&child)],
-        [usage(2, 4), usage(4, 6)]
+        [expected_usage(2, 4), expected_usage(4, 6)]
     );
 }
 

@@ -6,16 +6,16 @@ use std::sync::Arc;
 
 fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
     let mut replies = Vec::new();
-    let mut index = 0;
+    let mut log_index = 0;
     let mut apply_batch = |commands: Vec<Envelope<IndexCommand>>| {
-        index += 1;
+        log_index += 1;
         let changes = store.read(|table| {
             let mut overlay = Overlay::new(table);
-            if index == 1 {
+            if log_index == 1 {
                 init_index(&mut overlay, GROUP)?;
             }
             for command in &commands {
-                replies.push(apply_index(&mut overlay, index, command)?);
+                replies.push(apply_index(&mut overlay, log_index, command)?);
             }
             Ok(overlay.into_changes())
         });
@@ -26,25 +26,25 @@ fn apply_workload(store: &impl Store) -> Vec<IndexReply> {
         fence(1, Fence::LeaseGranted(LeaseId(1))),
         fence(2, Fence::Config(ConfigVersion(0))),
     ]);
-    for round in 0..40u64 {
+    for iteration in 0..40u64 {
         let puts = (0..8).map(|offset| {
-            let id = id(1, round * 8 + offset + 1);
+            let id = id(1, iteration * 8 + offset + 1);
             put_envelope(
                 id,
-                &format!("key-{}", (round * 5 + offset * 3) % 50),
+                &format!("key-{}", (iteration * 5 + offset * 3) % 50),
                 1 + offset * 4 * MIB,
                 etag(offset),
             )
         });
         apply_batch(puts.collect());
         apply_batch(vec![envelope(
-            id(1, 10_000 + round),
-            delete_command(&format!("key-{round}")),
+            id(1, 10_000 + iteration),
+            delete_command(&format!("key-{iteration}")),
         )]);
         let watermark = Watermark {
-            commands_below: round * 8,
+            commands_below: iteration * 8,
             stripes_below: 0,
-            reads_below: round * 2,
+            reads_below: iteration * 2,
         };
         apply_batch(vec![envelope(
             id(0, 0),
@@ -91,17 +91,17 @@ fn sled_store(dir: &std::path::Path) -> SledStore {
 #[test]
 fn stores_produce_identical_replies_and_interchangeable_snapshots() {
     let dir = tempfile::tempdir().unwrap();
-    let memory = MemoryStore::new();
+    let memory_store = MemoryStore::new();
     let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
     let sled = sled_store(&dir.path().join("sled"));
-    let replies = apply_workload(&memory);
+    let replies = apply_workload(&memory_store);
     assert!(replies.iter().filter(|reply| reply.is_ok()).count() > 1000);
     assert!(replies == apply_workload(&fjall) && replies == apply_workload(&sled));
-    let snapshot = snapshot_bytes(&memory);
+    let snapshot = snapshot_bytes(&memory_store);
     assert!(snapshot.len() > 200_000);
     assert!(snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled));
 
-    let expected_digest = memory.read(|table| digest(table)).unwrap();
+    let expected_digest = memory_store.read(|table| digest(table)).unwrap();
     for (name, store) in [
         ("memory", &MemoryStore::new() as &dyn SnapshotTarget),
         ("fjall", &fjall),
@@ -118,9 +118,9 @@ fn stores_produce_identical_replies_and_interchangeable_snapshots() {
         snapshot == snapshot_bytes(&fjall) && snapshot == snapshot_bytes(&sled),
         "the snapshots should be unchanged after a restart"
     );
-    let blobs = dir.path().join("sled/blobs");
+    let blob_dir = dir.path().join("sled/blobs");
     assert_eq!(
-        std::fs::read_dir(blobs).map_or(0, Iterator::count),
+        std::fs::read_dir(blob_dir).map_or(0, Iterator::count),
         0,
         "sled should have stored no value as a blob"
     );

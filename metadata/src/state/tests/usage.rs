@@ -1,5 +1,5 @@
-//! Tests of bucket usage and quota shares. The model tests check that usage is correct after
-//! arbitrary histories.
+//! Tests of bucket usage and quota shares. Usage after arbitrary command sequences is checked by
+//! the model tests instead.
 
 use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version, put_version};
@@ -87,8 +87,8 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     put_part(4, 2, 4 * MIB).unwrap();
     put_part(5, 1, 5 * MIB).unwrap();
     assert_eq!(replica.usage(), Some(Usage::parts(9 * MIB)));
-    let complete = complete_command(id(1, 6), "k", upload, &[(1, id(1, 5), 5 * MIB)]);
-    replica.run(id(1, 6), complete).unwrap();
+    let completion = complete_command(id(1, 6), "k", upload, &[(1, id(1, 5), 5 * MIB)]);
+    replica.run(id(1, 6), completion).unwrap();
     assert_eq!(replica.usage(), Some(Usage::object(5 * MIB)));
     let other_upload = UploadId(id(1, 7));
     replica
@@ -97,11 +97,11 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
     replica
         .run(id(1, 8), part_command(id(1, 8), "l", other_upload, 1, 3))
         .unwrap();
-    let complete = complete_command(id(1, 9), "l", other_upload, &[(1, id(1, 8), 3)]);
+    let completion = complete_command(id(1, 9), "l", other_upload, &[(1, id(1, 8), 3)]);
     assert_eq!(
-        replica.run(id(1, 9), complete),
+        replica.run(id(1, 9), completion),
         quota_exceeded(1, 0),
-        "completion should be rejected, but keep the parts"
+        "the completion should be rejected, and the upload's parts should be kept"
     );
     replica.run(id(1, 10), delete_command("k")).unwrap();
     replica
@@ -114,7 +114,7 @@ fn parts_are_counted_when_uploaded_and_not_again_on_completion() {
 }
 
 #[test]
-fn replaced_versions_count_and_a_delete_is_never_rejected() {
+fn noncurrent_versions_count_against_quota_and_delete_is_never_rejected() {
     let mut replica = Replica::new();
     replica.count_usage(u32::MAX);
     set_share(&mut replica, Some(2), Some(10));
@@ -166,9 +166,9 @@ fn usage_is_backfilled_during_concurrent_changes() {
         .run(id(1, 42), part_command(id(1, 42), "u", upload, 1, 1000))
         .unwrap();
     assert_eq!(replica.usage(), None);
-    let mut concurrent_changes = 0;
+    let mut concurrent_change_count = 0;
     for sequence in 43..=82 {
-        concurrent_changes += u64::from(replica.usage().is_none());
+        concurrent_change_count += u64::from(replica.usage().is_none());
         replica.count_usage(1);
         put(
             &mut replica,
@@ -191,7 +191,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
             .unwrap();
         assert!(is_usage_consistent(&replica.table).unwrap());
     }
-    assert!(concurrent_changes > 9, "{concurrent_changes}");
+    assert!(concurrent_change_count > 9, "{concurrent_change_count}");
     replica.count_usage(u32::MAX);
     assert!(
         replica
@@ -202,7 +202,7 @@ fn usage_is_backfilled_during_concurrent_changes() {
 }
 
 #[test]
-fn upload_with_many_parts_is_counted_in_its_own_step() {
+fn upload_with_many_parts_takes_a_whole_backfill_step() {
     let mut replica = Replica::new();
     for (first_sequence, name) in [(1, "a"), (11, "b")] {
         let upload = UploadId(id(1, first_sequence));
@@ -214,7 +214,7 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
                 .unwrap();
         }
     }
-    // These steps count the (empty) versions and the first upload.
+    // The first step finds no versions to count. The second counts only the first upload.
     replica.count_usage(4);
     replica.count_usage(4);
     assert_eq!(replica.usage(), None);
@@ -223,17 +223,17 @@ fn upload_with_many_parts_is_counted_in_its_own_step() {
 }
 
 #[test]
-fn quota_distribution_needs_latest_revision_and_is_removed_with_bucket() {
+fn quota_shares_need_latest_revision_and_are_removed_with_bucket() {
     let mut group_0 = GroupZero::new();
     let mut replica = empty_replica(GROUP);
     let name = BucketName::new("photos").unwrap();
-    let create = ClusterCommand::CreateBucket {
+    let create_command = ClusterCommand::CreateBucket {
         name,
         owner: "root".into(),
         created_ms: 1,
     };
-    let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(create) else {
-        panic!("no bucket")
+    let Ok(ClusterSuccess::Bucket(bucket)) = group_0.run(create_command) else {
+        panic!("CreateBucket did not return a bucket")
     };
     let bucket = bucket.id;
     let distribute_quota = |quota, bucket, revision, bytes| {
@@ -288,13 +288,13 @@ fn quota_distribution_needs_latest_revision_and_is_removed_with_bucket() {
     );
     group_0.apply_fences(GROUP, &mut replica);
     replica.count_usage(u32::MAX);
-    let quota_state = |replica: &Replica| match replica.query(&IndexQuery::Usage {
+    let revision_and_byte_share = |replica: &Replica| match replica.query(&IndexQuery::Usage {
         buckets: vec![bucket],
     }) {
         IndexResponse::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
         other => panic!("{other:?}"),
     };
-    assert_eq!(quota_state(&replica), (2, Some(6)));
+    assert_eq!(revision_and_byte_share(&replica), (2, Some(6)));
 
     let Ok(ClusterSuccess::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket })
     else {
@@ -308,11 +308,11 @@ fn quota_distribution_needs_latest_revision_and_is_removed_with_bucket() {
         })
         .unwrap();
     group_0.apply_fences(GROUP, &mut replica);
-    assert_eq!(quota_state(&replica), (0, None));
+    assert_eq!(revision_and_byte_share(&replica), (0, None));
 }
 
 #[test]
-fn user_bucket_quota_is_enforced_and_not_inherited() {
+fn user_bucket_quota_is_enforced_and_removed_with_the_user() {
     let mut group_0 = GroupZero::new();
     let user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
@@ -339,7 +339,7 @@ fn user_bucket_quota_is_enforced_and_not_inherited() {
     group_0
         .run(ClusterCommand::ChangeIdentities { change })
         .unwrap();
-    let create = |group_0: &mut GroupZero, name: &str| {
+    let create_bucket = |group_0: &mut GroupZero, name: &str| {
         let name = BucketName::new(name).unwrap();
         group_0.run(ClusterCommand::CreateBucket {
             name,
@@ -347,9 +347,9 @@ fn user_bucket_quota_is_enforced_and_not_inherited() {
             created_ms: 1,
         })
     };
-    create(&mut group_0, "one").unwrap();
+    create_bucket(&mut group_0, "one").unwrap();
     assert_eq!(
-        create(&mut group_0, "two"),
+        create_bucket(&mut group_0, "two"),
         Err(ClusterRejection::TooManyBuckets)
     );
     group_0
@@ -366,6 +366,6 @@ fn user_bucket_quota_is_enforced_and_not_inherited() {
         0
     );
     for name in ["two", "three"] {
-        create(&mut group_0, name).unwrap();
+        create_bucket(&mut group_0, name).unwrap();
     }
 }

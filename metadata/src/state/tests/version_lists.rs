@@ -1,4 +1,5 @@
-//! Tests version listings page by page against a naive model, and checks their cost.
+//! Tests that compare version listings, page by page, with a naive model, and that check the cost
+//! of a listing.
 
 use super::listing::CountingTable;
 use super::versions::{delete_version, put_version, versions};
@@ -13,7 +14,8 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::{Attributes, VersionId, VersionRef, Versioning};
 
-/// Creates a replica by writing versions and delete markers in the given order.
+/// Creates a replica and applies `steps`, each a key and a kind: 0 writes a null version, 1 adds a
+/// delete marker, and any other kind writes a new version.
 fn replica_with_versions(steps: &[(String, u8)]) -> Replica {
     let mut replica = Replica::new();
     for (sequence, (name, step_kind)) in (1..).zip(steps) {
@@ -178,40 +180,43 @@ proptest! {
 }
 
 #[test]
-fn rows_under_common_prefix_or_marker_are_skipped() {
+fn listing_skips_rows_under_common_prefixes_and_deleted_keys() {
     let mut table = MemoryTable::default();
-    for offset in 0..20_000u64 {
-        let (name, version) = (format!("p{}/{offset:05}", offset % 10), id(1, offset));
+    for key_number in 0..20_000u64 {
+        let (name, version) = (
+            format!("p{}/{key_number:05}", key_number % 10),
+            id(1, key_number),
+        );
         let manifest = manifest(version, 0, etag(1), Body::Extents(Vec::new()));
         let attributes = Attributes {
             id: VersionId {
-                order: offset + 1,
+                order: key_number + 1,
                 nonce: 5,
             },
             is_marker: true,
             ..Attributes::default()
         };
-        let key = keys::noncurrent(BUCKET, &name, attributes.id);
+        let row_key = keys::noncurrent(BUCKET, &name, attributes.id);
         VersionRow {
             attributes,
             manifest,
         }
-        .put(&mut table, key)
+        .put(&mut table, row_key)
         .unwrap();
     }
     let counting_table = CountingTable {
         table: &table,
-        seeks: Cell::new(0),
+        seek_count: Cell::new(0),
         rows: Cell::new(0),
     };
     let page = list(&counting_table, &request(Some("/"), 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (10, false));
-    let (seeks, rows) = (counting_table.seeks.take(), counting_table.rows.take());
+    let (seeks, rows) = (counting_table.seek_count.take(), counting_table.rows.take());
     assert!(seeks <= 25 && rows <= 60, "{seeks} seeks, {rows} rows");
 
     let page = list(&counting_table, &request(None, 1000));
     assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
-    assert!(counting_table.seeks.take() <= 5 && counting_table.rows.take() <= 1002);
+    assert!(counting_table.seek_count.take() <= 5 && counting_table.rows.take() <= 1002);
 
     // An object listing skips deleted keys without reading them.
     let list_request = ListRequest {
@@ -231,6 +236,6 @@ fn rows_under_common_prefix_or_marker_are_skipped() {
     assert_eq!((page.entries.len(), page.has_more), (0, false));
     assert!(
         counting_table.rows.take() <= 1,
-        "the cost should not depend on the number of markers"
+        "the cost should not depend on the number of delete markers"
     );
 }

@@ -2,7 +2,7 @@
 
 use super::model::into_shared_stripe;
 use super::*;
-use crate::state::index::dates::clamp_dates;
+use crate::state::index::dates::clamp_timestamps;
 use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef,
 const NAMES: [&str; 4] = ["a", "a\0", "a/b", "ü"];
 /// Initial cluster time.
 const NOW_MS: u64 = 1000;
-/// Retention period of new versions that have one.
+/// Retention period of the versions that the test creates with Object Lock retention.
 const RETENTION_MS: u64 = 100;
 
 #[derive(Clone, Debug)]
@@ -156,19 +156,19 @@ struct Model {
     replies: BTreeMap<CommandId, IndexReply>,
     removed_versions: Vec<RemovedVersion>,
     events: Vec<(String, VersionId, EventKind)>,
-    acknowledged_events: usize,
+    acknowledged_event_count: usize,
     now_ms: u64,
     log_index: u64,
 }
 
 impl Model {
-    /// `assigned_id` is the id that the group assigned to a new version. The model accepts any
-    /// unused id.
+    /// Applies a command to the model. `assigned_id` is the id that the replica assigned to the new
+    /// version, if the command created one. The model accepts any unused id.
     fn apply(
         &mut self,
         envelope: &Envelope<IndexCommand>,
         assigned_id: VersionId,
-        index: u64,
+        log_index: u64,
     ) -> IndexReply {
         // Acknowledging events is idempotent, so the reply is not recorded.
         if matches!(envelope.command, IndexCommand::RemoveEvents { .. }) {
@@ -177,9 +177,9 @@ impl Model {
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
         }
-        self.log_index = index;
-        // Date clamping is tested separately.
-        let command = clamp_dates(&envelope.command, self.now_ms).into_owned();
+        self.log_index = log_index;
+        // The model reuses the production code to clamp dates, since that code has its own tests.
+        let command = clamp_timestamps(&envelope.command, self.now_ms).into_owned();
         let reply = self.run(
             &Envelope {
                 command,
@@ -220,7 +220,7 @@ impl Model {
                     id: assigned_id,
                     ..options.attributes.clone()
                 };
-                let kind = options
+                let event_kind = options
                     .notification
                     .as_ref()
                     .map(|notification| notification.kind);
@@ -228,7 +228,7 @@ impl Model {
                     key.as_str(),
                     Version::from_manifest(manifest, attributes),
                     options,
-                    kind,
+                    event_kind,
                 )?;
                 Ok(IndexDone::Version(assigned_id))
             }
@@ -256,10 +256,13 @@ impl Model {
                 let position = position.filter(|position| {
                     version.is_some() || !self.versions_by_key[name][*position].attributes.is_marker
                 });
-                let existing = position.map(|position| &self.versions_by_key[name][position]);
-                check_precondition(existing, &conditions.object)?;
-                let matches_condition = |expected: Option<u64>, value: fn(&Version) -> u64| {
-                    expected.is_none() || existing.is_none() || expected == existing.map(value)
+                let existing_version =
+                    position.map(|position| &self.versions_by_key[name][position]);
+                check_precondition(existing_version, &conditions.object)?;
+                let matches_condition = |expected: Option<u64>, get_field: fn(&Version) -> u64| {
+                    expected.is_none()
+                        || existing_version.is_none()
+                        || expected == existing_version.map(get_field)
                 };
                 let is_only_version = self
                     .versions_by_key
@@ -272,12 +275,12 @@ impl Model {
                     || (conditions.is_only_version && !is_only_version)
                     || (conditions.is_noncurrent && position.is_none_or(|position| position == 0))
                     || conditions.tags.as_ref().is_some_and(|tags| {
-                        existing.is_some_and(|version| version.attributes.tags != *tags)
+                        existing_version.is_some_and(|version| version.attributes.tags != *tags)
                     })
                 {
                     return Err(IndexRejection::PreconditionFailed);
                 }
-                let kind = marker
+                let event_kind = marker
                     .notification
                     .as_ref()
                     .map(|notification| notification.kind);
@@ -287,7 +290,7 @@ impl Model {
                         name,
                         version,
                         marker,
-                        kind.map(|_| EventKind::MarkerCreated),
+                        event_kind.map(|_| EventKind::MarkerCreated),
                     )?;
                     return Ok(IndexDone::VersionDeleted {
                         id: Some(assigned_id),
@@ -304,7 +307,7 @@ impl Model {
                     self.versions_by_key[name][position].attributes;
                 self.remove(name, position, *bypass_governance)?;
                 self.events
-                    .extend(kind.map(|kind| (name.to_owned(), id, kind)));
+                    .extend(event_kind.map(|kind| (name.to_owned(), id, kind)));
                 Ok(IndexDone::VersionDeleted {
                     id: Some(id),
                     is_marker,
@@ -338,8 +341,9 @@ impl Model {
                 match change {
                     AttributeChange::Tags(tags) => attributes.tags = tags.clone(),
                     AttributeChange::Grants(grants) => attributes.set_access(None, grants.clone()),
-                    AttributeChange::LegalHold(is_held) => {
-                        (attributes.legal_hold, attributes.hold_was_set) = (*is_held, true);
+                    AttributeChange::LegalHold(is_legal_hold_on) => {
+                        (attributes.legal_hold, attributes.hold_was_set) =
+                            (*is_legal_hold_on, true);
                     }
                     AttributeChange::Retention {
                         retention,
@@ -422,8 +426,8 @@ impl Model {
                 })
             }
             IndexCommand::RemoveEvents { below, .. } => {
-                self.acknowledged_events = self
-                    .acknowledged_events
+                self.acknowledged_event_count = self
+                    .acknowledged_event_count
                     .max((*below as usize).min(self.events.len()));
                 Ok(IndexDone::Done)
             }
@@ -481,16 +485,23 @@ impl Model {
         event: Option<EventKind>,
     ) -> Result<(), IndexRejection> {
         let id = version.attributes.id;
-        let is_enabled = options.versioning == Versioning::Enabled;
+        let is_versioning_enabled = options.versioning == Versioning::Enabled;
         let null_position = self
             .position(name, Some(VersionRef::Null))
-            .filter(|_| !is_enabled);
+            .filter(|_| !is_versioning_enabled);
         if let Some(position) = null_position {
             self.check_lock(&self.versions_by_key[name][position], false)?;
         }
         let versions = self.versions_by_key.entry(name.to_owned()).or_default();
         if id != VersionId::default() {
-            assert_eq!(id.nonce, if is_enabled { options.nonce } else { 0 });
+            assert_eq!(
+                id.nonce,
+                if is_versioning_enabled {
+                    options.nonce
+                } else {
+                    0
+                }
+            );
             assert!(
                 versions
                     .iter()
@@ -601,23 +612,23 @@ impl Model {
 }
 
 fn check_precondition(
-    existing: Option<&Version>,
+    existing_version: Option<&Version>,
     precondition: &Precondition,
 ) -> Result<(), IndexRejection> {
     let (is_satisfied, requires_object) = match precondition {
         Precondition::None => (true, false),
-        Precondition::Absent => (existing.is_none(), false),
-        Precondition::Present => (existing.is_some(), true),
+        Precondition::Absent => (existing_version.is_none(), false),
+        Precondition::Present => (existing_version.is_some(), true),
         Precondition::Match(etags) => (
-            existing.is_some_and(|version| etags.contains(&version.etag)),
+            existing_version.is_some_and(|version| etags.contains(&version.etag)),
             true,
         ),
         Precondition::Version(command_id) => (
-            existing.is_some_and(|version| version.command_id == *command_id),
+            existing_version.is_some_and(|version| version.command_id == *command_id),
             false,
         ),
     };
-    match (is_satisfied, existing) {
+    match (is_satisfied, existing_version) {
         (true, _) => Ok(()),
         (false, None) if requires_object => Err(IndexRejection::NoSuchKey),
         (false, _) => Err(IndexRejection::PreconditionFailed),
@@ -631,7 +642,7 @@ struct Harness {
     versioning: Versioning,
     sent_commands: Vec<Envelope<IndexCommand>>,
     uploads: Vec<(UploadId, &'static str)>,
-    reads_below: [u64; 2],
+    read_watermarks: [u64; 2],
     next_sequence: u64,
 }
 
@@ -652,7 +663,7 @@ impl Harness {
             versioning,
             sent_commands,
             uploads,
-            reads_below: [0; 2],
+            read_watermarks: [0; 2],
             next_sequence: 0,
         }
     }
@@ -671,9 +682,9 @@ impl Harness {
                     .for_each(|envelope| self.apply_and_compare(envelope));
             }
             Op::Watermark { lease } => {
-                let index = self.replica.applied_index;
-                self.replica.publish_watermark(lease, 0, index).unwrap();
-                self.reads_below[lease as usize - 1] = index;
+                let log_index = self.replica.applied_index;
+                self.replica.publish_watermark(lease, 0, log_index).unwrap();
+                self.read_watermarks[lease as usize - 1] = log_index;
             }
             Op::CountUsage { limit } => self.replica.count_usage(limit),
             Op::SetVersioning { is_enabled } => {
@@ -745,10 +756,11 @@ impl Harness {
                 precondition,
             } => {
                 let size = [0, 1, 1, 13 * MIB][id.sequence as usize % 4];
-                let precondition = self.precondition(self.model.current(NAMES[name]), precondition);
+                let precondition =
+                    self.build_precondition(self.model.current(NAMES[name]), precondition);
                 let put = put_command(id, NAMES[name], size, etag(id.sequence % 3), precondition);
                 let options = self.new_version(id, attributes_kind, EventKind::Put);
-                let is_plain = self.versioning == Versioning::Off
+                let is_plain_put = self.versioning == Versioning::Off
                     && options.notification.is_none()
                     && options.attributes == Attributes::default();
                 match put {
@@ -758,7 +770,7 @@ impl Harness {
                         precondition,
                         manifest,
                         stripes,
-                    } if !is_plain => IndexCommand::PutVersion {
+                    } if !is_plain_put => IndexCommand::PutVersion {
                         bucket,
                         key,
                         precondition,
@@ -784,22 +796,23 @@ impl Harness {
                     return Some(delete_command(NAMES[name]));
                 }
                 let position = self.model.position(NAMES[name], version);
-                let existing =
+                let existing_version =
                     position.map(|position| &self.model.versions_by_key[NAMES[name]][position]);
                 let conditions = DeleteConditions {
-                    object: self.precondition(existing, condition),
+                    object: self.build_precondition(existing_version, condition),
                     modified_s: (condition == 6).then_some(id.sequence % 2),
                     size: (condition == 7).then(|| {
-                        existing.map_or(0, |existing| {
-                            existing.size + u64::from(id.sequence.is_multiple_of(3))
+                        existing_version.map_or(0, |existing_version| {
+                            existing_version.size + u64::from(id.sequence.is_multiple_of(3))
                         })
                     }),
                     is_only_version: condition == 8,
                     is_noncurrent: condition == 9,
                     tags: (condition == 10).then(|| {
-                        let existing = existing.filter(|_| !id.sequence.is_multiple_of(3));
-                        existing
-                            .map(|existing| existing.attributes.tags.clone())
+                        let existing_version =
+                            existing_version.filter(|_| !id.sequence.is_multiple_of(3));
+                        existing_version
+                            .map(|existing_version| existing_version.attributes.tags.clone())
                             .unwrap_or_default()
                     }),
                 };
@@ -889,11 +902,11 @@ impl Harness {
                         manifest,
                         new_version: options,
                     },
-                    complete => complete,
+                    command => command,
                 }
             }
             Op::AcknowledgeEvents { last_number } => IndexCommand::RemoveEvents {
-                target: TARGET.into(),
+                target: EVENT_TARGET.into(),
                 below: last_number + 1,
                 error: String::new(),
                 dropped: Vec::new(),
@@ -902,7 +915,12 @@ impl Harness {
         })
     }
 
-    fn new_version(&self, id: CommandId, attributes_kind: usize, event: EventKind) -> NewVersion {
+    fn new_version(
+        &self,
+        id: CommandId,
+        attributes_kind: usize,
+        event_kind: EventKind,
+    ) -> NewVersion {
         let retention = |mode| {
             Some(Retention {
                 mode,
@@ -938,23 +956,30 @@ impl Harness {
             versioning,
             nonce,
             attributes,
-            notification: notification(id, event),
+            notification: notification(id, event_kind),
             is_retained_by_default: false,
         }
     }
 
-    fn precondition(&self, existing: Option<&Version>, choice: usize) -> Precondition {
+    fn build_precondition(
+        &self,
+        existing_version: Option<&Version>,
+        choice: usize,
+    ) -> Precondition {
         match choice {
             1 => Precondition::Absent,
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(1)]),
-            4 => Precondition::Version(existing.map_or(id(9, 9), |version| version.command_id)),
+            4 => Precondition::Version(
+                existing_version.map_or(id(9, 9), |version| version.command_id),
+            ),
             5 => Precondition::Version(id(9, 9)),
             _ => Precondition::None,
         }
     }
 
-    /// Picks no version, the null version, one of the two newest, or a removed one.
+    /// Picks the version that a request refers to: none, the null version, one of the two newest,
+    /// or a removed one.
     fn pick_version(&self, name: &str, choice: usize) -> Option<VersionRef> {
         let version_ref = |version: &Version| VersionRef::Id(version.attributes.id);
         match choice {
@@ -964,7 +989,9 @@ impl Harness {
                 self.model
                     .removed_versions
                     .last()
-                    .map_or(VersionRef::Null, |removed| version_ref(&removed.version)),
+                    .map_or(VersionRef::Null, |removed_version| {
+                        version_ref(&removed_version.version)
+                    }),
             ),
             _ => self
                 .model
@@ -1002,11 +1029,11 @@ impl Harness {
     fn assert_same_versions(&self) {
         assert_eq!(versions(&self.replica), self.model.entries());
         for name in NAMES {
-            let current = self
+            let current_version = self
                 .model
                 .current(name)
                 .map(|version| (version.command_id, version.size));
-            assert_eq!(self.replica.object(name), current, "{name:?}");
+            assert_eq!(self.replica.object(name), current_version, "{name:?}");
             for version in self.model.versions_by_key.get(name).into_iter().flatten() {
                 let id = Some(VersionRef::Id(version.attributes.id));
                 let version_query = |version| IndexQuery::Version {
@@ -1033,8 +1060,9 @@ impl Harness {
                 assert_eq!(self.readable_bytes(name, version), Some(version.size));
             }
         }
-        // A removed version stays readable until every read watermark reaches its removal.
-        let min_watermark = self.reads_below.into_iter().min().unwrap_or(0);
+        // A removed version stays readable until the read watermarks of all leases reach the log
+        // index of its removal.
+        let min_watermark = self.read_watermarks.into_iter().min().unwrap_or(0);
         for RemovedVersion {
             name,
             version,
@@ -1055,7 +1083,7 @@ impl Harness {
             IndexResponse::IsEmpty(is_empty)
         );
         let IndexResponse::Events(page) = self.replica.query(&IndexQuery::Events {
-            target: TARGET.into(),
+            target: EVENT_TARGET.into(),
             limit: 500,
         }) else {
             panic!()
@@ -1070,7 +1098,7 @@ impl Harness {
         });
         let pending_events = (0u64..)
             .zip(&self.model.events)
-            .skip(self.model.acknowledged_events);
+            .skip(self.model.acknowledged_event_count);
         let pending_events =
             pending_events.map(|(number, (name, id, kind))| (number, name.clone(), *id, *kind));
         assert!(events.eq(pending_events), "{:?}", self.model.events);
@@ -1116,7 +1144,7 @@ impl Harness {
             })
         );
         assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
-        assert_eq!(self.replica.row_count(Space::Past), 0);
+        assert_eq!(self.replica.row_count(Space::ReplacedVersions), 0);
         // A null version that is noncurrent or a delete marker has an extra row that points to it.
         let is_noncurrent_null = |(position, version): &(usize, &Version)| {
             version.attributes.id.is_null() && (*position > 0 || version.attributes.is_marker)
@@ -1141,11 +1169,11 @@ impl Harness {
 }
 
 /// Notification target of all events.
-const TARGET: &str = "queue";
+const EVENT_TARGET: &str = "queue";
 
 fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
-    let is_notified = id.sequence.is_multiple_of(3);
-    is_notified.then(|| EventNotification {
+    let has_notification = id.sequence.is_multiple_of(3);
+    has_notification.then(|| EventNotification {
         kind,
         user: "user".into(),
         address: "::1".into(),
@@ -1154,11 +1182,10 @@ fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
         bucket: "bucket".into(),
         owner: "user".into(),
         rule: "rule".into(),
-        target: TARGET.into(),
+        target: EVENT_TARGET.into(),
     })
 }
 
-/// Lists all versions.
 pub(super) fn versions(replica: &Replica) -> Vec<VersionListEntry> {
     let request = VersionsRequest {
         bucket: BUCKET,
@@ -1240,7 +1267,7 @@ pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCo
 }
 
 #[test]
-fn only_cluster_time_expires_retention() {
+fn retention_expires_only_by_cluster_time() {
     let mut replica = Replica::new();
     let retention = Some(Retention {
         mode: RetentionMode::Compliance,
@@ -1254,13 +1281,13 @@ fn only_cluster_time_expires_retention() {
         id(1, 1),
         put_version(id(1, 1), "k", Versioning::Enabled, locked_attributes),
     ) else {
-        panic!("no version")
+        panic!("the PUT did not return a version id")
     };
     let delete = || delete_version("k", Some(VersionRef::Id(version)));
     assert_eq!(
         replica.run(id(1, 2), delete()),
         Err(IndexRejection::Locked),
-        "cluster time has not been set"
+        "the version must stay locked while cluster time is unset"
     );
     replica.fence(Fence::Time(499));
     assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
@@ -1310,9 +1337,9 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
         .unwrap();
     replica.run(id(1, 2), delete_version("k", None)).unwrap();
     assert_eq!(replica.object("k"), None);
-    let is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
+    let query_is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
     for sequence in 3..5 {
-        assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(false));
+        assert_eq!(query_is_empty(&replica), IndexResponse::IsEmpty(false));
         let VersionListEntry::Version(newest) = versions(&replica).remove(0) else {
             panic!()
         };
@@ -1321,12 +1348,12 @@ fn bucket_with_only_noncurrent_versions_is_not_empty() {
             .run(id(1, sequence), delete_version("k", newest))
             .unwrap();
     }
-    assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(true));
+    assert_eq!(query_is_empty(&replica), IndexResponse::IsEmpty(true));
     assert_eq!(replica.row_count(Space::Objects), 0);
 }
 
 #[test]
-fn object_without_attributes_uses_level_2_format() {
+fn object_without_attributes_uses_feature_level_2_format() {
     use tenfour_types::Wire;
     let mut replica = Replica::new();
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
@@ -1334,14 +1361,14 @@ fn object_without_attributes_uses_level_2_format() {
     let IndexCommand::PutObject { manifest, .. } = &put.command else {
         unreachable!()
     };
-    let row = |replica: &Replica| {
+    let stored_row = |replica: &Replica| {
         replica
             .table
             .get(Space::Objects, &crate::state::keys::object(BUCKET, "k"))
             .unwrap()
             .unwrap()
     };
-    assert_eq!(row(&replica), manifest.to_bytes());
+    assert_eq!(stored_row(&replica), manifest.to_bytes());
     // Adding and then removing tags restores the original encoding.
     let set_tags = |tags| IndexCommand::ChangeAttributes {
         bucket: BUCKET,
@@ -1353,10 +1380,11 @@ fn object_without_attributes_uses_level_2_format() {
     replica
         .run(id(1, 2), set_tags(vec![("a".into(), "b".into())]))
         .unwrap();
-    assert_ne!(row(&replica), manifest.to_bytes());
+    assert_ne!(stored_row(&replica), manifest.to_bytes());
     replica.run(id(1, 3), set_tags(Vec::new())).unwrap();
-    assert_eq!(row(&replica), manifest.to_bytes());
-    // Once versioning is enabled, the object becomes the null version and is the oldest.
+    assert_eq!(stored_row(&replica), manifest.to_bytes());
+    // Once versioning is enabled, the existing object becomes the null version, which is the key's
+    // oldest.
     replica
         .run(
             id(1, 4),
@@ -1411,7 +1439,7 @@ fn reserved_bucket_ids_are_empty() {
 #[test]
 fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     let mut replica = Replica::new();
-    let (row, full_extent) = stripe(id(1, 900), 0, 100);
+    let (shared_stripe, full_extent) = stripe(id(1, 900), 0, 100);
     let put = |sequence: u64, name| {
         let mut put = put_version(
             id(1, sequence),
@@ -1423,7 +1451,7 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
             manifest, stripes, ..
         } = &mut put
         {
-            *stripes = vec![row.clone()];
+            *stripes = vec![shared_stripe.clone()];
             manifest.body = Body::Extents(vec![Extent {
                 offset: sequence as u32,
                 bytes: 5,
@@ -1432,24 +1460,25 @@ fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
         }
         put
     };
-    // Queue a large object for release ahead of the object in the shared stripe, so that the
-    // watermarks do not reach the latter, and the later PUTs release it instead.
+    // Queue a large object for release ahead of the small object in the shared stripe. Each command
+    // releases only a limited amount, so the watermark commands get no further than the large
+    // object, and the later PUTs release the small one.
     let large_put = put_command(id(1, 1), "long", 3000 * MIB, etag(1), Precondition::None);
     replica.run(id(1, 1), large_put).unwrap();
     replica.run(id(1, 2), put(2, "a")).unwrap();
     replica.run(id(1, 3), delete_command("long")).unwrap();
     replica.run(id(1, 4), delete_command("a")).unwrap();
-    let index = replica.applied_index;
+    let log_index = replica.applied_index;
     for lease in [1, 2] {
-        replica.publish_watermark(lease, 0, index).unwrap();
+        replica.publish_watermark(lease, 0, log_index).unwrap();
     }
     assert!(
-        replica.row_count(Space::Past) > 1,
+        replica.row_count(Space::ReplacedVersions) > 1,
         "the watermark should not have released everything"
     );
     for sequence in 5..40 {
         replica.run(id(1, sequence), put(sequence, "b")).unwrap();
     }
     replica.release_all();
-    assert_eq!(replica.live_bytes(), [(row.id, 5)]);
+    assert_eq!(replica.live_bytes(), [(shared_stripe.id, 5)]);
 }

@@ -1,21 +1,22 @@
-//! The log archive: applied entries, kept in separate files so that lagging replicas can catch up.
+//! The log archive: applied Raft entries, kept in separate files so that lagging replicas can catch
+//! up.
 //!
-//! The Raft log itself is kept short: a replica reads all of it at startup, sled needs memory for
-//! each row, and its file never shrinks. The entries needed by a replica that was offline for an
-//! hour have therefore been purged, and are read from the archive.
+//! The Raft log itself is kept short, for three reasons: a replica reads all of it at startup, sled
+//! needs memory for each row, and sled's file never shrinks. The entries that a replica needs after
+//! an hour offline have therefore been purged from the log, and are read from the archive.
 //!
-//! The archive is a cache. Nothing waits for it to be durable, checksums detect what a power
-//! failure destroys, and a snapshot is sent if an entry is missing. All groups of a process share
-//! one size limit. The oldest segment of any group is evicted first, so that all groups reach about
-//! equally far back. On a full disk, even segments being written are evicted.
+//! The archive is a cache, and is never synced. Checksums detect damage from a power failure. If an
+//! entry is missing, the leader sends a snapshot instead. All groups of a process share one size
+//! limit. The oldest segment of any group is evicted first, so that all groups cover about the same
+//! period. On a full disk, even segments being written are evicted.
 //!
-//! Invariant: a group's segments hold only committed entries, because only applied entries are
-//! written, and all come from one log, because a new replica removes any existing archive. This
-//! matters because a replica that has committed an entry does not compare it with the copy it is
-//! sent.
+//! Invariant: a group's segments hold only committed entries of a single log. To ensure this, only
+//! applied entries are written, and a new replica removes any existing archive. A wrong entry could
+//! go unnoticed, because a follower does not compare a received entry with its own once it has
+//! committed that index.
 //!
-//! On-disk layout: `archive/<group>-<index of the first entry>.entries` in the log store directory,
-//! a sequence of records:
+//! On-disk layout: each segment is a file `archive/<group>-<index of the first entry>.entries` in
+//! the log store directory, and holds a sequence of records:
 //! ```text
 //! length u32 of the entry, CRC-32C u32 of group (u16), index (u64) and entry, entry (postcard); numbers are little-endian
 //! ```
@@ -42,7 +43,7 @@ const HEADER_BYTES: usize = LENGTH_BYTES + CRC_BYTES;
 /// How long writes are suspended after a write error.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
-/// The archive of one group. Clones share state.
+/// The archive of one metadata group. Clones share state.
 #[derive(Clone)]
 pub(crate) struct GroupArchive(Arc<ArchiveState>);
 
@@ -50,9 +51,10 @@ struct ArchiveState {
     group: u16,
     segments: Arc<Segments>,
     writer: Mutex<Writer>,
-    /// Exclusive upper bound of the readable entries.
+    /// Exclusive upper bound of the readable log indexes.
     end: AtomicU64,
-    /// Entries in `start..end` are contiguous, unless segments were removed.
+    /// The archive holds every entry in `start_index..end_index`, unless segments have been
+    /// evicted.
     start: AtomicU64,
 }
 
@@ -84,24 +86,24 @@ impl GroupArchive {
     }
 
     /// Appends consecutive committed entries. If a snapshot left a gap before them, the group's
-    /// archive restarts. Blocks for the write but does not sync. On a write error the entries are
-    /// not archived, and the caller is unaffected.
+    /// earlier segments are discarded. Blocks for the write but does not sync. A write error is
+    /// only logged, and the entries are not archived.
     pub(crate) fn append(&self, entries: &[Entry]) {
-        let (shared, mut writer) = (&*self.0, self.0.writer.lock());
+        let (state, mut writer) = (&*self.0, self.0.writer.lock());
         let is_paused = writer
             .paused_until
-            .is_some_and(|until| Instant::now() < until);
-        if is_paused || !shared.segments.is_enabled() {
+            .is_some_and(|resume_time| Instant::now() < resume_time);
+        if is_paused || !state.segments.is_enabled() {
             return;
         }
-        if let Err(error) = shared.write(&mut writer, entries) {
+        if let Err(error) = state.write(&mut writer, entries) {
             tracing::warn!(
-                group = shared.group,
+                group = state.group,
                 %error,
-                "failed to write to the log archive; restarting it in a minute"
+                "failed to write to the Raft log archive; archiving will resume in a minute"
             );
-            // The failed write leaves a gap, so report no coverage until the archive restarts.
-            shared.start.store(u64::MAX, Ordering::Release);
+            // The failed write leaves a gap, so `covers` must return false until archiving resumes.
+            state.start.store(u64::MAX, Ordering::Release);
             *writer = Writer {
                 next_index: Some(0),
                 paused_until: Some(Instant::now() + FAILURE_BACKOFF),
@@ -110,31 +112,31 @@ impl GroupArchive {
         }
     }
 
-    /// Returns whether the archive holds all entries starting at `from`.
-    pub(crate) fn covers(&self, from: u64) -> bool {
+    /// Returns whether the archive holds all entries from `from_index` on.
+    pub(crate) fn covers(&self, from_index: u64) -> bool {
         let ArchiveState {
             group,
             segments,
-            start: begin,
+            start: start_index,
             ..
         } = &*self.0;
-        begin.load(Ordering::Acquire) <= from
+        start_index.load(Ordering::Acquire) <= from_index
             && segments
                 .first_index(*group)
-                .is_some_and(|first_index| first_index <= from)
+                .is_some_and(|first_index| first_index <= from_index)
     }
 
-    /// Pins the entries starting at `from` for a replica that cannot be served yet. Pinned entries
-    /// are evicted last.
-    pub(crate) fn pin_from(&self, from: Option<u64>) {
-        self.0.segments.pin_from(self.0.group, from);
+    /// Pins the entries from `from_index` on, for a replica that will need them later. Pinned
+    /// entries are evicted last. `None` removes the pin.
+    pub(crate) fn pin_from(&self, from_index: Option<u64>) {
+        self.0.segments.pin_from(self.0.group, from_index);
     }
 
     pub(crate) fn reader(&self) -> ArchiveReader {
         ArchiveReader::new(self.clone())
     }
 
-    /// Returns the exclusive upper bound of the readable entries.
+    /// Returns the exclusive upper bound of the readable log indexes.
     fn end(&self) -> u64 {
         self.0.end.load(Ordering::Acquire)
     }
@@ -193,8 +195,8 @@ fn push_record(records: &mut Vec<u8>, group: u16, entry: &Entry) -> io::Result<(
     Ok(())
 }
 
-/// Returns the key that a record's checksum covers in addition to the entry, so that misplaced
-/// records are detected.
+/// Returns the group id and log index as bytes. A record's checksum also covers these bytes, so
+/// that a misplaced record is detected.
 fn checksum_key(group: u16, index: u64) -> [u8; 10] {
     let mut key = [0; 10];
     key[..2].copy_from_slice(&group.to_le_bytes());
@@ -225,12 +227,12 @@ mod tests {
         Arc::new(segments)
     }
 
-    /// Reads `from..to` in batches and returns the indexes found.
-    fn read_indexes(archive: &GroupArchive, from: u64, to: u64) -> Vec<u64> {
+    /// Reads `start_index..end_index` in batches and returns the indexes found.
+    fn read_indexes(archive: &GroupArchive, start_index: u64, end_index: u64) -> Vec<u64> {
         let (mut reader, mut indexes) = (archive.reader(), Vec::new());
         loop {
-            let next_index = from + indexes.len() as u64;
-            let entries = reader.read(next_index, to, 100_000);
+            let next_index = start_index + indexes.len() as u64;
+            let entries = reader.read(next_index, end_index, 100_000);
             if entries.is_empty() {
                 return indexes;
             }
@@ -247,7 +249,10 @@ mod tests {
             archive.append(&[entry(index, 500_000)]);
             other_archive.append(&[entry(index, 10)]);
         }
-        assert!(archive.0.segments.count(1) > 1, "several segments");
+        assert!(
+            archive.0.segments.count(1) > 1,
+            "the entries should span several segments"
+        );
         assert_eq!(
             read_indexes(&archive, 10, 100),
             (10..40).collect::<Vec<_>>()
@@ -258,7 +263,8 @@ mod tests {
         assert!(archive.covers(10) && !archive.covers(9));
         drop((archive, other_archive));
 
-        // After the restart the tables are behind the archive, so some entries are applied again.
+        // After a restart, the state machine lags behind the archive, so some entries are applied
+        // and archived again.
         let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         assert!(
             read_indexes(&archive, 10, 100).is_empty(),
@@ -276,12 +282,12 @@ mod tests {
         );
         assert!(
             archive.covers(35) && !archive.covers(34),
-            "entries from before the restart are unverified"
+            "entries from before the restart may have gaps, so they must not count as covered"
         );
     }
 
     #[test]
-    fn archive_restarts_after_snapshot() {
+    fn gap_left_by_snapshot_discards_earlier_entries() {
         let dir = tempfile::tempdir().unwrap();
         let archive = GroupArchive::new(1, open_segments(dir.path(), 1 << 30));
         archive.append(&[entry(1, 10), entry(2, 10)]);
@@ -356,7 +362,11 @@ mod tests {
         segments.set_limit(0);
         assert_eq!((segments.bytes(), segments.count(1)), (0, 0));
         archives[0].append(&[entry(45, 10)]);
-        assert_eq!(segments.count(1), 0, "the archive is disabled");
+        assert_eq!(
+            segments.count(1),
+            0,
+            "a limit of zero should disable the archive"
+        );
     }
 
     #[test]
@@ -380,7 +390,7 @@ mod tests {
         assert_eq!(
             open_file_bytes,
             Some(0),
-            "an open handle must not hold disk space"
+            "an evicted segment must use no disk space, even if its file is still open"
         );
         archives[0].append(&[entry(8, 10)]);
         assert!(!archives[0].covers(8) && read_indexes(&archives[0], 7, 9).is_empty());

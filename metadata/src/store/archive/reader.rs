@@ -11,7 +11,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// Maximum encoded size of an entry.
 const ENTRY_BYTES_MAX: usize = 2 * RAFT_ENTRY_BYTES_MAX;
 
-/// Keeps its position between calls, so that sequential reads need no search.
+/// Reads archived entries. Keeps its file position between calls, so that sequential reads need no
+/// search.
 pub(crate) struct ArchiveReader {
     archive: GroupArchive,
     open_segment: Option<OpenSegment>,
@@ -34,19 +35,24 @@ impl ArchiveReader {
         }
     }
 
-    /// Reads `from..to`, stopping at the first unavailable entry. The last entry may take the total
-    /// over `bytes_max`. Blocking.
-    pub(crate) fn read(&mut self, from: u64, to: u64, bytes_max: usize) -> Vec<Entry> {
-        let (mut entries, mut bytes) = (Vec::new(), 0);
-        // A record past the end may be partially written.
-        for index in from..to.min(self.archive.end()) {
-            if bytes >= bytes_max {
+    /// Reads the entries in `start_index..end_index`. Stops at the first unavailable entry, or once
+    /// the total size reaches `bytes_max`, which the last entry may exceed. Blocks on file I/O.
+    pub(crate) fn read(
+        &mut self,
+        start_index: u64,
+        end_index: u64,
+        bytes_max: usize,
+    ) -> Vec<Entry> {
+        let (mut entries, mut total_bytes) = (Vec::new(), 0);
+        // Stop at the archive's end index, because a later record may be only partly written.
+        for index in start_index..end_index.min(self.archive.end()) {
+            if total_bytes >= bytes_max {
                 break;
             }
             match self.read_entry(index) {
                 Ok((entry, length)) => {
                     entries.push(entry);
-                    bytes += length;
+                    total_bytes += length;
                 }
                 Err(error) => {
                     tracing::debug!(index, %error, "entry not found in the log archive");
@@ -66,17 +72,18 @@ impl ArchiveReader {
             self.open_segment = Some(self.seek_to(index)?);
         }
         let group = self.archive.0.group;
-        let open = self.open_segment.as_mut().ok_or(ErrorKind::NotFound)?;
-        match open.read_record(group, index) {
-            // This was the last segment when it was opened, but it may have filled up since.
+        let open_segment = self.open_segment.as_mut().ok_or(ErrorKind::NotFound)?;
+        match open_segment.read_record(group, index) {
+            // This segment was the last one when it was opened. It may have filled up since, so
+            // look for the entry in a newer segment.
             Err(error)
                 if error.kind() == ErrorKind::UnexpectedEof
-                    && open.next_segment_start.is_none() =>
+                    && open_segment.next_segment_start.is_none() =>
             {
                 let segment = self.seek_to(index)?;
-                let open = self.open_segment.insert(segment);
-                if open.first_index == index {
-                    open.read_record(group, index)
+                let open_segment = self.open_segment.insert(segment);
+                if open_segment.first_index == index {
+                    open_segment.read_record(group, index)
                 } else {
                     Err(error)
                 }
@@ -86,12 +93,12 @@ impl ArchiveReader {
     }
 
     fn seek_to(&self, index: u64) -> io::Result<OpenSegment> {
-        let shared = &*self.archive.0;
-        let (first_index, next_segment_start) = shared
+        let state = &*self.archive.0;
+        let (first_index, next_segment_start) = state
             .segments
-            .find(shared.group, index)
+            .find(state.group, index)
             .ok_or(ErrorKind::NotFound)?;
-        let file = File::open(shared.segments.path((shared.group, first_index)))?;
+        let file = File::open(state.segments.path((state.group, first_index)))?;
         let mut segment = OpenSegment {
             file: BufReader::with_capacity(BUFFER_BYTES, file),
             first_index,
@@ -110,10 +117,10 @@ impl ArchiveReader {
 impl OpenSegment {
     /// Reads the length and checksum of the next record.
     fn read_header(&mut self) -> io::Result<(usize, [u8; HEADER_BYTES - LENGTH_BYTES])> {
-        let (mut length, mut crc) = ([0; LENGTH_BYTES], [0; HEADER_BYTES - LENGTH_BYTES]);
-        self.file.read_exact(&mut length)?;
+        let (mut length_bytes, mut crc) = ([0; LENGTH_BYTES], [0; HEADER_BYTES - LENGTH_BYTES]);
+        self.file.read_exact(&mut length_bytes)?;
         self.file.read_exact(&mut crc)?;
-        let length = u32::from_le_bytes(length) as usize;
+        let length = u32::from_le_bytes(length_bytes) as usize;
         if length > ENTRY_BYTES_MAX {
             Err(ErrorKind::InvalidData.into())
         } else {

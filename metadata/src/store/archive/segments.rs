@@ -17,11 +17,11 @@ const FREE_SPACE_DIVISOR: u64 = 16;
 /// Interval between free space checks while the archive is not growing.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Group and index of the segment's first entry.
+/// The group id, and the log index of the segment's first entry.
 type SegmentId = (u16, u64);
 
-/// The segments of all groups. A reader can finish an open segment after its removal, unless it was
-/// still being written.
+/// The segments of all groups. A reader that has a segment open can keep reading it after it is
+/// evicted. The exception is a segment that was still being written, which is truncated.
 pub(crate) struct Segments {
     dir: PathBuf,
     bytes_max: AtomicU64,
@@ -32,8 +32,8 @@ pub(crate) struct Segments {
 struct SegmentInventory {
     segments: BTreeMap<SegmentId, Segment>,
     bytes: u64,
-    /// First pinned entry of each group.
-    pinned_from: BTreeMap<u16, u64>,
+    /// Log index of each group's first pinned entry.
+    first_pinned_indexes: BTreeMap<u16, u64>,
     last_space_check: Option<Instant>,
 }
 
@@ -54,13 +54,13 @@ impl Segments {
             ) else {
                 continue;
             };
-            let created = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
+            let created_at = metadata.modified().unwrap_or(SystemTime::UNIX_EPOCH);
             inventory.bytes += metadata.len();
             inventory.segments.insert(
                 id,
                 Segment {
                     bytes: metadata.len(),
-                    created,
+                    created: created_at,
                 },
             );
         }
@@ -88,15 +88,15 @@ impl Segments {
         self.bytes_max.load(Ordering::Relaxed) > 0
     }
 
-    /// Creates a segment. Removes the group's segments that start at or after `first_index`, whose
-    /// entries are being reapplied after a restart. With `is_gap`, removes all of the group's
-    /// segments.
-    pub(super) fn create(&self, group: u16, first_index: u64, is_gap: bool) -> io::Result<File> {
+    /// Creates a segment that starts at `first_index`. First removes the group's segments that
+    /// start at or after that index, because their entries are being applied again after a restart.
+    /// If `is_gap` is set, removes all of the group's segments instead.
+    pub(super) fn create(&self, group_id: u16, first_index: u64, is_gap: bool) -> io::Result<File> {
         let mut inventory = self.inventory.lock();
         let first_outdated_index = if is_gap { 0 } else { first_index };
         let outdated_segments: Vec<SegmentId> = inventory
             .segments
-            .range((group, first_outdated_index)..=(group, u64::MAX))
+            .range((group_id, first_outdated_index)..=(group_id, u64::MAX))
             .map(|(id, _)| *id)
             .collect();
         outdated_segments
@@ -106,9 +106,9 @@ impl Segments {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let file = File::create(self.path((group, first_index)))?;
+        let file = File::create(self.path((group_id, first_index)))?;
         inventory.segments.insert(
-            (group, first_index),
+            (group_id, first_index),
             Segment {
                 bytes: 0,
                 created: SystemTime::now(),
@@ -120,22 +120,27 @@ impl Segments {
 
     /// Accounts for bytes written to a segment. Fails if the segment was evicted, in which case the
     /// write is lost.
-    pub(super) fn record_write(&self, group: u16, first_index: u64, bytes: u64) -> io::Result<()> {
+    pub(super) fn record_write(
+        &self,
+        group_id: u16,
+        first_index: u64,
+        bytes: u64,
+    ) -> io::Result<()> {
         let mut inventory = self.inventory.lock();
         let segment = inventory
             .segments
-            .get_mut(&(group, first_index))
+            .get_mut(&(group_id, first_index))
             .ok_or(ErrorKind::StorageFull)?;
         segment.bytes += bytes;
         inventory.bytes += bytes;
         Ok(())
     }
 
-    pub(super) fn pin_from(&self, group: u16, from: Option<u64>) {
+    pub(super) fn pin_from(&self, group_id: u16, from_index: Option<u64>) {
         let mut inventory = self.inventory.lock();
-        match from {
-            Some(from) => inventory.pinned_from.insert(group, from),
-            None => inventory.pinned_from.remove(&group),
+        match from_index {
+            Some(from_index) => inventory.first_pinned_indexes.insert(group_id, from_index),
+            None => inventory.first_pinned_indexes.remove(&group_id),
         };
         if inventory
             .last_space_check
@@ -146,27 +151,27 @@ impl Segments {
     }
 
     /// Returns the index of a group's oldest archived entry.
-    pub(super) fn first_index(&self, group: u16) -> Option<u64> {
+    pub(super) fn first_index(&self, group_id: u16) -> Option<u64> {
         let inventory = self.inventory.lock();
         inventory
             .segments
-            .range((group, 0)..=(group, u64::MAX))
+            .range((group_id, 0)..=(group_id, u64::MAX))
             .next()
             .map(|((_, first_index), _)| *first_index)
     }
 
-    /// Finds the segment that would hold `index`. Returns its first index and that of the following
-    /// segment.
-    pub(super) fn find(&self, group: u16, index: u64) -> Option<(u64, Option<u64>)> {
+    /// Finds the segment that would hold `index`. Returns the first index of that segment and of
+    /// the following segment, if there is one.
+    pub(super) fn find(&self, group_id: u16, index: u64) -> Option<(u64, Option<u64>)> {
         let inventory = self.inventory.lock();
         let (_, first_index) = *inventory
             .segments
-            .range((group, 0)..=(group, index))
+            .range((group_id, 0)..=(group_id, index))
             .next_back()?
             .0;
         let next_segment = inventory
             .segments
-            .range((group, first_index)..=(group, u64::MAX))
+            .range((group_id, first_index)..=(group_id, u64::MAX))
             .nth(1);
         Some((
             first_index,
@@ -174,8 +179,9 @@ impl Segments {
         ))
     }
 
-    pub(super) fn path(&self, (group, first_index): SegmentId) -> PathBuf {
-        self.dir.join(format!("{group}-{first_index}{EXTENSION}"))
+    pub(super) fn path(&self, (group_id, first_index): SegmentId) -> PathBuf {
+        self.dir
+            .join(format!("{group_id}-{first_index}{EXTENSION}"))
     }
 
     fn remove(&self, inventory: &mut SegmentInventory, id: SegmentId) {
@@ -184,7 +190,7 @@ impl Segments {
         {
             tracing::warn!(
                 %error,
-                "failed to remove a log archive segment; it stays until the next start"
+                "failed to remove a Raft log archive segment; the file stays until the next restart"
             );
         }
         inventory.bytes -= inventory
@@ -193,8 +199,8 @@ impl Segments {
             .map_or(0, |segment| segment.bytes);
     }
 
-    /// Evicts segments to enforce the size limit. Pinned and open segments are evicted only above
-    /// twice the limit.
+    /// Evicts segments to enforce the size limit. Pinned segments and segments being written are
+    /// evicted only while the archive exceeds twice the limit.
     fn trim(&self, inventory: &mut SegmentInventory) {
         inventory.last_space_check = Some(Instant::now());
         let free_bytes = rustix::fs::statvfs(&self.dir)
@@ -205,12 +211,19 @@ impl Segments {
         let bytes_max = self.bytes_max.load(Ordering::Relaxed).min(disk_limit);
         while inventory.bytes > bytes_max {
             let is_far_over_limit = inventory.bytes > bytes_max.saturating_mul(2);
-            let oldest_pinned = || is_far_over_limit.then(|| inventory.oldest(true)).flatten();
-            if let Some(oldest) = inventory.oldest(false).or_else(oldest_pinned) {
-                self.remove(inventory, oldest);
+            let oldest_including_pinned = || {
+                is_far_over_limit
+                    .then(|| inventory.oldest_closed_segment(true))
+                    .flatten()
+            };
+            if let Some(oldest_id) = inventory
+                .oldest_closed_segment(false)
+                .or_else(oldest_including_pinned)
+            {
+                self.remove(inventory, oldest_id);
                 continue;
             }
-            let Some(open_segment) = inventory
+            let Some(open_segment_id) = inventory
                 .oldest_open_segment()
                 .filter(|_| is_far_over_limit)
             else {
@@ -220,15 +233,15 @@ impl Segments {
             // now.
             let truncate_result = File::options()
                 .write(true)
-                .open(self.path(open_segment))
+                .open(self.path(open_segment_id))
                 .and_then(|file| file.set_len(0));
             if let Err(error) = truncate_result {
                 tracing::debug!(
                     %error,
-                    "failed to truncate a log archive segment; its space is freed when it is closed"
+                    "failed to truncate a Raft log archive segment; its space will be freed when the file is closed"
                 );
             }
-            self.remove(inventory, open_segment);
+            self.remove(inventory, open_segment_id);
         }
     }
 
@@ -238,12 +251,12 @@ impl Segments {
     }
 
     #[cfg(test)]
-    pub(super) fn count(&self, group: u16) -> usize {
+    pub(super) fn count(&self, group_id: u16) -> usize {
         self.inventory
             .lock()
             .segments
             .keys()
-            .filter(|(segment_group, _)| *segment_group == group)
+            .filter(|(segment_group, _)| *segment_group == group_id)
             .count()
     }
 }
@@ -251,11 +264,11 @@ impl Segments {
 impl SegmentInventory {
     /// Returns the oldest segment that is not being written. Skips pinned segments unless
     /// `include_pinned` is set.
-    fn oldest(&self, include_pinned: bool) -> Option<SegmentId> {
+    fn oldest_closed_segment(&self, include_pinned: bool) -> Option<SegmentId> {
         let segments_with_successor = self.segments.iter().zip(self.segments.keys().skip(1));
         let candidates = segments_with_successor.filter(|((id, _), next_id)| {
             let is_pinned = self
-                .pinned_from
+                .first_pinned_indexes
                 .get(&id.0)
                 .is_some_and(|first_pinned_index| next_id.1 > *first_pinned_index);
             id.0 == next_id.0 && (include_pinned || !is_pinned)
@@ -265,7 +278,8 @@ impl SegmentInventory {
             .map(|((id, _), _)| *id)
     }
 
-    /// Returns the oldest non-empty segment. Used when each group has only its open segment left.
+    /// Returns the oldest non-empty segment. Called only when each group has nothing left but the
+    /// segment being written.
     fn oldest_open_segment(&self) -> Option<SegmentId> {
         let candidates = self
             .segments
@@ -278,6 +292,6 @@ impl SegmentInventory {
 }
 
 fn parse_file_name(name: &str) -> Option<SegmentId> {
-    let (group, first_index) = name.strip_suffix(EXTENSION)?.split_once('-')?;
-    Some((group.parse().ok()?, first_index.parse().ok()?))
+    let (group_id, first_index) = name.strip_suffix(EXTENSION)?.split_once('-')?;
+    Some((group_id.parse().ok()?, first_index.parse().ok()?))
 }

@@ -1,10 +1,10 @@
 //! Checks that acknowledged entries survive a power cut.
 //!
 //! A child process appends entries of 1 B to 1 MiB to a log store, and prints each acknowledged
-//! index. The store is on a loop-mounted ext4 whose journal commits only every ten minutes. The
-//! child is stopped midway, and the image, which holds only what the kernel was told to write, is
-//! copied, mounted and read. Requires root and loop devices; without them the test is skipped with
-//! a message.
+//! index. The store is on a loop-mounted ext4 image whose journal commits only every ten minutes,
+//! so the image holds little more than what was synced. The test stops the child midway, then
+//! copies, mounts and reads the image. The test needs root and loop devices; without them, it
+//! prints a message and is skipped.
 
 use crate::raft_types::{BatchBuilder, Entry, LogId, Vote};
 use crate::store::{Database, LogStore, Writer};
@@ -45,20 +45,21 @@ fn entry(group: u16, index: u64) -> Entry {
 
 fn open(dir: &Path) -> Vec<LogStore> {
     let database = Arc::new(Database::open(dir).unwrap());
-    let mut loaded = database.load().unwrap();
+    let mut loaded_logs = database.load().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let stores = (0..GROUP_COUNT).map(|group| {
         LogStore::new(
             group,
             Arc::clone(&database),
             writer.clone(),
-            loaded.remove(&group).unwrap_or_default(),
+            loaded_logs.remove(&group).unwrap_or_default(),
         )
     });
     stores.collect()
 }
 
-/// Appends until killed, printing the group and index of each acknowledged entry.
+/// The child process of the power-cut test. Appends until it is killed, and prints the group and
+/// index of each acknowledged entry.
 #[test]
 fn child_that_appends() {
     let Some(dir) = std::env::var_os(CHILD_DIR_ENV) else {
@@ -129,12 +130,12 @@ fn path_str(path: &Path) -> &str {
 }
 
 fn run_succeeds(program: &str, arguments: &[&str]) -> bool {
-    let ran = Command::new(program)
+    let status_result = Command::new(program)
         .args(arguments)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .status();
-    ran.is_ok_and(|status| status.success())
+    status_result.is_ok_and(|status| status.success())
 }
 
 struct KillOnDrop(Child);
@@ -181,7 +182,7 @@ fn acknowledged_entries_survive_power_cut() {
         .unwrap();
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let deadline = Instant::now() + Duration::from_millis(2500);
-    let (mut last_acked, mut acked_count) = ([None; GROUP_COUNT as usize], 0);
+    let (mut last_acked_indexes, mut acked_count) = ([None; GROUP_COUNT as usize], 0);
     for line in lines.by_ref() {
         let line = line.unwrap();
         let mut words = line
@@ -194,7 +195,7 @@ fn acknowledged_entries_survive_power_cut() {
         ) else {
             continue;
         };
-        last_acked[group] = Some(index);
+        last_acked_indexes[group] = Some(index);
         acked_count += 1;
         if Instant::now() > deadline {
             break;
@@ -211,15 +212,15 @@ fn acknowledged_entries_survive_power_cut() {
     drop(mount_guard);
 
     let copy_mount_point = dir.path().join("after");
-    let _mount_guard =
-        MountGuard::new(&image_copy, &copy_mount_point).expect("the copy cannot be mounted");
+    let _mount_guard = MountGuard::new(&image_copy, &copy_mount_point)
+        .expect("failed to mount the copy of the disk image");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .unwrap();
     for (group, mut store) in open(&copy_mount_point.join("log")).into_iter().enumerate() {
         runtime.block_on(async {
-            let last_acked_index = last_acked[group].expect("nothing was acknowledged");
+            let last_acked_index = last_acked_indexes[group].expect("the child acknowledged no entry for this group");
             assert_eq!(
                 store.read_vote().await.unwrap(),
                 Some(Vote::new(group as u64 + 5, 1))
@@ -236,7 +237,7 @@ fn acknowledged_entries_survive_power_cut() {
                 assert_eq!(
                     entries,
                     [entry(group as u16, index)],
-                    "group {group}: entry {index} of {last_acked_index} is lost"
+                    "group {group}: acknowledged entry {index} was lost (the last acknowledged index is {last_acked_index})"
                 );
             }
         });

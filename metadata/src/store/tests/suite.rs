@@ -1,5 +1,5 @@
-//! Runs openraft's storage test suite on the log store and state machine, with both kinds of
-//! tables.
+//! Runs openraft's storage test suite on the log store and state machine, with both group 0's sled
+//! tables and the other groups' fjall tables.
 
 use crate::raft::{StateMachine, Tables};
 use crate::raft_types::{StorageError, TypeConfig};
@@ -17,17 +17,17 @@ struct Builder {
 
 pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
     let database = Arc::new(Database::open(&dir.join("log")).unwrap());
-    let loaded = database.load().unwrap().remove(&group).unwrap_or_default();
+    let loaded_log = database.load().unwrap().remove(&group).unwrap_or_default();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let tables = if group == 0 {
-        let (sled, sync) = database.shared_handle();
-        Tables::Cluster(SledStore::open(sled, "cluster", sync).unwrap())
+        let (sled_db, sync_file) = database.shared_handle();
+        Tables::Cluster(SledStore::open(sled_db, "cluster", sync_file).unwrap())
     } else {
         Tables::Index(FjallStore::open(&dir.join("tables")).unwrap())
     };
     let state_machine = StateMachine::open(MetaGroupId(group), tables, dir).unwrap();
     (
-        LogStore::new(group, database, writer, loaded),
+        LogStore::new(group, database, writer, loaded_log),
         state_machine,
     )
 }
@@ -38,8 +38,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let dir = tempfile::tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir())
             .unwrap();
-        let (log, machine) = open(dir.path(), self.group);
-        Ok((dir, log, machine))
+        let (log, state_machine) = open(dir.path(), self.group);
+        Ok((dir, log, state_machine))
     }
 }
 
@@ -76,7 +76,7 @@ mod reopened {
         }
     }
 
-    /// Saves a vote, appends entries 0 to 19, purges up to 4, and truncates from 15.
+    /// Saves a vote, appends entries 0 to 19, purges those up to 4, and truncates those from 15 on.
     async fn populate_log(dir: &Path) {
         let (mut log, _machine) = open(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
@@ -95,14 +95,14 @@ mod reopened {
     #[tokio::test]
     async fn restarted_leader_keeps_vote_but_not_leadership() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut log, machine) = open(dir.path(), 1);
+        let (mut log, state_machine) = open(dir.path(), 1);
         log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
         assert_eq!(
             log.read_vote().await.unwrap(),
             Some(Vote::new_committed(3, 1))
         );
-        drop((log, machine));
-        wait_for_release(dir.path()).await;
+        drop((log, state_machine));
+        wait_for_database_unlock(dir.path()).await;
         let (mut log, _machine) = open(dir.path(), 1);
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
     }
@@ -111,7 +111,7 @@ mod reopened {
     async fn log_survives_reopen() {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
-        wait_for_release(dir.path()).await;
+        wait_for_database_unlock(dir.path()).await;
         let (mut log, _machine) = open(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
@@ -133,7 +133,7 @@ mod reopened {
     async fn lost_tail_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
-        wait_for_release(dir.path()).await;
+        wait_for_database_unlock(dir.path()).await;
         let database = Database::open(&dir.path().join("log")).unwrap();
         database.remove_entries(1, 14, u64::MAX).unwrap();
         let error = database.load().err().unwrap();
@@ -145,8 +145,8 @@ mod reopened {
         let dir = tempfile::tempdir().unwrap();
         populate_log(dir.path()).await;
         for is_installed in [false, true] {
-            wait_for_release(dir.path()).await;
-            let (mut log, mut machine) = open(dir.path(), 1);
+            wait_for_database_unlock(dir.path()).await;
+            let (mut log, mut state_machine) = open(dir.path(), 1);
             assert_eq!(
                 log_bounds(&mut log).await,
                 (Some(log_id(4)), Some(log_id(14)))
@@ -158,7 +158,7 @@ mod reopened {
                 (Some(log_id(50)), Some(log_id(50)))
             );
             if is_installed {
-                machine
+                state_machine
                     .apply([Entry {
                         log_id: log_id(50),
                         payload: EntryPayload::Blank,
@@ -167,19 +167,19 @@ mod reopened {
                     .unwrap();
             }
         }
-        wait_for_release(dir.path()).await;
-        let (mut log, mut machine) = open(dir.path(), 1);
+        wait_for_database_unlock(dir.path()).await;
+        let (mut log, mut state_machine) = open(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
             (Some(log_id(4)), Some(log_id(14)))
         );
-        StorageHelper::new(&mut log, &mut machine)
+        StorageHelper::new(&mut log, &mut state_machine)
             .get_initial_state()
             .await
             .unwrap();
         log.blocking_append([entry(51, 1)]).await.unwrap();
-        drop((log, machine));
-        wait_for_release(dir.path()).await;
+        drop((log, state_machine));
+        wait_for_database_unlock(dir.path()).await;
         let (mut log, _machine) = open(dir.path(), 1);
         assert_eq!(
             log_bounds(&mut log).await,
@@ -189,15 +189,18 @@ mod reopened {
 
     #[tokio::test]
     async fn log_continues_after_tables_are_copied_from_a_peer_with_an_older_term() {
-        let applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
-        for end in [10, 20] {
+        let last_applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
+        for end_index in [10, 20] {
             let dir = tempfile::tempdir().unwrap();
             let (mut log, _machine) = open(dir.path(), 1);
-            log.blocking_append((0..end).map(|index| entry(index, 100)))
+            log.blocking_append((0..end_index).map(|index| entry(index, 100)))
                 .await
                 .unwrap();
-            log.truncate_conflicts(Some(applied)).await.unwrap();
-            assert_eq!(log_bounds(&mut log).await, (Some(applied), Some(applied)));
+            log.truncate_conflicts(Some(last_applied)).await.unwrap();
+            assert_eq!(
+                log_bounds(&mut log).await,
+                (Some(last_applied), Some(last_applied))
+            );
             log.blocking_append([entry(16, 100)]).await.unwrap();
             assert_eq!(
                 log.try_get_log_entries(0..100).await.unwrap(),
@@ -213,14 +216,14 @@ mod reopened {
         log.blocking_append((0..12).map(|index| entry(index, 1_040_000)))
             .await
             .unwrap();
-        // This evicts the oldest entries from the cache.
+        // This append evicts the oldest entries from the cache.
         log.blocking_append([entry(12, 1)]).await.unwrap();
-        for from in 0..12 {
-            let entries = log.limited_get_log_entries(from, 13).await.unwrap();
+        for start_index in 0..12 {
+            let entries = log.limited_get_log_entries(start_index, 13).await.unwrap();
             let bytes = postcard::to_stdvec(&entries).unwrap().len();
             assert!(
                 bytes < MESSAGE_BYTES_MAX,
-                "a read from index {from} returned {bytes} bytes"
+                "a read from index {start_index} returned {bytes} bytes"
             );
         }
     }
@@ -237,13 +240,13 @@ mod reopened {
         assert_eq!(
             reader.limited_get_log_entries(3, 15).await.unwrap(),
             [],
-            "the range starts with purged entries"
+            "a range that starts with purged entries should return nothing"
         );
         assert_eq!(
             reader.limited_get_log_entries(5, 7).await.unwrap(),
             [entry(5, 100), entry(6, 100)]
         );
-        // A new leader replaces the entries from here on.
+        // A new leader replaces the entries from index 15 on.
         log.truncate(log_id(15)).await.unwrap();
         log.blocking_append((15..20).map(|index| entry(index, 200)))
             .await
@@ -251,7 +254,7 @@ mod reopened {
         assert_eq!(
             reader.limited_get_log_entries(17, 20).await.unwrap(),
             [],
-            "the log was truncated since this reader was created"
+            "a reader created before the truncation should return nothing"
         );
         let mut reader = log.get_log_reader().await;
         assert_eq!(
@@ -262,13 +265,13 @@ mod reopened {
 
     /// Waits until the writer thread has released the database, shortly after the last handle is
     /// dropped.
-    async fn wait_for_release(dir: &Path) {
+    async fn wait_for_database_unlock(dir: &Path) {
         for _ in 0..200 {
             if Database::open(&dir.join("log")).is_ok() {
                 return;
             }
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
-        panic!("the database is still held");
+        panic!("timed out waiting for the database lock to be released");
     }
 }

@@ -1,14 +1,17 @@
 //! Reports moved slots as complete, unless that would reduce a stripe's fault tolerance.
 //!
-//! A stripe written while a node was down has several shards on one node. In a small cluster, a
-//! slot may move to that node before those shards are back on their home disks, so that the node
-//! holds more shards than the stripe can afford to lose. The slot therefore keeps its previous
-//! holders until the misplaced shards are home. A round waits only briefly for that; the next round
-//! checks again. An unrecoverable stripe stays misplaced forever, so a slot blocked only by such
-//! stripes is eventually reported anyway.
+//! A stripe written while a node was down has misplaced shards, so one node holds several of its
+//! shards. In a small cluster, a slot may move to that same node before the misplaced shards are
+//! back on their home disks. The node would then hold more shards than the stripe can afford to
+//! lose.
+//!
+//! The slot's completion is therefore deferred, and the slot keeps its previous disks, until the
+//! misplaced shards are home. A round waits only briefly for that; the next round checks again. The
+//! shards of an unrecoverable stripe stay misplaced forever, so a slot that only such stripes block
+//! is eventually reported as complete anyway.
 
 use super::super::RoundError;
-use super::super::assignment::Assignment;
+use super::super::assignment::RepairAssignment;
 use super::Round;
 use crate::stripe_table::{RowScan, ScanFallback};
 use parking_lot::Mutex;
@@ -20,21 +23,22 @@ use tenfour_types::{DiskId, Epoch, PlacementGroupId, Scaled, ShardIndex};
 use tokio::time::{Instant, sleep};
 
 /// Maximum number of slots per command.
-const BATCH_SLOTS: usize = 1024;
-/// Maximum wait for misplaced shards in one round.
-const MISPLACED_TIMEOUT: Duration = Duration::from_secs(15);
+const SLOTS_PER_COMMAND_MAX: usize = 1024;
+/// Maximum time that one round waits for misplaced shards to return to their home disks.
+const MISPLACED_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A slot is reported anyway once the number of stripes blocking it has not decreased for this
-/// long.
+/// A deferred slot is reported as complete anyway once the number of stripes that block it has not
+/// decreased for this long.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Slots of this node, with their disks.
 type Slots = BTreeMap<(PlacementGroupId, ShardIndex), DiskId>;
-/// For each slot, the number of stripes whose tolerance its completion would reduce.
-type WeakenedStripes = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
+/// For each slot, the number of stripes that would lose fault tolerance if the slot were reported
+/// as complete.
+type WeakenedStripeCounts = BTreeMap<(PlacementGroupId, ShardIndex), usize>;
 
-/// Deferred slots, kept between rounds: the lowest number of blocking stripes seen, and when it was
-/// reached.
+/// Slots whose completion is deferred, kept between rounds. For each slot, stores the lowest number
+/// of blocking stripes seen so far, and when that number was first seen.
 #[derive(Default)]
 pub(in crate::repair) struct DeferredSlots(
     Mutex<BTreeMap<(PlacementGroupId, ShardIndex), (usize, Instant)>>,
@@ -45,18 +49,20 @@ impl DeferredSlots {
         self.0.lock().clear();
     }
 
-    /// Returns the slots that must stay deferred.
-    fn still_deferred(
+    /// Records the current numbers of blocking stripes, and returns the slots that must stay
+    /// deferred.
+    fn update_deferrals(
         &self,
-        weakened_stripes: &WeakenedStripes,
+        weakened_stripes: &WeakenedStripeCounts,
         now: Instant,
     ) -> BTreeSet<(PlacementGroupId, ShardIndex)> {
         let mut deferrals = self.0.lock();
         deferrals.retain(|slot, _| weakened_stripes.contains_key(slot));
-        let is_deferred = |(slot, stripes): (&(PlacementGroupId, ShardIndex), &usize)| {
-            let (min_stripes, improved_at) = deferrals.entry(*slot).or_insert((*stripes, now));
-            if *stripes < *min_stripes {
-                (*min_stripes, *improved_at) = (*stripes, now);
+        let is_deferred = |(slot, stripe_count): (&(PlacementGroupId, ShardIndex), &usize)| {
+            let (min_stripe_count, improved_at) =
+                deferrals.entry(*slot).or_insert((*stripe_count, now));
+            if *stripe_count < *min_stripe_count {
+                (*min_stripe_count, *improved_at) = (*stripe_count, now);
             }
             (now.duration_since(*improved_at) < STUCK_TIMEOUT.scaled()).then_some(*slot)
         };
@@ -68,7 +74,7 @@ impl Round<'_> {
     /// Reports the finished slots as complete. `full_disks` holds the disks with no free space.
     pub(super) async fn complete_slots(
         &self,
-        assignment: &Assignment<'_>,
+        assignment: &RepairAssignment<'_>,
         unfinished_slots: &HashSet<(PlacementGroupId, ShardIndex)>,
         epoch: Epoch,
         full_disks: &BTreeSet<DiskId>,
@@ -79,7 +85,7 @@ impl Round<'_> {
             .filter(|(slot, _)| !unfinished_slots.contains(slot));
         let mut remaining_slots: Slots =
             finished_slots.map(|(slot, disk)| (*slot, *disk)).collect();
-        let deadline = Instant::now() + MISPLACED_TIMEOUT.scaled();
+        let deadline = Instant::now() + MISPLACED_WAIT_TIMEOUT.scaled();
         while !remaining_slots.is_empty() {
             let weakened_stripes = self
                 .count_weakened_stripes(&remaining_slots, full_disks)
@@ -87,13 +93,13 @@ impl Round<'_> {
             let deferred_slots = self
                 .worker
                 .deferred_slots
-                .still_deferred(&weakened_stripes, Instant::now());
+                .update_deferrals(&weakened_stripes, Instant::now());
             if deferred_slots.len() < weakened_stripes.len() {
-                let stuck_slots = weakened_stripes.len() - deferred_slots.len();
+                let stuck_slot_count = weakened_stripes.len() - deferred_slots.len();
                 tracing::warn!(
-                    slots = stuck_slots,
-                    "marking slots as repaired although misplaced shards are not returning to \
-                     their home disks"
+                    slots = stuck_slot_count,
+                    "marking placement group slots as repaired although this reduces fault tolerance: some shards have not returned to \
+                     their assigned disks"
                 );
             }
             let (waiting_slots, complete_slots): (Slots, Slots) = remaining_slots
@@ -109,8 +115,8 @@ impl Round<'_> {
             {
                 tracing::info!(
                     slots = remaining_slots.len(),
-                    "waiting for misplaced shards to return to their home disks before marking \
-                     slots as repaired"
+                    "waiting for misplaced shards to return to their assigned disks before marking \
+                     placement group slots as repaired"
                 );
                 break;
             }
@@ -119,40 +125,48 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Counts, per slot, the stripes with misplaced shards whose tolerance its completion would
-    /// reduce.
+    /// Counts, for each slot, the stripes with misplaced shards that would lose fault tolerance if
+    /// the slot were reported as complete.
     async fn count_weakened_stripes(
         &self,
         slots: &Slots,
         full_disks: &BTreeSet<DiskId>,
-    ) -> Result<WeakenedStripes, RoundError> {
+    ) -> Result<WeakenedStripeCounts, RoundError> {
         let metadata = &self.worker.metadata;
         let map = metadata.refresh_map().await?;
-        // If the previous holders are lost, deferring gains nothing.
-        let has_sources = |(group, index): &&(PlacementGroupId, ShardIndex)| {
+        // Skip slots whose previous disks are lost, since deferring them gains nothing.
+        let has_guaranteed_holder = |(group, index): &&(PlacementGroupId, ShardIndex)| {
             map.placement_group(*group)
                 .is_some_and(|row| map.guaranteed_holder(row.slot(*index)).is_some())
         };
-        let moved_slots: BTreeSet<(PlacementGroupId, ShardIndex)> =
-            slots.keys().filter(has_sources).copied().collect();
-        let groups: BTreeSet<PlacementGroupId> =
+        let moved_slots: BTreeSet<(PlacementGroupId, ShardIndex)> = slots
+            .keys()
+            .filter(has_guaranteed_holder)
+            .copied()
+            .collect();
+        let placement_group_ids: BTreeSet<PlacementGroupId> =
             moved_slots.iter().map(|(group, _)| *group).collect();
         let group_selectors =
             |group| ShardIndex::all().map(move |index| StripeSelector::OverrideFrom(group, index));
-        let mut rows = RowScan::new(
+        let mut row_scan = RowScan::new(
             metadata,
-            groups.into_iter().flat_map(group_selectors).collect(),
-            ScanFallback::Overridden,
+            placement_group_ids
+                .into_iter()
+                .flat_map(group_selectors)
+                .collect(),
+            ScanFallback::WithOverrides,
         );
-        let mut weakened_stripes = WeakenedStripes::new();
-        while let Some(page) = rows.next_page().await? {
+        let mut weakened_stripes = WeakenedStripeCounts::new();
+        while let Some(page) = row_scan.next_page().await? {
             for row in page {
                 let affected_slots = row
                     .shards()
                     .map(|index| (row.group, index))
                     .filter(|slot| moved_slots.contains(slot));
                 let weakened_slots = affected_slots.filter(|(_, index)| {
-                    map.move_reduces_tolerance(&row, *index, |home| !full_disks.contains(&home))
+                    map.move_reduces_tolerance(&row, *index, |home_disk| {
+                        !full_disks.contains(&home_disk)
+                    })
                 });
                 weakened_slots.for_each(|slot| *weakened_stripes.entry(slot).or_default() += 1);
             }
@@ -167,14 +181,14 @@ impl Round<'_> {
             slots_by_disk.entry(*disk).or_default().push(*slot);
         }
         for (disk, slots) in slots_by_disk {
-            for slots in slots.chunks(BATCH_SLOTS) {
+            for slots in slots.chunks(SLOTS_PER_COMMAND_MAX) {
                 let command = ClusterCommand::SlotsRepaired {
                     disk,
                     epoch,
                     slots: slots.to_vec(),
                 };
                 if let Err(error) = self.worker.metadata.cluster_command(command).await? {
-                    tracing::warn!(target = %disk, refusal = %error, "failed to mark slots as repaired");
+                    tracing::warn!(target = %disk, refusal = %error, "the metadata service rejected the command to mark a disk's slots as repaired");
                 }
             }
         }
@@ -188,29 +202,29 @@ mod tests {
 
     #[test]
     fn slot_is_deferred_only_while_progress_is_made() {
-        let (deferred_slots, started, half_timeout) = (
+        let (deferred_slots, started_at, half_timeout) = (
             DeferredSlots::default(),
             Instant::now(),
             STUCK_TIMEOUT.scaled() / 2,
         );
         let slot = (PlacementGroupId(1), ShardIndex::new(3).unwrap());
-        let is_deferred = |stripes: usize, half_timeouts: u32| {
-            let weakened_stripes = WeakenedStripes::from([(slot, stripes)]);
+        let is_deferred = |stripe_count: usize, half_timeouts: u32| {
+            let weakened_stripes = WeakenedStripeCounts::from([(slot, stripe_count)]);
             !deferred_slots
-                .still_deferred(&weakened_stripes, started + half_timeout * half_timeouts)
+                .update_deferrals(&weakened_stripes, started_at + half_timeout * half_timeouts)
                 .is_empty()
         };
         assert!(
             is_deferred(9, 0) && is_deferred(9, 1) && is_deferred(8, 2) && is_deferred(8, 3),
-            "the count is still decreasing"
+            "the slot should stay deferred while the number of blocking stripes decreases"
         );
         assert!(
             !is_deferred(8, 5) && !is_deferred(9, 6),
-            "no progress for too long"
+            "the deferral should end after too long without progress"
         );
         assert!(
             deferred_slots
-                .still_deferred(&WeakenedStripes::new(), started)
+                .update_deferrals(&WeakenedStripeCounts::new(), started_at)
                 .is_empty()
         );
         assert!(is_deferred(8, 7), "a new deferral restarts the timer");

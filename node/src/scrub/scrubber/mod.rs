@@ -7,7 +7,7 @@ use super::progress::{Counters, Finding};
 use super::state::{Phase, STATE_KEY, ScrubState};
 use crate::rate_limiter::RateLimiter;
 use crate::store::{DiskStore, ShardKey, StoredCopy};
-use crate::stripe_table::RowsError;
+use crate::stripe_table::RowFetchError;
 use std::sync::Arc;
 use std::time::Duration;
 use table::TableScan;
@@ -20,28 +20,31 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Copies per index page.
 const PAGE_COPIES: usize = 256;
-/// A cycle is paced to finish in this fraction of its period, leaving slack for delays.
+/// A cycle is paced to finish within this fraction (numerator, denominator) of the configured scrub
+/// period, which leaves slack for delays.
 const CYCLE_FRACTION: (u64, u64) = (4, 5);
-/// Minimum scrub rate; a nearly empty disk finishes early.
+/// Minimum scrub rate. A nearly empty disk therefore finishes its cycle early.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// While the disk serves requests, scrub idles for this multiple of each copy's read time.
-const IDLE_FACTOR: u32 = 3;
-const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Interval between checks whether a cycle is due. Requests are noticed immediately.
+/// While the disk serves requests, scrub pauses after each copy for this multiple of the copy's
+/// read time.
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Interval between checks whether a scheduled cycle is due. An operator's request is noticed
+/// immediately.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Scrub pauses while more bad shards than this await repair, for at most `REPAIR_WAIT_MAX` without
-/// progress per cycle.
+/// Scrub pauses while more than this many bad shards await repair. In each cycle, it waits at most
+/// `REPAIR_WAIT_MAX` in total while repair makes no progress.
 const PENDING_REPAIRS_MAX: usize = 1024;
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Interval between checkpoints.
-const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a scrub step failed.
 #[derive(Debug, thiserror::Error)]
 enum ScrubError {
     #[error("failed to read the stripe table: {0}")]
-    Rows(#[from] RowsError),
+    Rows(#[from] RowFetchError),
     #[error("metadata request failed: {0}")]
     Metadata(#[from] tenfour_metadata_client::MetadataError),
     #[error("disk error: {0}")]
@@ -55,13 +58,13 @@ pub(super) struct Scrubber {
     config: ScrubConfig,
     latest_request: watch::Receiver<u64>,
     state: ScrubState,
-    /// The last state in which no finding awaited repair.
+    /// The state to checkpoint: the last one in which no bad shard awaited repair.
     safe_state: ScrubState,
     /// The stripe table scan in progress.
     table_scan: Option<TableScan>,
-    /// Remaining time that this cycle may wait for repair without progress.
+    /// How much longer this cycle may wait while repair makes no progress.
     repair_wait_budget: Duration,
-    /// When the scrubber started, and the disk's earlier uptime in seconds.
+    /// When the scrubber started, and the disk's accumulated uptime at that moment, in seconds.
     uptime_base: (Instant, u64),
     last_saved: Instant,
     /// Total size of the disk's copies, in bytes.
@@ -74,7 +77,7 @@ impl Scrubber {
         metadata: Metadata,
         config: ScrubConfig,
         counters: Arc<Counters>,
-        latest_request: watch::Receiver<u64>,
+        latest_request_number: watch::Receiver<u64>,
     ) -> Self {
         let (state, now) = (ScrubState::default(), Instant::now());
         Self {
@@ -82,7 +85,7 @@ impl Scrubber {
             metadata,
             counters,
             config,
-            latest_request,
+            latest_request: latest_request_number,
             state,
             safe_state: state,
             table_scan: None,
@@ -113,21 +116,21 @@ impl Scrubber {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let latest_request = *self.latest_request.borrow();
+            let latest_request_number = *self.latest_request.borrow();
             if self
                 .state
-                .is_due(self.store.id(), latest_request, self.config.cycle)
+                .is_due(self.store.id(), latest_request_number, self.config.cycle)
             {
-                tracing::info!(target_id = %self.store.id(), wish = latest_request, "scrub started");
+                tracing::info!(target_id = %self.store.id(), wish = latest_request_number, "scrub started");
                 self.state
-                    .start_cycle(latest_request, self.store.next_sequence());
+                    .start_cycle(latest_request_number, self.store.next_sequence());
                 (self.table_scan, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
             }
             if let Err(error) = self.step().await {
-                tracing::warn!(target_id = %self.store.id(), %error, "scrub failed; will retry");
+                tracing::warn!(target_id = %self.store.id(), %error, "a step of the disk's scrub failed; will retry");
                 sleep(RETRY_INTERVAL.scaled()).await;
             }
-            self.save_state().await;
+            self.save_checkpoint_if_due().await;
         }
         self.publish_progress();
     }
@@ -163,18 +166,18 @@ impl Scrubber {
             .into_iter()
             .filter(|copy| copy.sequence < sequence_limit)
         {
-            let requests_before = self.store.request_count();
+            let previous_request_count = self.store.request_count();
             limiter.acquire(record_bytes as usize).await;
             if *self.latest_request.borrow() > self.state.request_number {
                 return Ok(());
             }
-            let started = Instant::now();
+            let started_at = Instant::now();
             self.verify(key).await?;
             self.state.bytes_read += record_bytes;
             self.state.phase = Phase::VerifyCopies(Some(key));
             self.publish_progress();
-            if self.store.request_count() != requests_before {
-                sleep((started.elapsed() * IDLE_FACTOR).min(IDLE_MAX)).await;
+            if self.store.request_count() != previous_request_count {
+                sleep((started_at.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)).await;
             }
         }
         match listing.next {
@@ -187,7 +190,7 @@ impl Scrubber {
     async fn verify(&self, key: ShardKey) -> Result<(), ScrubError> {
         match self.store.verify_async(key).await {
             Ok(()) => self.counters.record_intact(self.store.id()),
-            // It was deleted after it was listed.
+            // The shard was deleted after it was listed.
             Err(ShardError::NotFound) => {}
             Err(ShardError::Damaged) => self.report_finding(&key, Finding::Damaged),
             Err(ShardError::Disk) => self.report_finding(&key, Finding::Unreadable),
@@ -214,7 +217,7 @@ impl Scrubber {
             target_id,
             ScrubState {
                 uptime_s,
-                started_s: start_time_s,
+                cycle_start_s: start_time_s,
                 bytes_read: total_bytes_read,
                 ..
             },
@@ -229,35 +232,36 @@ impl Scrubber {
             tracing::warn!(
                 %target_id,
                 seconds = elapsed_s,
-                "the scrub took longer than its configured cycle: raise scrub_bandwidth"
+                "scrubbing the disk took longer than the configured scrub cycle; raise scrub_bandwidth"
             );
         }
     }
 
-    /// Waits for repair to catch up, since findings are kept in memory. The wait is bounded, so
-    /// that unrepairable shards cannot block a cycle.
+    /// Waits for repair to catch up, which limits the memory used by the list of bad shards. The
+    /// wait is bounded, so that unrepairable shards cannot block a cycle.
     async fn wait_for_repair(&mut self) {
-        let mut previous_pending_repairs = usize::MAX;
+        let mut previous_pending_count = usize::MAX;
         loop {
-            let pending_repairs = self.store.damaged_keys().len();
-            if pending_repairs <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
+            let pending_count = self.store.damaged_keys().len();
+            if pending_count <= PENDING_REPAIRS_MAX || self.repair_wait_budget.is_zero() {
                 return;
             }
-            if pending_repairs >= previous_pending_repairs {
+            if pending_count >= previous_pending_count {
                 self.repair_wait_budget = self.repair_wait_budget.saturating_sub(RETRY_INTERVAL);
             }
-            previous_pending_repairs = pending_repairs;
+            previous_pending_count = pending_count;
             sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
 
-    /// Returns the maximum rate for a requested cycle, or else the rate needed to finish on time.
+    /// Returns the scrub rate: the configured maximum for a cycle that an operator requested, and
+    /// otherwise the rate needed to finish on time.
     fn bytes_per_second(&self) -> u64 {
         let max_rate = self.config.bytes_per_second;
-        let Some(cycle) = self.config.cycle.filter(|_| !self.state.is_requested()) else {
+        let Some(cycle_period) = self.config.cycle.filter(|_| !self.state.is_requested()) else {
             return max_rate;
         };
-        let budget_s = (cycle.as_secs() * CYCLE_FRACTION.0 / CYCLE_FRACTION.1).max(1);
+        let budget_s = (cycle_period.as_secs() * CYCLE_FRACTION.0 / CYCLE_FRACTION.1).max(1);
         let required_rate = (self.used_bytes / budget_s).max(BYTES_PER_SECOND_MIN);
         if max_rate == 0 {
             required_rate
@@ -272,10 +276,11 @@ impl Scrubber {
             .set_state(self.store.id(), self.state, self.used_bytes);
     }
 
-    /// Saves a checkpoint. While findings await repair, saves the position from before them, since
-    /// a restart would forget them.
-    async fn save_state(&mut self) {
-        if self.last_saved.elapsed() < SAVE_INTERVAL {
+    /// Saves a checkpoint, at most once per `CHECKPOINT_INTERVAL`. While bad shards await repair,
+    /// saves a position from before they were found. Bad shards are listed only in memory, so after
+    /// a restart scrub must find them again.
+    async fn save_checkpoint_if_due(&mut self) {
+        if self.last_saved.elapsed() < CHECKPOINT_INTERVAL {
             return;
         }
         self.last_saved = Instant::now();
@@ -284,7 +289,7 @@ impl Scrubber {
         }
         self.safe_state.uptime_s = self.state.uptime_s;
         let bytes = self.safe_state.to_bytes();
-        // Best effort.
+        // Ignore errors: without the checkpoint, a restart only repeats some work.
         let _ = self
             .store
             .run_blocking(move |store| store.save_value(STATE_KEY, &bytes))

@@ -1,9 +1,9 @@
-//! Compares the stripe table with the index, to find shards that are missing from the disk.
+//! Compares the stripe table with the disk's index, to find shards that are missing from the disk.
 //!
-//! Invariant: a shard is reported missing only if its row, read again after the index miss, still
-//! places it here under the newest map, and the index still lacks it. A shard is durable before any
-//! row references it, so a shard in flight is never mistaken for lost. Slots that are still moving
-//! are left to repair.
+//! A shard is reported missing only after a second check. Its row is read again and must still
+//! place the shard on this disk under the newest map, and the index must still lack the shard. A
+//! shard is durable before any row references it, so a shard that is being written is never
+//! mistaken for lost. Slots that are still moving are left to repair.
 
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep};
 /// A scan of the rows that may have shards on the disk.
 pub(super) struct TableScan {
     rows: RowScan,
-    /// Shards of the last page that the index lacks, pending confirmation.
+    /// Shards that the last page of rows lists but the index lacks. They have yet to be checked a
+    /// second time.
     missing_keys: Vec<ShardKey>,
 }
 
@@ -25,11 +26,12 @@ impl Scrubber {
     /// Compares the next page, or resumes the last one after an error. Returns whether the scan is
     /// finished.
     pub(super) async fn compare_next_page(&mut self) -> Result<bool, ScrubError> {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let mut scan = match self.table_scan.take() {
             Some(scan) => scan,
             None => {
-                let selectors = selectors(&*self.metadata.refresh_map().await?, self.store.id());
+                let selectors =
+                    stripe_selectors(&*self.metadata.refresh_map().await?, self.store.id());
                 TableScan {
                     rows: RowScan::new(&self.metadata, selectors, ScanFallback::All),
                     missing_keys: Vec::new(),
@@ -38,14 +40,15 @@ impl Scrubber {
         };
         let result = self.compare_page(&mut scan).await;
         self.table_scan = Some(scan);
-        let is_last = result?;
-        if is_last {
+        let is_finished = result?;
+        if is_finished {
             self.table_scan = None;
         }
         self.wait_for_repair().await;
-        // Idle half of the time, to leave capacity for other queries.
-        sleep(started.elapsed()).await;
-        Ok(is_last)
+        // Sleep for as long as the page took, so that the metadata service has capacity for other
+        // queries.
+        sleep(started_at.elapsed()).await;
+        Ok(is_finished)
     }
 
     async fn compare_page(&self, scan: &mut TableScan) -> Result<bool, ScrubError> {
@@ -70,7 +73,8 @@ impl Scrubber {
         Ok(false)
     }
 
-    /// Rechecks missing shards, since rows and map may have changed.
+    /// Checks seemingly missing shards again, since their rows or the map may have changed. Reports
+    /// those that are still missing.
     async fn confirm_missing(&self, missing_keys: &[ShardKey]) -> Result<(), ScrubError> {
         let mut rows = Vec::new();
         for key in missing_keys {
@@ -84,14 +88,14 @@ impl Scrubber {
         let is_expected = |(key, row): &(ShardKey, StripeRow)| {
             expected_shards(&map, row, self.store.id()).contains(key)
         };
-        let still_expected = rows
+        let expected_keys = rows
             .into_iter()
             .filter(is_expected)
             .map(|(key, _)| key)
             .collect();
         for key in self
             .store
-            .run_blocking(|store| store.find_missing(still_expected))
+            .run_blocking(|store| store.find_missing(expected_keys))
             .await??
         {
             self.store.mark_missing(key);
@@ -102,7 +106,7 @@ impl Scrubber {
 }
 
 /// Returns selectors for the rows that may have shards on the disk.
-fn selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
+fn stripe_selectors(map: &ClusterMap, disk_id: DiskId) -> Vec<StripeSelector> {
     let groups = (0..).map(PlacementGroupId).zip(&map.groups);
     let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.disk == disk_id));
     groups
@@ -137,18 +141,18 @@ mod tests {
     };
 
     #[test]
-    fn shard_is_expected_at_override_or_at_repaired_home() {
-        let slot = |id: usize| Slot {
+    fn shard_is_expected_on_its_override_disk_or_its_slots_disk_unless_moving() {
+        let make_slot = |id: usize| Slot {
             disk: DiskId(id as u32),
             sources: Vec::new(),
         };
         let mut map = ClusterMap {
             groups: vec![PlacementGroup {
-                slots: std::array::from_fn(slot),
+                slots: std::array::from_fn(make_slot),
             }],
             ..ClusterMap::default()
         };
-        let id = StripeId {
+        let stripe_id = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(1),
             counter: 1,
@@ -159,7 +163,7 @@ mod tests {
             disk: DiskId(4),
         }];
         let row = StripeRow {
-            id,
+            id: stripe_id,
             group: PlacementGroupId(0),
             epoch: Epoch(1),
             data_bytes: 1,
@@ -179,16 +183,16 @@ mod tests {
         assert_eq!(
             shards_on(&map, 4),
             [(3, 3)],
-            "the other shard's slot is still moving"
+            "shard 4 should not be expected while its slot is still moving"
         );
         assert_eq!(shards_on(&map, 14), []);
-        let group = StripeSelector::Group(PlacementGroupId(0));
+        let group_selector = StripeSelector::Group(PlacementGroupId(0));
         assert_eq!(
-            selectors(&map, DiskId(4)),
-            [group, StripeSelector::OverrideOn(DiskId(4))]
+            stripe_selectors(&map, DiskId(4)),
+            [group_selector, StripeSelector::OverrideOn(DiskId(4))]
         );
         assert_eq!(
-            selectors(&map, DiskId(14)),
+            stripe_selectors(&map, DiskId(14)),
             [StripeSelector::OverrideOn(DiskId(14))]
         );
     }

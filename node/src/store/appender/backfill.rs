@@ -1,9 +1,10 @@
-//! Applies backfill batches (records scanned from unindexed segments) between group commits, since
-//! only the appender changes the index.
+//! Applies backfill batches (records scanned from unindexed segments) to the index. The appender
+//! does this between group commits, because no other thread may change the index.
 //!
-//! Invariant: the gap (the unindexed range of the log) shrinks only when a batch scanned for that
-//! exact range is applied. An index that was damaged meanwhile starts over with a gap that may have
-//! the same bounds, so the index's generation is compared too.
+//! Invariant: the gap (the unindexed range of the log) shrinks only by applying a batch that was
+//! scanned for that exact gap. Comparing the gap's bounds is not enough: if the index is damaged
+//! during the scan, its rebuild restarts, and the new gap may have the same bounds. So the index's
+//! generation is compared as well.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -19,18 +20,17 @@ use tenfour_types::shard_service::ShardError;
 pub(in crate::store) struct BackfillBatch {
     /// The index's gap when the records were scanned.
     pub(in crate::store) gap: Gap,
-    /// The index's generation at that time.
+    /// The index's generation when the records were scanned.
     pub(in crate::store) generation: u64,
-    /// The gap that remains once they are applied.
+    /// The gap that remains once the records are applied.
     pub(in crate::store) remaining_gap: Option<Gap>,
-    /// Segment number.
     pub(in crate::store) segment: u32,
     pub(in crate::store) records: Vec<ScannedRecord>,
 }
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     /// Adds the batch to the index. Returns tombstones for scanned records that a newer write
-    /// superseded while they were unindexed. Without these tombstones, a later rebuild would
+    /// superseded while they were unindexed. Without these tombstones, a later index rebuild would
     /// resurrect the old copies once the new ones are deleted.
     pub(super) fn apply_backfill(
         &self,
@@ -40,7 +40,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             gap,
             generation,
             remaining_gap,
-            segment,
+            segment: segment_number,
             records: scanned_records,
         } = batch;
         let Shared { index, space, .. } = &*self.shared;
@@ -49,17 +49,17 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let mut tombstones = Vec::new();
         for record in &scanned_records {
-            // Outside the lock, since this may block on index I/O.
-            let redo = RedoChanges::new(index, segment, record)
+            // Do the lookups before taking the lock, since they may block on index I/O.
+            let redo_changes = RedoChanges::new(index, segment_number, record)
                 .map_err(|error| self.shared.handle_index_error(&error))?;
             let mut state = space.lock();
-            if let Some((key, newest_row)) = redo.newest_row
+            if let Some((key, newest_row)) = redo_changes.already_indexed_row
                 && newest_row.sequence > record.sequence
-                && was_written_since(&state, &gap, &newest_row)
+                && was_written_after_gap(&state, &gap, &newest_row)
             {
                 let segment_generation = state
                     .segments
-                    .get(&segment)
+                    .get(&segment_number)
                     .map_or(0, |segment| segment.header.generation_id);
                 tombstones.push(Tombstone {
                     key,
@@ -67,25 +67,25 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     sequence: record.sequence,
                 });
             }
-            redo.apply(index, &mut state, segment);
+            redo_changes.apply(index, &mut state, segment_number);
         }
         space.lock().gap = remaining_gap;
         Ok(tombstones)
     }
 
-    /// Checkpoints once the gap is closed, which marks the index as complete.
+    /// Takes a checkpoint once the gap is empty. That checkpoint marks the index as complete.
     pub(super) fn checkpoint_if_backfilled(&self) {
         if self.shared.index.is_partial() && self.shared.space.lock().gap.is_none() {
-            self.checkpoint();
+            self.start_checkpoint();
         }
     }
 }
 
 /// Returns whether `copy` was written after the end of the gap.
-fn was_written_since<F>(state: &State<F>, gap: &Gap, copy: &IndexRow) -> bool {
-    let order = state
+fn was_written_after_gap<F>(state: &State<F>, gap: &Gap, copy: &IndexRow) -> bool {
+    let segment_order = state
         .segments
         .get(&copy.segment)
         .map_or(0, |segment| segment.header.order);
-    (order, copy.offset) >= (gap.last_order, gap.end_offset)
+    (segment_order, copy.offset) >= (gap.last_order, gap.end_offset)
 }

@@ -1,5 +1,5 @@
-//! Decides when the index's new rows are frozen for the maintenance thread to write, and when
-//! appends must wait for that.
+//! Checkpoint scheduling: decides when the index's new rows are frozen, so that the maintenance
+//! thread can write them to disk, and when appends must wait for that write.
 
 use super::Appender;
 use crate::disk::Disk;
@@ -9,45 +9,47 @@ use crate::store::space::State;
 use std::time::{Duration, Instant};
 
 /// Maximum number of segments between checkpoints.
-const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
-/// Interval at which a waiting appender requests another checkpoint, since the one in progress may
-/// not cover enough.
+const SEGMENTS_BETWEEN_CHECKPOINTS_MAX: u64 = 16;
+/// Interval at which a waiting appender requests another checkpoint, since the checkpoint in
+/// progress may not reach the log position that the appender needs.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a closing disk waits for a checkpoint in progress. Without a final checkpoint, the next
-/// start only has to replay more.
+/// How long a closing disk waits for a checkpoint in progress. A timeout is harmless: without a
+/// final checkpoint, the next startup just replays more of the log.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn checkpoint_if_due(&self) {
         let row_count = self.shared.index.recent_row_count();
-        let segments_behind = {
+        let segments_since_checkpoint = {
             let state = self.shared.space.lock();
             state
                 .position()
                 .order
                 .saturating_sub(state.checkpointed_order)
         };
-        if row_count < ROWS_BEFORE_CHECKPOINT && segments_behind < SEGMENTS_BEFORE_CHECKPOINT {
+        if row_count < ROWS_BEFORE_CHECKPOINT
+            && segments_since_checkpoint < SEGMENTS_BETWEEN_CHECKPOINTS_MAX
+        {
             return;
         }
-        self.checkpoint();
+        self.start_checkpoint();
         if row_count >= ROWS_IN_MEMORY_MAX {
-            self.wait_for_checkpoint();
+            self.checkpoint_until_below_row_limit();
         }
     }
 
-    /// Freezes the new rows for the maintenance thread to write. Does nothing while an earlier
-    /// checkpoint is being written.
+    /// Freezes the index's new rows, so that the maintenance thread can write them. Does nothing
+    /// while an earlier checkpoint is being written.
     ///
     /// Only the appender may call this, and only between group commits, when everything before the
-    /// log position is in the index. It is skipped after a failed write, whose torn records the
-    /// next start must find and erase.
-    pub(super) fn checkpoint(&self) {
-        self.try_checkpoint();
+    /// log position is in the index. No checkpoint is taken after a failed write: it would hide
+    /// that write's torn records from the next startup, which must find and erase them.
+    pub(super) fn start_checkpoint(&self) {
+        self.try_start_checkpoint();
     }
 
-    /// Like `checkpoint`, but returns whether rows were frozen.
-    fn try_checkpoint(&self) -> bool {
+    /// Like `start_checkpoint`, but returns whether rows were frozen.
+    fn try_start_checkpoint(&self) -> bool {
         if self.shared.health.is_poisoned() {
             return false;
         }
@@ -59,15 +61,15 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         state.pending_checkpoint = self
             .shared
             .index
-            .freeze(position, || state.checkpoint_meta());
+            .freeze(position, || state.take_checkpoint_meta());
         self.shared.space.maintenance_wakeup.notify_one();
         state.pending_checkpoint.is_some()
     }
 
     /// Checkpoints the whole log, waiting for an earlier checkpoint if necessary.
-    pub(super) fn final_checkpoint(&self) {
-        let started = Instant::now();
-        while !self.try_checkpoint() && started.elapsed() < FINAL_CHECKPOINT_TIMEOUT {
+    pub(super) fn start_final_checkpoint(&self) {
+        let started_at = Instant::now();
+        while !self.try_start_checkpoint() && started_at.elapsed() < FINAL_CHECKPOINT_TIMEOUT {
             let mut state = self.shared.space.lock();
             if !self.can_checkpoint(&state) {
                 return;
@@ -84,21 +86,21 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         !state.is_stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
-    /// Waits until a durable checkpoint covers the log so far, then lets maintenance search for
-    /// free space again.
+    /// Waits until a durable checkpoint covers the current log position, then lets the maintenance
+    /// thread search for free space again.
     pub(super) fn checkpoint_and_wait(&self) {
         let order = self.shared.space.lock().position().order;
-        self.wait_until(|state| state.checkpointed_order >= order);
+        self.checkpoint_until(|state| state.checkpointed_order >= order);
         self.shared.space.lock().clear_full();
     }
 
-    fn wait_for_checkpoint(&self) {
-        self.wait_until(|_| self.shared.index.recent_row_count() < ROWS_IN_MEMORY_MAX);
+    fn checkpoint_until_below_row_limit(&self) {
+        self.checkpoint_until(|_| self.shared.index.recent_row_count() < ROWS_IN_MEMORY_MAX);
     }
 
-    fn wait_until(&self, condition: impl Fn(&State<D::File>) -> bool) {
+    fn checkpoint_until(&self, condition: impl Fn(&State<D::File>) -> bool) {
         loop {
-            self.checkpoint();
+            self.start_checkpoint();
             let mut state = self.shared.space.lock();
             if condition(&state) || !self.can_checkpoint(&state) {
                 return;
@@ -124,7 +126,7 @@ mod tests {
     use tenfour_types::{ClusterId, DiskId, NodeId};
 
     #[test]
-    fn checkpoint_never_passes_failed_write() {
+    fn no_checkpoint_is_taken_after_failed_write() {
         let dir = tempfile::tempdir().unwrap();
         let disk = FaultyDisk::new(&dir.path().join("index"));
         let (cluster, disk_id, node) = (ClusterId([9; 16]), DiskId(7), NodeId(3));
@@ -136,7 +138,7 @@ mod tests {
             segment_bytes: 1 << 20,
         };
         let superblock_file = create(&disk, superblock).unwrap();
-        let recovered = recover(
+        let recovery_result = recover(
             &disk,
             &superblock,
             16 << 20,
@@ -146,8 +148,8 @@ mod tests {
         let RecoveredState {
             index,
             space,
-            torn_offsets: offsets,
-        } = recovered.unwrap();
+            torn_offsets,
+        } = recovery_result.unwrap();
         let health = Arc::new(Health::new(
             disk_id,
             dir.path().to_owned(),
@@ -163,9 +165,9 @@ mod tests {
         });
         let queue = Arc::new(Queue::new(1));
         let appender =
-            Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, offsets).unwrap();
+            Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, torn_offsets).unwrap();
         shared.health.poison("writing records", &"no");
-        appender.checkpoint();
+        appender.start_checkpoint();
         assert!(shared.space.lock().pending_checkpoint.is_none());
     }
 }

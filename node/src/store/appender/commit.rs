@@ -1,9 +1,10 @@
 //! Group commit: records that arrived together are written contiguously, flushed once, and only
 //! then acknowledged.
 //!
-//! Each step is a type: [`Batch`] is in memory, [`WrittenBatch`] is written but can still be lost,
-//! and [`FlushedBatch`] cannot. Only [`FlushedBatch::confirm`] creates a [`Durable`], and a
-//! successful response requires one, so an early acknowledgement does not compile.
+//! Each step has its own type: a [`Batch`] is in memory, a [`WrittenBatch`] is written, a
+//! [`FlushedBatch`] is synced, and a [`ConfirmedBatch`] is durable. A successful response requires
+//! a [`Durable`], which a batch yields only after [`FlushedBatch::confirm`]. Code that acknowledges
+//! too early therefore does not compile.
 
 use crate::disk::{Disk, Engine};
 use crate::store::index::IndexRow;
@@ -20,15 +21,16 @@ use tenfour_types::shard_service::ShardError;
 #[derive(Debug)]
 pub struct Durable(());
 
-/// The result of a store. The buffer is always returned.
+/// The result of writing one shard. The buffer is returned even on failure.
 pub struct StoreOutcome<M> {
     /// The record's buffer.
     pub memory: M,
-    /// A rejected record leaves nothing behind.
+    /// If this is an error, the record was not stored.
     pub result: Result<Durable, ShardError>,
 }
 
-/// Called once, on a storage thread, so it must only forward the outcome.
+/// Receives the outcome of a shard write. The callback runs once, on a storage thread, so it must
+/// only forward the outcome.
 pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
 /// Like [`StoreCallback`], for deletions.
 pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
@@ -36,9 +38,9 @@ pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
 /// Records that will be written and flushed together.
 pub(in crate::store) struct Batch<F, M> {
     pub(in crate::store) position: Option<BatchPosition<F>>,
-    records: Vec<Record<M>>,
+    records: Vec<PendingWrite<M>>,
     keys: HashSet<ShardKey>,
-    /// Stores of shards that are already durable, or already in `records`.
+    /// Writes of shards that are already durable, or already in `writes`.
     duplicates: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
@@ -48,7 +50,7 @@ pub(in crate::store) struct BatchPosition<F> {
     pub(in crate::store) offset: u32,
 }
 
-struct Record<M> {
+struct PendingWrite<M> {
     record: VerifiedRecord<M>,
     update: IndexUpdate,
     callback: StoreCallback<M>,
@@ -104,7 +106,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         };
         self.bytes += record.bytes().len();
         self.keys.insert(update.key);
-        self.records.push(Record {
+        self.records.push(PendingWrite {
             record,
             update,
             callback,
@@ -123,9 +125,9 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let parts: Vec<&[u8]> = self
             .records
             .iter()
-            .map(|record| record.record.bytes())
+            .map(|write| write.record.bytes())
             .collect();
-        let timing = &shared.health.timing;
+        let timing = &shared.health.timers;
         let write_result = timing
             .writes
             .time(|| engine.write(&position.file, u64::from(position.offset), &parts));
@@ -144,7 +146,7 @@ impl<F, M: RecordMemory> Batch<F, M> {
         let records = self
             .records
             .into_iter()
-            .map(|record| (record.record.into_memory(), record.callback));
+            .map(|write| (write.record.into_memory(), write.callback));
         FailedBatch {
             callbacks: records.chain(self.duplicates).collect(),
             error,
@@ -177,7 +179,7 @@ impl<F, M: RecordMemory> WrittenBatch<F, M> {
 pub(in crate::store) struct FlushedBatch<F, M>(Batch<F, M>);
 
 impl<F, M: RecordMemory> FlushedBatch<F, M> {
-    /// Checks the disk's directory, which confirms that a restart will find the records.
+    /// Checks that the disk's directory is still in place, so that a restart will find the records.
     pub(in crate::store) fn confirm<D: Disk<File = F>>(
         self,
         shared: &Shared<D>,
@@ -190,12 +192,12 @@ impl<F, M: RecordMemory> FlushedBatch<F, M> {
         if shared.health.is_poisoned() {
             return Err(self.0.fail(ShardError::DiskOut));
         }
-        let index_updates = self.0.records.iter().map(|record| record.update).collect();
+        let index_updates = self.0.records.iter().map(|write| write.update).collect();
         let records = self
             .0
             .records
             .into_iter()
-            .map(|record| (record.record.into_memory(), record.callback));
+            .map(|write| (write.record.into_memory(), write.callback));
         Ok(ConfirmedBatch {
             index_updates,
             callbacks: records.chain(self.0.duplicates).collect(),
@@ -220,7 +222,7 @@ impl<M> ConfirmedBatch<M> {
     }
 }
 
-/// A batch that is not durable. All its stores receive the error.
+/// A batch that could not be made durable. Each of its callbacks receives the error.
 pub(in crate::store) struct FailedBatch<M> {
     callbacks: Vec<(M, StoreCallback<M>)>,
     error: ShardError,
@@ -237,8 +239,8 @@ impl<M> FailedBatch<M> {
     }
 }
 
-/// Writes and flushes records that the store itself produced. `operation` names the operation in
-/// error messages.
+/// Writes and flushes internally generated records (tombstones and relocated shards). `operation`
+/// describes the write in error messages.
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,
     shared: &Shared<D>,
@@ -246,7 +248,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
     records: &[&[u8]],
     operation: &str,
 ) -> Result<Durable, ShardError> {
-    let timing = &shared.health.timing;
+    let timing = &shared.health.timers;
     let write_result = timing
         .writes
         .time(|| engine.write(&position.file, u64::from(position.offset), records));
@@ -278,7 +280,7 @@ fn flush_with_metrics<D: Disk>(
     file: &D::File,
     shared: &Shared<D>,
 ) -> std::io::Result<()> {
-    let timing = &shared.health.timing;
+    let timing = &shared.health.timers;
     timing.count_errors(timing.flushes.time(|| engine.flush(file)))?;
     shared.health.flush_count.fetch_add(1, Ordering::Relaxed);
     Ok(())

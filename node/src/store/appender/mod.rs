@@ -1,9 +1,11 @@
 //! The appender thread: takes all queued jobs, allocates space for them, and commits them as a
 //! group.
 //!
-//! The next batch accumulates while one is flushed, so batches grow with the load and a lone record
-//! never waits. Invariants: sequence numbers increase with log position; a batch never spans two
-//! segments; and the old segment is flushed before anything is written to the new one.
+//! The next batch accumulates while the current one is flushed, so batches grow with the load, and
+//! a single record never waits for others.
+//!
+//! Invariants: sequence numbers increase with log position; a batch never spans two segments; and a
+//! segment is flushed before anything is written to the next one.
 
 mod backfill;
 mod checkpoint;
@@ -36,7 +38,8 @@ use tenfour_types::shard_service::ShardError;
 const BATCH_JOBS_MAX: usize = 256;
 /// Size at which a batch is committed.
 pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The batch (possibly a new one), and the allocated segment, offset and stamp.
+/// The batch to continue with (a new one if the old one was committed), and the allocated segment
+/// number, offset and stamp.
 type AllocationResult<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
 pub(super) enum AppendJob<M> {
@@ -44,8 +47,8 @@ pub(super) enum AppendJob<M> {
     Delete(Vec<ShardKey>, DeleteCallback),
     /// Records relocated by the disk's compactor.
     Move(MoveBatch, MoveResultSender),
-    /// Records that the compactor scanned from unindexed segments. `None` only checks whether a
-    /// checkpoint is due.
+    /// Records that the compactor scanned from unindexed segments. With `None`, the appender only
+    /// takes a checkpoint if one is due.
     Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
@@ -111,19 +114,21 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             self.shared.space.end_append();
         }
         if !self.shared.index.is_broken() {
-            self.final_checkpoint();
+            self.start_final_checkpoint();
         }
     }
 
     fn append(&mut self, jobs: &mut Vec<AppendJob<M>>) {
         let mut batch = Batch::new();
-        // Apply backfills before starting a batch: shards stored now are newer copies.
+        // Apply backfill jobs first, because any shard written in this batch is newer than the
+        // scanned records.
         jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
-                AppendJob::Backfill(backfill, result_sender) => {
-                    let result =
-                        backfill.map_or(Ok(Vec::new()), |backfill| self.apply_backfill(backfill));
+                AppendJob::Backfill(backfill_batch, result_sender) => {
+                    let result = backfill_batch.map_or(Ok(Vec::new()), |backfill_batch| {
+                        self.apply_backfill(backfill_batch)
+                    });
                     drop(result_sender.send(result));
                     self.checkpoint_if_backfilled();
                 }
@@ -135,20 +140,20 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     }
                 }
                 AppendJob::Delete(keys, callback) => {
-                    // Commit deletes separately: earlier stores must be in the index, and later
-                    // ones must not see the deleted copies.
+                    // Commit the batch before deleting: the delete must find earlier writes in the
+                    // index, and later writes must not see the deleted copies.
                     self.commit(batch);
                     batch = Batch::new();
                     callback(self.delete(&keys));
                 }
-                AppendJob::Move(moves, result_sender) => {
+                AppendJob::Move(move_batch, result_sender) => {
                     self.commit(batch);
                     batch = Batch::new();
-                    let is_last = moves.records.is_empty();
-                    drop(result_sender.send(self.relocate(moves)));
-                    if is_last {
+                    let is_last_move_batch = move_batch.records.is_empty();
+                    drop(result_sender.send(self.relocate(move_batch)));
+                    if is_last_move_batch {
                         // An emptied segment can be reused only after a checkpoint.
-                        self.checkpoint();
+                        self.start_checkpoint();
                     }
                 }
             }
@@ -168,20 +173,20 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
-        let lookup = self.shared.locate_indexed(&key);
-        if let Err(error @ (ShardError::DiskOut | ShardError::Overloaded)) = lookup {
+        let lookup_result = self.shared.locate_indexed(&key);
+        if let Err(error @ (ShardError::DiskOut | ShardError::Overloaded)) = lookup_result {
             callback(StoreOutcome {
                 memory: record.into_memory(),
                 result: Err(error),
             });
             return batch;
         }
-        let is_marked_damaged = self.shared.index.take_damaged(&key);
-        if lookup.is_ok() && !is_marked_damaged {
+        let is_marked_damaged = self.shared.index.take_damage_mark(&key);
+        if lookup_result.is_ok() && !is_marked_damaged {
             batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
-        let replaced_row = lookup.ok();
+        let replaced_row = lookup_result.ok();
         let length = record.header().record_bytes() as u32;
         let (batch, allocation) = self.allocate(batch, length, AllocationPurpose::Shard);
         let (segment, offset, stamp) = match allocation {
@@ -230,11 +235,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             if self.shared.health.is_poisoned() {
                 return (batch, Err(ShardError::DiskOut));
             }
-            // The index rebuild waits for this append to end.
+            // Fail instead of waiting: the index rebuild cannot start until this append has ended.
             if self.shared.index.is_broken() {
                 return (batch, Err(ShardError::Overloaded));
             }
-            // The index could not record any further appends.
+            // The in-memory index is full and cannot be checkpointed, so no further append can be
+            // indexed.
             if self.shared.index.recent_row_count() >= ROWS_IN_MEMORY_MAX
                 && self.shared.space.lock().is_checkpoint_blocked
             {
@@ -242,7 +248,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             }
             match self.shared.space.allocate(length, purpose) {
                 Allocation::Allocated {
-                    segment_number: number,
+                    segment_number,
                     generation,
                     offset,
                     file,
@@ -258,7 +264,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                         offset,
                     };
                     self.next_sequence += 1;
-                    return (batch, Ok((number, offset, stamp)));
+                    return (batch, Ok((segment_number, offset, stamp)));
                 }
                 Allocation::Full if self.shared.space.lock().awaits_checkpoint() => {
                     self.commit(batch);
@@ -276,7 +282,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                     batch = Batch::new();
                     let Shared { health, space, .. } = &*self.shared;
                     health
-                        .timing
+                        .timers
                         .waits
                         .time(|| space.wait_for_space(length, purpose));
                 }
@@ -284,10 +290,11 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
     }
 
-    /// Writes and flushes the batch, checks the directory, updates the index and acknowledges the
-    /// stores. Depending on the step, a crash leaves: nothing, or torn records that the scan skips;
-    /// complete but unacknowledged records; or records that are in the segment but not yet in the
-    /// index.
+    /// Writes and flushes the batch, checks the disk's directory, updates the index and
+    /// acknowledges the writes.
+    ///
+    /// A crash before the flush leaves nothing, or torn records that the recovery scan skips. A
+    /// later crash leaves complete but unacknowledged records, which may not be in the index yet.
     fn commit(&mut self, batch: Batch<D::File, M>) {
         if batch.is_empty() {
             return;
@@ -313,12 +320,10 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
         for IndexUpdate {
-            row,
-            replaced_row: replaces,
-            ..
+            row, replaced_row, ..
         } in index_updates
         {
-            if let Some(old_row) = replaces {
+            if let Some(old_row) = replaced_row {
                 state.update_live_stats(old_row, false);
             }
             state.update_live_stats(row, true);
@@ -336,7 +341,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if self.shared.health.is_poisoned() {
             return Err(ShardError::DiskOut);
         }
-        // A copy that is not indexed yet would be resurrected.
+        // During an index rebuild, the delete would miss copies that are not indexed yet, and those
+        // would reappear.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
@@ -344,7 +350,8 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         for key in keys {
             match self.shared.locate(key) {
                 Ok(row) => deleted_rows.push((*key, row)),
-                // Any remaining row points into a segment that was removed or reused.
+                // If the key still has an index row, that row points into a removed or reused
+                // segment, so drop it.
                 Err(ShardError::NotFound | ShardError::Damaged) => {
                     self.shared.index.apply([(*key, None)]);
                 }
@@ -356,22 +363,28 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let tombstones = self.build_tombstones(&deleted_rows);
         let mut durable = durable_if_empty(&tombstones);
         let batch_size = self.shared.space.tombstone_batch_size();
-        for (entries, rows) in tombstones
+        for (batch_tombstones, batch_rows) in tombstones
             .chunks(batch_size)
             .zip(deleted_rows.chunks(batch_size))
         {
-            durable = Some(self.write_tombstones(entries, rows, AllocationPurpose::Tombstone)?);
+            durable = Some(self.write_tombstones(
+                batch_tombstones,
+                batch_rows,
+                AllocationPurpose::Tombstone,
+            )?);
         }
         for key in keys {
-            self.shared.index.take_damaged(key);
+            self.shared.index.take_damage_mark(key);
         }
         durable.ok_or(ShardError::DiskOut)
     }
 
-    /// Zeroes the headers of the torn records that recovery found, before anything is appended. A
-    /// tombstone would not work: a later rebuild would treat the header as a newer copy that
-    /// supersedes the good one, and then delete it. After a crash during this step, the segment is
-    /// still the last one, so the torn records are found again.
+    /// Zeroes the headers of the torn records that recovery found. Must run before anything is
+    /// appended.
+    ///
+    /// A tombstone would not work. A later index rebuild would first let the torn record supersede
+    /// the good copy, and then apply the tombstone, which would lose the shard. If the node crashes
+    /// while erasing, the segment is still the last one, so recovery finds the torn records again.
     fn erase_torn_records(&mut self) -> std::io::Result<()> {
         let torn_offsets = std::mem::take(&mut self.torn_offsets);
         let file = self
@@ -393,7 +406,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     pub(super) fn build_tombstones(&self, deleted_rows: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
         let state = self.shared.space.lock();
-        let generation = |row: &IndexRow| {
+        let generation_of = |row: &IndexRow| {
             state
                 .segments
                 .get(&row.segment)
@@ -403,7 +416,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .iter()
             .map(|(key, row)| Tombstone {
                 key: *key,
-                generation: generation(row),
+                generation: generation_of(row),
                 sequence: row.sequence,
             })
             .collect()
@@ -411,17 +424,17 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
 
     pub(super) fn write_tombstones(
         &mut self,
-        entries: &[Tombstone],
-        rows: &[(ShardKey, IndexRow)],
+        tombstones: &[Tombstone],
+        deleted_rows: &[(ShardKey, IndexRow)],
         purpose: AllocationPurpose,
     ) -> Result<Durable, ShardError> {
-        let mut records: Vec<AlignedBuffer> = entries
+        let mut records: Vec<AlignedBuffer> = tombstones
             .chunks(TOMBSTONES_MAX)
             .map(encode_tombstones)
             .collect();
-        let bytes = (records.len() * BLOCK_BYTES) as u32;
-        let (batch, allocation) = self.allocate(Batch::new(), bytes, purpose);
-        let (segment, _, first_stamp) = allocation?;
+        let total_bytes = (records.len() * BLOCK_BYTES) as u32;
+        let (batch, allocation) = self.allocate(Batch::new(), total_bytes, purpose);
+        let (segment_number, _, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOut)?;
         let offsets = (first_stamp.offset..).step_by(BLOCK_BYTES);
         for ((sequence, offset), record) in (first_stamp.sequence..).zip(offsets).zip(&mut records)
@@ -449,12 +462,15 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         )?;
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
-        state.add_tombstone_refs(segment, entries.iter().map(|entry| entry.generation));
-        for (_, row) in rows {
+        state.add_tombstone_refs(
+            segment_number,
+            tombstones.iter().map(|tombstone| tombstone.generation),
+        );
+        for (_, row) in deleted_rows {
             state.update_live_stats(row, false);
         }
         state.next_sequence = self.next_sequence;
-        index.apply(rows.iter().map(|(key, _)| (*key, None)));
+        index.apply(deleted_rows.iter().map(|(key, _)| (*key, None)));
         space.maintenance_wakeup.notify_one();
         Ok(durable)
     }

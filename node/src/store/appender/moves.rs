@@ -1,8 +1,8 @@
 //! Relocates records within a disk, so that their old segment can be reused.
 //!
-//! Depending on the step, a crash leaves duplicate records, of which the higher sequence wins, or
-//! old copies without a tombstone. Invariant: an old copy is tombstoned only after the new one is
-//! durable and indexed.
+//! A crash may leave both copies of a record, without a tombstone for the old one. The copy with
+//! the higher sequence number then wins. Invariant: an old copy is tombstoned only after the new
+//! copy is durable and indexed.
 
 use super::Appender;
 use super::commit::{Batch, IndexUpdate, write_durably};
@@ -21,33 +21,35 @@ pub(in crate::store) struct MovedRecord {
     pub(in crate::store) record: VerifiedRecord<AlignedBuffer>,
 }
 
-/// Records and tombstones to append again, in that order.
+/// Records and tombstones to append to the log again. The records are written first.
 #[derive(Default)]
 pub(in crate::store) struct MoveBatch {
-    /// Their total size must fit in a segment.
+    /// The records' total size must fit in one segment.
     pub(in crate::store) records: Vec<MovedRecord>,
-    /// Tombstones for copies whose replacements are durable, and tombstones that are being
-    /// relocated.
+    /// Tombstones for the old copies of records that were already moved durably, and tombstones
+    /// that are themselves being relocated.
     pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
-/// Delivers tombstones for the old copies of the moved records, to be written with a later batch.
+/// Returns the result of a move to the compactor: the tombstones for the moved records' old copies.
+/// The compactor submits them with a later batch.
 pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, ShardError>>;
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    pub(super) fn relocate(&mut self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
-        // Backfill must not scan a copy after its tombstone was applied.
+    pub(super) fn relocate(&mut self, move_batch: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
+        // Do not compact during an index rebuild: the backfill could index a copy after the copy's
+        // tombstone was applied.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
-        let old_copies = self.move_records(moves.records)?;
-        for entries in moves
+        let old_copy_tombstones = self.move_records(move_batch.records)?;
+        for tombstones in move_batch
             .tombstones
             .chunks(self.shared.space.tombstone_batch_size())
         {
-            self.write_tombstones(entries, &[], AllocationPurpose::MovedTombstone)?;
+            self.write_tombstones(tombstones, &[], AllocationPurpose::MovedTombstone)?;
         }
-        Ok(old_copies)
+        Ok(old_copy_tombstones)
     }
 
     fn move_records(&mut self, candidates: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
@@ -58,15 +60,15 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 records.push(candidate);
             }
         }
-        let bytes = records
+        let total_bytes = records
             .iter()
             .map(|candidate| candidate.record.bytes().len() as u32)
             .sum();
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        let (batch, allocation) = self.allocate(Batch::new(), bytes, AllocationPurpose::Move);
-        let (segment, mut offset, first_stamp) = allocation?;
+        let (batch, allocation) = self.allocate(Batch::new(), total_bytes, AllocationPurpose::Move);
+        let (segment_number, mut offset, first_stamp) = allocation?;
         let position = batch.position.ok_or(ShardError::DiskOut)?;
         let mut updates = Vec::with_capacity(records.len());
         for (sequence, candidate) in (first_stamp.sequence..).zip(&mut records) {
@@ -83,7 +85,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 return Err(ShardError::Malformed);
             }
             let row = IndexRow {
-                segment,
+                segment: segment_number,
                 offset,
                 sequence,
                 ..candidate.row
@@ -111,12 +113,12 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .iter()
             .map(|candidate| (candidate.record.key(), candidate.row))
             .collect();
-        let old_copies = self.build_tombstones(&old_rows);
+        let old_copy_tombstones = self.build_tombstones(&old_rows);
         self.update_index(&updates);
         self.shared
             .space
             .moved_bytes
-            .fetch_add(u64::from(bytes), Ordering::Relaxed);
-        Ok(old_copies)
+            .fetch_add(u64::from(total_bytes), Ordering::Relaxed);
+        Ok(old_copy_tombstones)
     }
 }

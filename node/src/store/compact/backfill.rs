@@ -1,11 +1,11 @@
-//! Scans unindexed segments into the index while the disk keeps serving.
+//! Backfill: scans unindexed segments into the index while the disk keeps serving requests.
 //!
 //! Segments are scanned in write order, so that later copies supersede earlier ones and tombstones
-//! find the copies they delete. While there are requests, the scan pauses for a multiple of its
-//! working time. The appender applies the results; checkpoints record the progress, and the next
-//! start resumes from there.
+//! find the copies they delete. While requests are arriving, the scan pauses regularly, so that
+//! they get most of the disk's time. The appender applies the scanned records. Checkpoints record
+//! the progress, so the scan resumes after a restart.
 //!
-//! Invariant: nothing is scanned until the appender has erased the torn records of a crash.
+//! Invariant: nothing is scanned until the appender has erased any torn records left by a crash.
 
 use super::Compactor;
 use crate::disk::Disk;
@@ -22,16 +22,16 @@ use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 
-/// Shards per backfill batch. Concurrent stores wait while a batch is applied.
-const BATCH_SHARDS: usize = 256;
-/// Duration of one scan slice. If there were requests, the scan then pauses `IDLE_FACTOR` times as
-/// long.
+/// Shards per backfill batch. Shard writes wait while a batch is applied.
+const SHARDS_PER_BATCH: usize = 256;
+/// How long the scan runs between pauses. If requests arrived in that time, the scan pauses
+/// `PAUSE_FACTOR` times as long.
 const TIME_SLICE: Duration = Duration::from_millis(20);
-const IDLE_FACTOR: u32 = 3;
-const IDLE_MAX: Duration = Duration::from_secs(1);
-/// Attempts to scan a partly unreadable segment. With more than `UNREADABLE_SEGMENTS_MAX` such
-/// segments, the disk is considered failed.
-const ATTEMPTS_MAX: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of attempts to scan a partly unreadable segment. If more than
+/// `UNREADABLE_SEGMENTS_MAX` segments remain unreadable, the disk is considered failed.
+const SCAN_ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_SEGMENTS_MAX: usize = 8;
 /// Delay after an error, or while too many rows await a checkpoint.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,15 +44,15 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Scans until the index is complete or an error occurs.
     pub(super) fn backfill(&mut self) {
         if let Err(error) = self.scan_gap() {
-            tracing::debug!(%error, "index rebuild failed; will retry");
+            tracing::debug!(%error, "failed to rebuild the disk's shard index; will retry");
             pause(&self.shared, RETRY_INTERVAL);
         }
     }
 
     fn scan_gap(&mut self) -> Result<(), ShardError> {
-        // Returns only once the appender has erased the torn records.
-        submit(&self.queue, None)?;
-        let (unindexed_segments, generation) = {
+        // This empty job completes only after the appender has erased the torn records.
+        submit_backfill_batch(&self.queue, None)?;
+        let (unindexed_segments, index_generation) = {
             let state = self.shared.space.lock();
             (state.unindexed_segments(), self.shared.index.generation())
         };
@@ -62,26 +62,28 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         self.shared.rebuild_progress.start(segments.len());
         tracing::info!(
             segments = segments.len(),
-            "rebuilding the index from segments"
+            "rebuilding the disk's shard index from its segments"
         );
-        let (mut remaining_gap, mut unreadable_segments) = (Some(gap), 0);
+        let (mut remaining_gap, mut unreadable_segment_count) = (Some(gap), 0);
         for header in &segments {
             let Some(gap) = remaining_gap else { break };
             let mut outcome = SegmentOutcome {
                 remaining_gap: Some(gap),
-                has_unreadable: true,
+                has_unreadable_blocks: true,
             };
-            for attempts_left in (0..ATTEMPTS_MAX).rev() {
-                outcome = self.backfill_segment((gap, generation), header, attempts_left == 0)?;
-                if !outcome.has_unreadable {
+            for attempts_left in (0..SCAN_ATTEMPTS_MAX).rev() {
+                outcome =
+                    self.backfill_segment((gap, index_generation), header, attempts_left == 0)?;
+                if !outcome.has_unreadable_blocks {
                     break;
                 }
                 pause(&self.shared, RETRY_INTERVAL);
             }
             remaining_gap = outcome.remaining_gap;
-            unreadable_segments += usize::from(outcome.has_unreadable);
-            if unreadable_segments > UNREADABLE_SEGMENTS_MAX {
-                // Unreadable records would be treated as dead, and overwritten.
+            unreadable_segment_count += usize::from(outcome.has_unreadable_blocks);
+            if unreadable_segment_count > UNREADABLE_SEGMENTS_MAX {
+                // Fail the disk: otherwise its unreadable records would be treated as dead and
+                // overwritten.
                 self.shared
                     .health
                     .poison("rebuilding the index", &"too many segments are unreadable");
@@ -90,24 +92,25 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             self.shared.rebuild_progress.record_segment_scanned();
         }
         if let Some(gap) = remaining_gap {
-            // The remaining segments of the gap do not exist, so close it with an empty batch.
+            // The rest of the gap has no segments, so clear the gap with an empty batch.
             let empty_batch = BackfillBatch {
                 gap,
-                generation,
+                generation: index_generation,
                 remaining_gap: None,
                 segment: 0,
                 records: Vec::new(),
             };
-            submit(&self.queue, Some(empty_batch))?;
+            submit_backfill_batch(&self.queue, Some(empty_batch))?;
         }
-        tracing::info!("index rebuild finished");
+        tracing::info!("finished rebuilding the disk's shard index");
         Ok(())
     }
 
-    /// Scans a segment. A partly unreadable one stays in the gap, unless this is the last attempt.
+    /// Scans a segment into the index. A partly unreadable segment stays in the gap, unless this is
+    /// the last attempt.
     fn backfill_segment(
         &mut self,
-        (gap, generation): (Gap, u64),
+        (gap, index_generation): (Gap, u64),
         header: &SegmentHeader,
         is_last_attempt: bool,
     ) -> Result<SegmentOutcome, ShardError> {
@@ -120,15 +123,21 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         } = self;
         let open_result = shared.disk.open(&file_name(header.number));
         let open_result = open_result.and_then(|file| Ok((shared.disk.length(&file)?, file)));
-        let (length, file) = open_result.map_err(|error| {
+        let (file_bytes, file) = open_result.map_err(|error| {
             if is_out_of_descriptors(&error) {
                 return ShardError::Overloaded;
             }
             shared.health.poison("rebuilding the index", &error);
             ShardError::DiskOut
         })?;
-        let mut scanner =
-            SegmentScanner::new(engine, &file, length, *header, FIRST_RECORD_OFFSET, false);
+        let mut scanner = SegmentScanner::new(
+            engine,
+            &file,
+            file_bytes,
+            *header,
+            FIRST_RECORD_OFFSET,
+            false,
+        );
         let mut throttle = Throttle::new(shared);
         loop {
             // Records past the gap's end were written later, and may not be durable yet.
@@ -136,7 +145,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 header.order < gap.last_order || record.offset < gap.end_offset
             };
             let (mut records, mut shard_count, mut is_at_end) = (Vec::new(), 0, false);
-            while shard_count < BATCH_SHARDS {
+            while shard_count < SHARDS_PER_BATCH {
                 shared
                     .rebuild_progress
                     .record_step()
@@ -156,8 +165,8 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 records.push(record);
                 throttle.yield_if_busy(shared);
             }
-            let has_unreadable = scanner.has_unreadable();
-            let is_done = is_at_end && (is_last_attempt || !has_unreadable);
+            let has_unreadable_blocks = scanner.has_unreadable_blocks();
+            let is_done = is_at_end && (is_last_attempt || !has_unreadable_blocks);
             let remaining_gap = if is_done {
                 gap.remaining_after(header.order)
             } else {
@@ -165,12 +174,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             };
             let batch = BackfillBatch {
                 gap,
-                generation,
+                generation: index_generation,
                 remaining_gap,
                 segment: header.number,
                 records,
             };
-            let tombstones = submit(queue, Some(batch))?;
+            let tombstones = submit_backfill_batch(queue, Some(batch))?;
             pending_tombstones.extend(
                 tombstones
                     .into_iter()
@@ -178,12 +187,12 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             );
             while shared.index.recent_row_count() >= ROWS_BEFORE_CHECKPOINT {
                 pause(shared, RETRY_INTERVAL);
-                submit(queue, None)?;
+                submit_backfill_batch(queue, None)?;
             }
             if is_at_end {
                 return Ok(SegmentOutcome {
                     remaining_gap,
-                    has_unreadable,
+                    has_unreadable_blocks,
                 });
             }
         }
@@ -194,21 +203,20 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
 struct SegmentOutcome {
     /// The index's gap after the scan.
     remaining_gap: Option<Gap>,
-    /// Whether part of the segment was unreadable.
-    has_unreadable: bool,
+    has_unreadable_blocks: bool,
 }
 
 /// Yields the disk to foreground requests.
 struct Throttle {
     started: Instant,
-    requests_at_start: u64,
+    initial_request_count: u64,
 }
 
 impl Throttle {
     fn new<D: Disk>(shared: &Shared<D>) -> Self {
         Self {
             started: Instant::now(),
-            requests_at_start: shared.health.request_count.load(Ordering::Relaxed),
+            initial_request_count: shared.health.request_count.load(Ordering::Relaxed),
         }
     }
 
@@ -216,8 +224,8 @@ impl Throttle {
     fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
         let elapsed = self.started.elapsed();
         if elapsed >= TIME_SLICE {
-            if shared.health.request_count.load(Ordering::Relaxed) != self.requests_at_start {
-                pause(shared, (elapsed * IDLE_FACTOR).min(IDLE_MAX));
+            if shared.health.request_count.load(Ordering::Relaxed) != self.initial_request_count {
+                pause(shared, (elapsed * PAUSE_FACTOR).min(PAUSE_MAX));
             }
             *self = Self::new(shared);
         }
@@ -228,13 +236,13 @@ impl Throttle {
 fn record_keys(record: &ScannedRecord) -> Vec<ShardKey> {
     match &record.entry {
         Entry::Shard(shard) => vec![ShardKey::from(shard)],
-        Entry::Tombstones(entries) => entries.iter().map(|entry| entry.key).collect(),
+        Entry::Tombstones(tombstones) => tombstones.iter().map(|tombstone| tombstone.key).collect(),
         Entry::Torn(_) => Vec::new(),
     }
 }
 
 /// Submits a batch to the appender, and waits until it is applied.
-fn submit<M: RecordMemory>(
+fn submit_backfill_batch<M: RecordMemory>(
     queue: &AppendQueue<M>,
     batch: Option<BackfillBatch>,
 ) -> Result<Vec<Tombstone>, ShardError> {

@@ -29,54 +29,51 @@ pub struct Page {
 }
 
 impl Index {
-    /// Returns up to about `limit` copies with keys greater than `after`.
+    /// Returns at most `limit` copies with keys greater than `cursor`.
     pub(in crate::store) fn page(
         &self,
-        after: Option<ShardKey>,
+        cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<Page, fjall::Error> {
         loop {
             let checkpoint_count = self.checkpoint_count();
-            let page = self.page_between_checkpoints(after, limit)?;
-            // Retry if a checkpoint moved rows from memory to fjall during the read, since both
-            // lookups may have missed them. Checkpoints happen only every few thousand rows.
+            let page = self.read_page_once(cursor, limit)?;
+            // Retry if a checkpoint moved rows from memory to fjall during the read, since the
+            // lookups in both places may have missed those rows. Retries are rare: a checkpoint
+            // happens only every few thousand rows.
             if self.checkpoint_count() == checkpoint_count {
                 return Ok(page);
             }
         }
     }
 
-    fn page_between_checkpoints(
-        &self,
-        after: Option<ShardKey>,
-        limit: usize,
-    ) -> Result<Page, fjall::Error> {
-        let written_rows = self.written_rows(after, limit)?;
-        let mut next_cursor = written_rows
+    fn read_page_once(&self, cursor: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+        let checkpointed_rows = self.checkpointed_rows(cursor, limit)?;
+        let mut next_cursor = checkpointed_rows
             .last()
             .map(|(key, _)| *key)
-            .filter(|_| written_rows.len() == limit);
-        let decoded_rows = written_rows
+            .filter(|_| checkpointed_rows.len() == limit);
+        let decoded_rows = checkpointed_rows
             .into_iter()
             .filter_map(|(key, value)| Some((key, IndexRow::from_bytes(&value)?)));
         let mut rows: BTreeMap<ShardKey, IndexRow> = decoded_rows.collect();
         let is_at_or_before =
-            |key: &ShardKey, end: Option<ShardKey>| end.is_none_or(|end| *key <= end);
-        let mut unwritten_rows = Vec::new();
-        self.for_each_unwritten_row(&mut |key, row| {
-            if Some(*key) > after && is_at_or_before(key, next_cursor) {
-                unwritten_rows.push((*key, *row));
+            |key: &ShardKey, last_key: Option<ShardKey>| last_key.is_none_or(|end| *key <= end);
+        let mut in_memory_rows = Vec::new();
+        self.for_each_in_memory_row(&mut |key, row| {
+            if Some(*key) > cursor && is_at_or_before(key, next_cursor) {
+                in_memory_rows.push((*key, *row));
             }
         });
-        // There may be far more unwritten rows than fit in a page, so sort only those that can be
-        // in it.
-        if unwritten_rows.len() > limit {
-            let mut keys: Vec<ShardKey> = unwritten_rows.iter().map(|(key, _)| *key).collect();
+        // There may be far more in-memory rows than fit in a page, so keep only the smallest keys
+        // before sorting.
+        if in_memory_rows.len() > limit {
+            let mut keys: Vec<ShardKey> = in_memory_rows.iter().map(|(key, _)| *key).collect();
             next_cursor = Some(*keys.select_nth_unstable(limit).1);
             rows.retain(|key, _| is_at_or_before(key, next_cursor));
-            unwritten_rows.retain(|(key, _)| is_at_or_before(key, next_cursor));
+            in_memory_rows.retain(|(key, _)| is_at_or_before(key, next_cursor));
         }
-        for (key, row) in unwritten_rows {
+        for (key, row) in in_memory_rows {
             match row {
                 Some(row) => rows.insert(key, row),
                 None => rows.remove(&key),
@@ -109,7 +106,7 @@ mod tests {
     fn copy_checkpointed_during_page_read_is_listed() {
         let dir = tempfile::tempdir().unwrap();
         let index = Index::open(dir.path(), 1).unwrap().unwrap();
-        let key = |counter| ShardKey {
+        let make_key = |counter| ShardKey {
             stripe: StripeId {
                 meta_group: MetaGroupId(1),
                 lease: LeaseId(1),
@@ -124,17 +121,17 @@ mod tests {
             payload_bytes: 64,
             sequence: 1,
         });
-        let checkpoint = || {
+        let write_checkpoint = || {
             let frozen_rows = index
                 .freeze(Position::default(), CheckpointMeta::default)
                 .unwrap();
             index.write(&frozen_rows).unwrap();
         };
-        // Enough rows that listing them takes longer than checkpointing one.
-        index.apply((1000..15_000).map(|counter| (key(counter), row)));
-        checkpoint();
+        // Add enough rows that listing them takes longer than a checkpoint of one row.
+        index.apply((1000..15_000).map(|counter| (make_key(counter), row)));
+        write_checkpoint();
         for counter in 0..20 {
-            index.apply([(key(counter), row)]);
+            index.apply([(make_key(counter), row)]);
             let has_started = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let page_reader = scope.spawn(|| {
@@ -145,14 +142,14 @@ mod tests {
                     std::thread::yield_now();
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
-                checkpoint();
+                write_checkpoint();
                 assert!(
                     page_reader
                         .join()
                         .unwrap()
                         .copies
                         .iter()
-                        .any(|copy| copy.key == key(counter)),
+                        .any(|copy| copy.key == make_key(counter)),
                     "{counter}"
                 );
             });

@@ -1,12 +1,14 @@
 //! The index's files: a fjall database, any part of which may be corrupt.
 //!
 //! fjall detects most corruption by checksum when it reads the data, possibly long after opening,
-//! and then returns an error or panics. It does not report when a damaged journal has lost the last
-//! rows of only one keyspace. So each checkpoint is written to both keyspaces, and is valid only if
-//! the two agree. Invariant: nothing here panics, whatever the files contain.
+//! and then returns an error or panics. But a damaged journal can lose the last rows of one
+//! keyspace without any error. To detect that, each checkpoint is written to both keyspaces (`rows`
+//! and `meta`), and is valid only if the two copies agree.
+//!
+//! Invariant: nothing here panics, whatever the files contain.
 
 use super::FrozenRows;
-use super::format::{Checkpoint, SegmentSummary, is_mirrored};
+use super::format::{Checkpoint, SegmentSummary, is_checkpoint_mirrored};
 use crate::store::record::ShardKey;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::collections::BTreeMap;
@@ -20,9 +22,9 @@ const CACHE_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 const MEMTABLE_BYTES_MAX: u64 = 8 << 20;
 const OPEN_FILES_MAX: usize = 64;
-/// Number of fjall workers. A single one can deadlock, since it both fills and drains the work
-/// queue.
-const WORKERS: usize = 2;
+/// Number of fjall worker threads. A single worker can deadlock, since it both fills and drains the
+/// work queue.
+const WORKER_THREADS: usize = 2;
 
 const CHECKPOINT_KEY: &str = "checkpoint";
 /// Key prefix for segment summaries, followed by the segment number.
@@ -39,7 +41,7 @@ struct OpenDatabase {
 
 impl OpenDatabase {
     /// Returns the number of live records at the last checkpoint.
-    fn live_records(&self) -> Result<u64, fjall::Error> {
+    fn count_live_records(&self) -> Result<u64, fjall::Error> {
         let mut record_count = 0;
         for entry in self.meta_keyspace.prefix(SEGMENT_KEY_PREFIX) {
             record_count += SegmentSummary::from_bytes(0, &entry.value()?)
@@ -52,7 +54,9 @@ impl OpenDatabase {
 /// Runs a fjall operation, converting a panic into an error.
 fn catch_panic<T>(operation: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
     let result = catch_unwind(AssertUnwindSafe(operation));
-    result.unwrap_or_else(|_| Err(io::Error::other("panicked while accessing the index").into()))
+    result.unwrap_or_else(|_| {
+        Err(io::Error::other("fjall panicked while accessing the shard index").into())
+    })
 }
 
 impl Drop for IndexFiles {
@@ -75,20 +79,21 @@ impl IndexFiles {
             }
             let database = Database::builder(dir)
                 .cache_size(CACHE_BYTES)
-                .worker_threads(WORKERS)
+                .worker_threads(WORKER_THREADS)
                 .max_cached_files(Some(OPEN_FILES_MAX))
                 .max_journaling_size(JOURNAL_BYTES_MAX)
                 .open()?;
-            let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES_MAX);
-            let (rows, meta) = (
-                database.keyspace("rows", options)?,
-                database.keyspace("meta", options)?,
+            let keyspace_options =
+                || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES_MAX);
+            let (rows_keyspace, meta_keyspace) = (
+                database.keyspace("rows", keyspace_options)?,
+                database.keyspace("meta", keyspace_options)?,
             );
             sync_keyspaces(dir)?;
             Ok(Self(Some(OpenDatabase {
                 database,
-                rows_keyspace: rows,
-                meta_keyspace: meta,
+                rows_keyspace,
+                meta_keyspace,
             })))
         })
     }
@@ -100,25 +105,25 @@ impl IndexFiles {
         catch_panic(|| operation(self.0.as_ref().ok_or(fjall::Error::Unrecoverable)?))
     }
 
-    pub(super) fn checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
+    pub(super) fn load_checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
         Ok(self
             .load_value(CHECKPOINT_KEY)?
             .and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
-    /// Returns whether the rows match the last checkpoint. For a checkpoint from an earlier
-    /// version, this only detects the loss of all rows.
+    /// Returns whether the rows match the last checkpoint. If an older release wrote the
+    /// checkpoint, only the loss of all rows is detected.
     pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
         let checkpoint = self.load_value(CHECKPOINT_KEY)?;
         self.with_database(|db| match checkpoint {
             None => Ok(db.rows_keyspace.is_empty()?),
-            // Written by a later version.
+            // A newer release wrote the checkpoint.
             Some(checkpoint) if Checkpoint::from_bytes(&checkpoint).is_none() => Ok(false),
-            Some(checkpoint) if is_mirrored(&checkpoint) => Ok(db
+            Some(checkpoint) if is_checkpoint_mirrored(&checkpoint) => Ok(db
                 .rows_keyspace
                 .get(CHECKPOINT_KEY)?
                 .is_some_and(|mirrored_checkpoint| *mirrored_checkpoint == *checkpoint)),
-            Some(_) => Ok(!db.rows_keyspace.is_empty()? || db.live_records()? == 0),
+            Some(_) => Ok(!db.rows_keyspace.is_empty()? || db.count_live_records()? == 0),
         })
     }
 
@@ -131,19 +136,19 @@ impl IndexFiles {
         })
     }
 
-    /// Returns up to `limit` encoded rows with keys greater than `after`.
+    /// Returns up to `limit` encoded rows with keys greater than `cursor`.
     pub(super) fn rows_after(
         &self,
-        after: Option<ShardKey>,
+        cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
-        let mut start = after.map_or_else(Vec::new, |key| key.to_bytes().to_vec());
-        if after.is_some() {
-            start.push(0);
+        let mut start_key = cursor.map_or_else(Vec::new, |key| key.to_bytes().to_vec());
+        if cursor.is_some() {
+            start_key.push(0);
         }
         self.with_database(|db| {
             let mut rows = Vec::new();
-            for row in db.rows_keyspace.range(start..) {
+            for row in db.rows_keyspace.range(start_key..) {
                 let (key, value) = row.into_inner()?;
                 // Skip the checkpoint row.
                 if let Some(key) = ShardKey::from_bytes(&key) {
@@ -187,15 +192,15 @@ impl IndexFiles {
                     summary.to_bytes(),
                 );
             }
-            let (position, generations_below, gap) = (
+            let (position, headers_below_order, gap) = (
                 frozen_rows.position,
-                frozen_rows.meta.generations_below,
+                frozen_rows.meta.headers_below_order,
                 frozen_rows.meta.gap,
             );
             let checkpoint = Checkpoint {
                 disk_generation,
                 position,
-                generations_below,
+                headers_below_order,
                 gap,
             }
             .to_bytes();
@@ -219,10 +224,10 @@ impl IndexFiles {
             let mut segment_summaries = BTreeMap::new();
             for entry in db.meta_keyspace.prefix(SEGMENT_KEY_PREFIX) {
                 let (key, value) = entry.into_inner()?;
-                let number = key
+                let number_bytes = key
                     .strip_prefix(SEGMENT_KEY_PREFIX.as_bytes())
                     .and_then(|number| number.try_into().ok());
-                let summary = number
+                let summary = number_bytes
                     .map(u32::from_be_bytes)
                     .and_then(|number| SegmentSummary::from_bytes(number, &value));
                 segment_summaries.extend(summary.map(|summary| (summary.segment, summary)));
@@ -238,6 +243,6 @@ impl IndexFiles {
     }
 }
 
-fn segment_key(number: u32) -> Vec<u8> {
-    [SEGMENT_KEY_PREFIX.as_bytes(), &number.to_be_bytes()].concat()
+fn segment_key(segment_number: u32) -> Vec<u8> {
+    [SEGMENT_KEY_PREFIX.as_bytes(), &segment_number.to_be_bytes()].concat()
 }

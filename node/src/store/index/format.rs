@@ -1,15 +1,15 @@
 //! The index's record types and their encodings.
 
-use crate::store::fields::Fields;
+use crate::store::fields::FieldReader;
 use crate::store::segment::SegmentHeader;
 
-const VERSION: u8 = 1;
-/// Version of checkpoints and summaries that include segment headers. Older releases treat such an
-/// index as another disk's and rebuild it, as they must: they would start segment generations that
-/// the checkpoint does not record.
+const FORMAT_VERSION: u8 = 1;
+/// Format version of checkpoints and summaries that include segment headers. Older releases treat
+/// such an index as another disk's, and rebuild it. They must not use it, because they would start
+/// segment generations without recording them in the checkpoint.
 const VERSION_WITH_HEADERS: u8 = 2;
-/// Version of checkpoints that include a gap. Older releases rebuild these too, since they would
-/// treat unscanned segments as dead.
+/// Format version of checkpoints that include a gap. Older releases rebuild such an index too;
+/// otherwise they would treat unscanned segments as dead.
 const VERSION_WITH_GAP: u8 = 3;
 
 /// The location of a shard copy.
@@ -26,8 +26,8 @@ pub struct IndexRow {
 /// The log position up to which all rows are in fjall.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(in crate::store) struct Position {
-    /// Order of the segment's generation: its position in the sequence in which the disk's segments
-    /// were written.
+    /// The order of the segment's generation. A generation is one use of a segment file, and a disk
+    /// numbers its generations in write order.
     pub(in crate::store) order: u64,
     /// Offset in that segment.
     pub(in crate::store) offset: u32,
@@ -35,8 +35,8 @@ pub(in crate::store) struct Position {
     pub(in crate::store) next_sequence: u64,
 }
 
-/// The part of the log that a rebuilding index has not scanned yet: a range of segment generations,
-/// scanned in order. The first may be partly indexed.
+/// The part of the log that an index rebuild has not scanned yet: a range of segment generations,
+/// which are scanned in order. The first generation may be partly indexed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Gap {
     /// Order of the first unindexed generation.
@@ -70,14 +70,14 @@ pub(in crate::store) struct LiveStats {
     pub(in crate::store) bytes: u64,
 }
 
-/// The log position that fjall's rows cover, and the disk they belong to.
+/// The log position up to which the rows are stored in fjall, and the disk that the rows belong to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
     pub(in crate::store) disk_generation: u64,
     pub(in crate::store) position: Position,
-    /// The summaries include the headers of all generations with a lower order. `None` while an
-    /// earlier version may still open the disk.
-    pub(in crate::store) generations_below: Option<u64>,
+    /// The segment summaries include the header of every generation whose order is below this
+    /// value. `None` as long as an older release may still open the disk.
+    pub(in crate::store) headers_below_order: Option<u64>,
     /// The unindexed part of the log before `position`.
     pub(in crate::store) gap: Option<Gap>,
 }
@@ -97,14 +97,14 @@ pub(in crate::store) struct CheckpointMeta {
     /// Summaries of the segments that changed since the previous checkpoint.
     pub(in crate::store) segments: Vec<SegmentSummary>,
     /// As in [`Checkpoint`].
-    pub(in crate::store) generations_below: Option<u64>,
+    pub(in crate::store) headers_below_order: Option<u64>,
     /// As in [`Checkpoint`].
     pub(in crate::store) gap: Option<Gap>,
 }
 
 impl IndexRow {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
-        let mut out = vec![VERSION];
+        let mut out = vec![FORMAT_VERSION];
         for number in [self.segment, self.offset, self.payload_bytes] {
             out.extend_from_slice(&number.to_le_bytes());
         }
@@ -123,16 +123,17 @@ impl IndexRow {
     }
 }
 
-fn strip_version(bytes: &[u8]) -> Option<Fields<'_>> {
+fn strip_version(bytes: &[u8]) -> Option<FieldReader<'_>> {
     let (version, body) = bytes.split_first()?;
-    (*version == VERSION).then_some(Fields(body))
+    (*version == FORMAT_VERSION).then_some(FieldReader(body))
 }
 
-/// Length of a checkpoint from an earlier version, which is stored in only one keyspace.
+/// Length of a checkpoint written by an older release. Such a checkpoint is stored in only one
+/// keyspace.
 const LEGACY_CHECKPOINT_BYTES: usize = 29;
 
 /// Returns whether the checkpoint is also stored in the "rows" keyspace.
-pub(in crate::store) fn is_mirrored(checkpoint: &[u8]) -> bool {
+pub(in crate::store) fn is_checkpoint_mirrored(checkpoint: &[u8]) -> bool {
     checkpoint.len() > LEGACY_CHECKPOINT_BYTES
 }
 
@@ -141,13 +142,13 @@ impl Checkpoint {
         let Self {
             disk_generation,
             position,
-            generations_below,
+            headers_below_order,
             gap,
         } = self;
-        let mut out = vec![match (gap, generations_below) {
+        let mut out = vec![match (gap, headers_below_order) {
             (Some(_), _) => VERSION_WITH_GAP,
             (None, Some(_)) => VERSION_WITH_HEADERS,
-            (None, None) => VERSION,
+            (None, None) => FORMAT_VERSION,
         }];
         out.extend_from_slice(&disk_generation.to_le_bytes());
         out.extend_from_slice(&position.order.to_le_bytes());
@@ -156,20 +157,20 @@ impl Checkpoint {
         out.push(1);
         match gap {
             None => out.extend(
-                generations_below
+                headers_below_order
                     .iter()
                     .flat_map(|order| order.to_le_bytes()),
             ),
             Some(Gap {
                 first_order,
                 last_order,
-                end_offset: end,
+                end_offset,
             }) => {
-                // No generation has order 0.
-                for order in [generations_below.unwrap_or(0), first_order, last_order] {
+                // 0 encodes `None`, since no generation has order 0.
+                for order in [headers_below_order.unwrap_or(0), first_order, last_order] {
                     out.extend_from_slice(&order.to_le_bytes());
                 }
-                out.extend_from_slice(&end.to_le_bytes());
+                out.extend_from_slice(&end_offset.to_le_bytes());
             }
         }
         out
@@ -177,7 +178,7 @@ impl Checkpoint {
 
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
-        let mut fields = Fields(body);
+        let mut fields = FieldReader(body);
         let disk_generation = u64::from_le_bytes(fields.take()?);
         let order = u64::from_le_bytes(fields.take()?);
         let offset = u32::from_le_bytes(fields.take()?);
@@ -186,22 +187,22 @@ impl Checkpoint {
             offset,
             next_sequence: u64::from_le_bytes(fields.take()?),
         };
-        let (generations_below, gap) = match *version {
-            VERSION => (None, None),
+        let (headers_below_order, gap) = match *version {
+            FORMAT_VERSION => (None, None),
             VERSION_WITH_HEADERS => {
                 fields.take::<1>()?;
                 (Some(u64::from_le_bytes(fields.take()?)), None)
             }
             VERSION_WITH_GAP => {
                 fields.take::<1>()?;
-                let generations_below =
+                let headers_below_order =
                     Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
                 let (first_order, last_order) = (
                     u64::from_le_bytes(fields.take()?),
                     u64::from_le_bytes(fields.take()?),
                 );
                 (
-                    generations_below,
+                    headers_below_order,
                     Some(Gap {
                         first_order,
                         last_order,
@@ -214,7 +215,7 @@ impl Checkpoint {
         Some(Self {
             disk_generation,
             position,
-            generations_below,
+            headers_below_order,
             gap,
         })
     }
@@ -229,7 +230,7 @@ impl SegmentSummary {
         } = self.live_stats;
         let mut out = match &self.header {
             Some(header) => [&[VERSION_WITH_HEADERS][..], &header.to_bytes()].concat(),
-            None => [&[VERSION][..], &order.to_le_bytes()].concat(),
+            None => [&[FORMAT_VERSION][..], &order.to_le_bytes()].concat(),
         };
         for number in [records, bytes].iter().chain(&self.tombstoned_generations) {
             out.extend_from_slice(&number.to_le_bytes());
@@ -237,11 +238,11 @@ impl SegmentSummary {
         out
     }
 
-    pub(in crate::store) fn from_bytes(segment: u32, bytes: &[u8]) -> Option<Self> {
+    pub(in crate::store) fn from_bytes(segment_number: u32, bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
-        let mut fields = Fields(body);
+        let mut fields = FieldReader(body);
         let (order, header) = match *version {
-            VERSION => (u64::from_le_bytes(fields.take()?), None),
+            FORMAT_VERSION => (u64::from_le_bytes(fields.take()?), None),
             VERSION_WITH_HEADERS => {
                 let header = SegmentHeader::from_bytes(&fields.take::<64>()?)?;
                 (header.order, Some(header))
@@ -255,7 +256,7 @@ impl SegmentSummary {
             bytes: next_u64()?,
         };
         Some(Self {
-            segment,
+            segment: segment_number,
             live_stats,
             header,
             tombstoned_generations: std::iter::from_fn(next_u64).collect(),
@@ -268,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checkpoint_round_trips_gap_and_truncation_is_rejected() {
+    fn checkpoint_round_trips_and_truncated_gap_is_rejected() {
         let position = Position {
             order: 9,
             offset: 4096,
@@ -279,7 +280,7 @@ mod tests {
             last_order: 8,
             end_offset: 12_288,
         };
-        for (generations_below, gap) in [
+        for (headers_below_order, gap) in [
             (None, None),
             (Some(10), None),
             (None, Some(gap)),
@@ -288,7 +289,7 @@ mod tests {
             let checkpoint = Checkpoint {
                 disk_generation: 5,
                 position,
-                generations_below,
+                headers_below_order,
                 gap,
             };
             let bytes = checkpoint.to_bytes();

@@ -1,9 +1,9 @@
 //! The index from shard keys to record locations. The segments are the source of truth, and the
 //! index is rebuilt from them whenever it is lost.
 //!
-//! New rows are kept in memory. Once there are enough, they are frozen and written to fjall in one
-//! batch, together with the log position that they cover; startup replays the segments from that
-//! position. So a group commit needs no index write.
+//! New rows are kept in memory, so a group commit needs no index write. Once enough rows have
+//! accumulated, they are frozen and written to fjall in one batch, together with the log position
+//! that they cover (a checkpoint). Startup replays the segments from that position.
 //!
 //! A checkpoint writes only the rows and segment summaries that changed since the previous one:
 //! fjall keeps the newest of each, and merges its files as they grow.
@@ -20,8 +20,8 @@
 //!                                            then, u64 each, the segment generations that its tombstones refer to
 //! ```
 //!
-//! During a rebuild the index is incomplete, so a missing row proves nothing
-//! ([`Index::was_complete_since`]).
+//! During a rebuild the index is incomplete, so a missing row does not prove that the shard is
+//! absent (see [`Index::was_complete_since`]).
 //!
 //! Invariant: a row is added only after its record is durable.
 
@@ -50,15 +50,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub(super) const ROWS_BEFORE_CHECKPOINT: usize = 16 << 10;
 /// Maximum number of new rows in memory. Beyond this, appends wait.
 pub(super) const ROWS_IN_MEMORY_MAX: usize = 4 * ROWS_BEFORE_CHECKPOINT;
-/// Maximum number of shards tracked as damaged. Tracking keeps a repaired copy from being mistaken
-/// for a duplicate.
+/// Maximum number of shards marked as damaged. The mark ensures that a repaired copy is written,
+/// instead of being skipped as a duplicate.
 const DAMAGED_SHARDS_MAX: usize = 64 << 10;
 
-/// Maximum number of discarded indexes whose files could not be removed.
+/// Maximum number of leftover `.damaged-N` directories: discarded indexes that could not be
+/// removed.
 const DAMAGED_INDEXES_MAX: u32 = 8;
 
 /// Logged, with the reason, when an index must be rebuilt.
-pub(super) const REBUILD_MESSAGE: &str = "the index is damaged or missing; rebuilding it from the shards on the disk, with no loss of \
+pub(super) const REBUILD_MESSAGE: &str = "the disk's shard index is damaged or missing; rebuilding it from the shards on the disk, with no loss of \
      data";
 
 pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
@@ -84,29 +85,30 @@ pub(super) struct Index {
     dir: PathBuf,
     /// `None` while the files are being reopened or rebuilt.
     files: RwLock<Option<IndexFiles>>,
-    /// The files are corrupt, and are no longer read.
+    /// Set if the files are corrupt. They are then no longer read.
     is_broken: AtomicBool,
     /// See [`Index::generation`].
     generation: AtomicU64,
     disk_generation: u64,
     layers: RwLock<MemoryLayers>,
-    /// Shards with a damaged or missing copy, and whether a stripe may still reference each.
+    /// Shards with a damaged or missing copy. The value is true if a stripe may still reference the
+    /// shard.
     damaged_shards: Mutex<HashMap<ShardKey, bool>>,
 }
 
 /// Why an existing index cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RebuildReason {
-    #[error("it belongs to another disk, or has lost rows")]
+    #[error("the index belongs to another disk or has lost rows")]
     Mismatch,
     #[error(transparent)]
     Damaged(fjall::Error),
 }
 
 impl Index {
-    /// Opens the index; a missing one opens as empty. The inner error is the reason why it must be
-    /// rebuilt: it is corrupt, or belongs to another disk. Rebuilding is left to the caller, which
-    /// may find that the disk itself is failing.
+    /// Opens the index, or an empty one if none exists. An inner `Err` means that the index must be
+    /// rebuilt, because it is corrupt or belongs to another disk. Rebuilding is left to the caller,
+    /// which may find that the disk itself is failing.
     pub(super) fn open(
         dir: &Path,
         disk_generation: u64,
@@ -123,7 +125,7 @@ impl Index {
 
     /// Creates an empty index, discarding any existing one.
     pub(super) fn create(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
-        discard(dir)?;
+        discard_index_dir(dir)?;
         Self::open_unchecked(dir, disk_generation)
     }
 
@@ -135,7 +137,7 @@ impl Index {
 
     fn open_unchecked(dir: &Path, disk_generation: u64) -> Result<Self, fjall::Error> {
         let files = IndexFiles::open(dir)?;
-        let checkpoint = files.checkpoint()?;
+        let checkpoint = files.load_checkpoint()?;
         let checkpointed_position = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
         let layers = RwLock::new(MemoryLayers {
@@ -159,8 +161,8 @@ impl Index {
         })
     }
 
-    /// While the files are being reopened or rebuilt, fails with EMFILE, which callers treat as
-    /// transient.
+    /// Returns the open files. While they are being reopened or rebuilt, fails with EMFILE, which
+    /// callers treat as transient.
     fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed_error = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
@@ -169,14 +171,16 @@ impl Index {
         RwLockReadGuard::try_map(self.files.read(), Option::as_ref).map_err(|_| closed_error())
     }
 
-    /// Reopens and reads the files, and checks that earlier checkpoints are still present. This is
-    /// needed after an error, since fjall then stops writing and does not report its threads'
-    /// errors. On failure the files stay closed, and this can be called again.
+    /// Reopens the files, reads every row, and checks that the last written checkpoint is still
+    /// present. Call this after an error: fjall then stops writing, and does not report errors from
+    /// its background threads. On failure the files stay closed, and the call can be retried.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
         let files = IndexFiles::open(&self.dir)?;
         files.read_all()?;
-        if files.checkpoint()?.map(|checkpoint| checkpoint.position)
+        if files
+            .load_checkpoint()?
+            .map(|checkpoint| checkpoint.position)
             < self.layers.read().checkpointed_position
         {
             return Err(fjall::Error::Unrecoverable);
@@ -192,16 +196,17 @@ impl Index {
 
     /// Closes the files, leaving only the in-memory rows available.
     pub(super) fn close(&self) {
-        // Drop outside the lock, since that waits for fjall's threads.
+        // Drop the files outside the lock, since dropping waits for fjall's threads.
         let old_files = self.files.write().take();
         drop(old_files);
     }
 
-    /// Removes corrupt files, since the next start might not detect the corruption.
+    /// Removes the files if they are marked as corrupt, since the next startup might not detect the
+    /// corruption.
     pub(super) fn discard_if_broken(&self) -> io::Result<()> {
         let old_files = self.files.write().take_if(|_| self.is_broken());
         match old_files.map(drop) {
-            Some(()) => discard(&self.dir),
+            Some(()) => discard_index_dir(&self.dir),
             None => Ok(()),
         }
     }
@@ -217,8 +222,8 @@ impl Index {
         self.is_broken.load(Ordering::Acquire)
     }
 
-    /// A counter that is odd while the index is incomplete. It increases whenever a gap opens, even
-    /// during another gap, and when the index is complete again.
+    /// Returns a counter that is odd while the index is incomplete. The counter increases whenever
+    /// a rebuild starts, even during another rebuild, and when the index is complete again.
     pub(super) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
@@ -240,7 +245,8 @@ impl Index {
             .fetch_add(1 + u64::from(self.is_partial()), Ordering::AcqRel);
     }
 
-    /// Takes over the files and rows of `rebuilt_index`. Keeps the damage marks of both indexes.
+    /// Takes over the files and rows of `rebuilt_index`. Shards marked as damaged in either index
+    /// stay marked.
     pub(super) fn replace_with(&self, rebuilt_index: Self) {
         let mut layers = self.layers.write();
         let checkpoint_count = layers.checkpoint_count + 1;
@@ -258,7 +264,7 @@ impl Index {
     fn matches_disk(&self) -> Result<bool, fjall::Error> {
         let files = self.files()?;
         let is_same_disk = files
-            .checkpoint()?
+            .load_checkpoint()?
             .is_none_or(|checkpoint| checkpoint.disk_generation == self.disk_generation);
         Ok(is_same_disk && files.is_complete()?)
     }
@@ -285,17 +291,17 @@ impl Index {
         self.layers.read().checkpoint_count
     }
 
-    /// Returns up to `limit` checkpointed rows with keys greater than `after`, in key order.
-    pub(super) fn written_rows(
+    /// Returns up to `limit` checkpointed rows with keys greater than `cursor`, in key order.
+    pub(super) fn checkpointed_rows(
         &self,
-        after: Option<ShardKey>,
+        cursor: Option<ShardKey>,
         limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
-        self.files()?.rows_after(after, limit)
+        self.files()?.rows_after(cursor, limit)
     }
 
     /// Visits the rows that are not checkpointed yet, frozen ones first.
-    pub(super) fn for_each_unwritten_row(
+    pub(super) fn for_each_in_memory_row(
         &self,
         visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>),
     ) {
@@ -350,7 +356,7 @@ impl Index {
         Ok(())
     }
 
-    /// Loads a named value. Values are lost with the index.
+    /// Loads a named value. Saved values are lost when the index is rebuilt.
     pub(super) fn load_value(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
         self.files()?.load_value(name)
     }
@@ -360,8 +366,8 @@ impl Index {
         self.files()?.save_value(name, value)
     }
 
-    pub(super) fn checkpoint(&self) -> Result<Option<format::Checkpoint>, fjall::Error> {
-        self.files()?.checkpoint()
+    pub(super) fn load_checkpoint(&self) -> Result<Option<format::Checkpoint>, fjall::Error> {
+        self.files()?.load_checkpoint()
     }
 
     /// Returns the disk space used by the rows.
@@ -374,7 +380,7 @@ impl Index {
         self.files()?.segment_summaries()
     }
 
-    /// Marks a copy as damaged or missing, so that a new store of the shard is not treated as a
+    /// Marks a copy as damaged or missing, so that the next write of the shard is not skipped as a
     /// duplicate.
     pub(super) fn mark_damaged(&self, key: ShardKey) {
         let mut damaged_shards = self.damaged_shards.lock();
@@ -383,8 +389,8 @@ impl Index {
         }
     }
 
-    /// Records that no stripe references the shard, so it needs no repair. A damaged copy keeps its
-    /// mark while it is present.
+    /// Records that no stripe references the shard, so it needs no repair. If the damaged copy is
+    /// still on the disk (`is_present`), it stays marked as damaged.
     pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged_shards = self.damaged_shards.lock();
         match damaged_shards.get_mut(key) {
@@ -409,27 +415,28 @@ impl Index {
         self.damaged_shards.lock().contains_key(key)
     }
 
-    /// Clears the copy's mark, and returns whether it may be damaged: it was marked, or the set of
-    /// marks is full.
-    pub(super) fn take_damaged(&self, key: &ShardKey) -> bool {
+    /// Clears the copy's damage mark. Returns true if the copy may be damaged: either it was
+    /// marked, or the set of marks is full and so may be incomplete.
+    pub(super) fn take_damage_mark(&self, key: &ShardKey) -> bool {
         let mut damaged_shards = self.damaged_shards.lock();
-        let has_tracked_all = damaged_shards.len() < DAMAGED_SHARDS_MAX;
-        damaged_shards.remove(key).is_some() || !has_tracked_all
+        let is_set_complete = damaged_shards.len() < DAMAGED_SHARDS_MAX;
+        damaged_shards.remove(key).is_some() || !is_set_complete
     }
 }
 
-/// Removes an index. It is renamed first, so that a remaining user cannot write into its successor.
-/// Files that cannot be removed stay under the new name, and are retried on the next call.
-fn discard(dir: &Path) -> io::Result<()> {
+/// Removes an index directory. The directory is renamed first, so that a thread that still uses the
+/// old index cannot write into the new one. Files that cannot be removed stay under the new name,
+/// and the next call tries again.
+fn discard_index_dir(dir: &Path) -> io::Result<()> {
     let discard_paths = (1..=DAMAGED_INDEXES_MAX).map(|number| {
         let mut name = dir.as_os_str().to_owned();
         name.push(format!(".damaged-{number}"));
         PathBuf::from(name)
     });
-    let mut free_path = None;
+    let mut unused_path = None;
     for discard_path in discard_paths {
         match remove_dir_if_exists(&discard_path) {
-            Ok(()) => free_path = free_path.or(Some(discard_path)),
+            Ok(()) => unused_path = unused_path.or(Some(discard_path)),
             Err(error) => {
                 tracing::warn!(
                     folder = %discard_path.display(),
@@ -442,8 +449,8 @@ fn discard(dir: &Path) -> io::Result<()> {
     if !dir.try_exists()? {
         return Ok(());
     }
-    let discard_path = free_path
-        .ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
+    let discard_path = unused_path
+        .ok_or_else(|| io::Error::other("cannot discard the index: too many earlier `.damaged-N` index directories could not be removed"))?;
     fs::rename(dir, &discard_path)?;
     if let Err(error) = remove_dir_if_exists(&discard_path) {
         tracing::info!(

@@ -1,22 +1,23 @@
-//! Separate queues for short and long reads, each with its own thread. A thread completes a batch
-//! only when all its reads are done, so in a shared queue short reads would wait for long ones.
+//! Separate queues (lanes) for short and long reads, each with its own thread. A thread completes a
+//! batch only when all its reads are done, so in a shared queue short reads would wait for long
+//! ones.
 
-use super::Job;
+use super::ReadJob;
 use crate::store::queue::{PushError, Queue};
 use std::sync::Arc;
 
 /// Largest fetch in the short lane. Objects up to this size are packed whole into shared stripes.
-const SHORT_BYTES_MAX: u32 = 256 << 10;
+const SHORT_READ_BYTES_MAX: u32 = 256 << 10;
 
-pub(in crate::store) struct Lanes<M> {
-    /// Long ranges, whole copies and all background jobs. Its thread leaves disk capacity for the
-    /// short lane.
-    pub(in crate::store) long_lane: Arc<Queue<Job<M>>>,
+pub(in crate::store) struct ReadLanes<M> {
+    /// Long fetches, verifications of whole copies, and all background jobs. This lane's thread
+    /// limits its batches while the short lane is busy.
+    pub(in crate::store) long_lane: Arc<Queue<ReadJob<M>>>,
     /// Short foreground fetches.
-    pub(in crate::store) short_lane: Arc<Queue<Job<M>>>,
+    pub(in crate::store) short_lane: Arc<Queue<ReadJob<M>>>,
 }
 
-impl<M> Lanes<M> {
+impl<M> ReadLanes<M> {
     /// Creates lanes with `capacity` jobs each.
     pub(in crate::store) fn new(capacity: usize) -> Self {
         let short_lane = Arc::new(Queue::new(capacity));
@@ -29,11 +30,10 @@ impl<M> Lanes<M> {
     /// Adds a job, or returns it if its queue is full or closed.
     pub(in crate::store) fn push(
         &self,
-        job: Job<M>,
+        job: ReadJob<M>,
         is_background: bool,
-    ) -> Result<(), PushError<Job<M>>> {
-        let is_short =
-            matches!(&job, Job::Fetch { request: range, .. } if range.bytes <= SHORT_BYTES_MAX);
+    ) -> Result<(), PushError<ReadJob<M>>> {
+        let is_short = matches!(&job, ReadJob::Fetch { request: range, .. } if range.bytes <= SHORT_READ_BYTES_MAX);
         match (is_background, is_short) {
             (true, _) => self.long_lane.push_background(job),
             (false, true) => self.short_lane.push(job),
@@ -52,7 +52,7 @@ impl<M> Lanes<M> {
     }
 
     /// Removes all waiting jobs. Used when the reader threads are gone.
-    pub(in crate::store) fn drain(&self) -> impl Iterator<Item = Job<M>> {
+    pub(in crate::store) fn drain(&self) -> impl Iterator<Item = ReadJob<M>> {
         self.long_lane
             .drain()
             .into_iter()
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn short_reads_do_not_wait_for_long_ones() {
-        let lanes = Lanes::<Vec<u8>>::new(2);
+        let lanes = ReadLanes::<Vec<u8>>::new(2);
         let stripe = StripeId {
             meta_group: MetaGroupId(1),
             lease: LeaseId(2),
@@ -86,7 +86,7 @@ mod tests {
                 offset: 0,
                 bytes,
             };
-            let job = Job::Fetch {
+            let job = ReadJob::Fetch {
                 request: range,
                 skip_verification: false,
                 memory: Vec::new(),
@@ -94,10 +94,14 @@ mod tests {
             };
             lanes.push(job, is_background).is_ok()
         };
-        assert!(push(SHORT_BYTES_MAX + 1, false) && push(SHORT_BYTES_MAX + 1, false));
-        assert!(!push(SHORT_BYTES_MAX + 1, false), "its queue is full");
-        assert!(push(SHORT_BYTES_MAX, false) && push(1, true));
-        assert!(lanes.push(Job::Verify(key, Box::new(|_| {})), true).is_ok());
+        assert!(push(SHORT_READ_BYTES_MAX + 1, false) && push(SHORT_READ_BYTES_MAX + 1, false));
+        assert!(!push(SHORT_READ_BYTES_MAX + 1, false), "its queue is full");
+        assert!(push(SHORT_READ_BYTES_MAX, false) && push(1, true));
+        assert!(
+            lanes
+                .push(ReadJob::Verify(key, Box::new(|_| {})), true)
+                .is_ok()
+        );
         assert_eq!(
             (lanes.long_lane.len(), lanes.short_lane.len(), lanes.len()),
             (4, 1, 5)

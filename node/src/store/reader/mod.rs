@@ -1,20 +1,22 @@
 //! The reader thread: takes a batch of requests, reads them concurrently, verifies them and
 //! responds.
 //!
-//! All returned data is checked against its header, its table's digest and the CRC of each block,
-//! except for blocks that the peer verifies itself. The stamp and header confirm that it is the
-//! requested record. Only the requested blocks are read, plus the record's first block, which holds
-//! the header and table.
+//! Before data is returned, the record's header, the digest of its checksum table and the CRC of
+//! each block are verified. The block CRCs are skipped if the peer verifies them itself. The stamp
+//! and header confirm that the right record was read. Only the requested blocks are read, plus the
+//! record's first block, which holds the header and table.
 //!
-//! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk; several of
-//! them take the disk out of service ([`ReadFailures`]). A disk that is out of service still serves
-//! reads, since each block has a checksum and it may hold the last good copy. But it never reports
-//! a copy as intact, since the caller might then delete other copies.
+//! An unreadable copy is treated like a damaged one, and rebuilt elsewhere on the disk. Several
+//! unreadable copies take the disk out of service ([`ReadFailures`]).
+//!
+//! A disk that is out of service still serves reads, because it may hold the last good copy and
+//! every block has a checksum. But such a disk never reports a copy as intact, since the caller
+//! might then delete other copies.
 
 mod lanes;
 mod unreadable;
 
-pub(super) use lanes::Lanes;
+pub(super) use lanes::ReadLanes;
 pub(super) use unreadable::ReadFailures;
 
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, Read};
@@ -37,15 +39,15 @@ use tenfour_types::shard_service::{ShardError, ShardTable};
 
 /// Maximum number of jobs read concurrently.
 const BATCH_JOBS_MAX: usize = 32;
-/// Batch size of the long lane while there are short reads, which would otherwise wait behind the
-/// long ones in the device's own queue.
-const LONG_BATCH_UNDER_CONTENTION: usize = 2;
-/// How long a short read limits the long lane's batches.
+/// Batch size of the long-read queue while the short-read queue is busy. With larger batches, short
+/// reads would wait behind long ones in the device's own queue.
+const CONTENDED_BATCH_JOBS_MAX: usize = 2;
+/// How long after a short read the long lane's batches stay small.
 const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of queued verifications.
-const VERIFIES_MAX: usize = 4096;
+const PENDING_VERIFICATIONS_MAX: usize = 4096;
 /// Attempts to read a whole copy before it counts as unreadable.
-const READ_ATTEMPTS: usize = 3;
+const READ_ATTEMPTS_MAX: usize = 3;
 
 /// Returns the buffer size for a fetch of `bytes`: the range and the record's first block, each
 /// rounded to whole disk blocks.
@@ -63,7 +65,8 @@ pub struct FetchedBlocks<M> {
     pub table: ShardTable,
 }
 
-/// Called once, on a storage thread, so it must only forward the outcome.
+/// Receives the outcome of a fetch. The callback runs once, on a storage thread, so it must only
+/// forward the outcome.
 pub type FetchCallback<M> = Box<dyn FnOnce(Result<FetchedBlocks<M>, (M, ShardError)>) + Send>;
 /// Like [`FetchCallback`], for the verification of a whole copy.
 pub type VerifyCallback = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
@@ -73,11 +76,11 @@ pub struct FetchRange {
     pub key: ShardKey,
     /// First payload byte, a multiple of `CRC_BLOCK_BYTES`.
     pub offset: u32,
-    /// Length, which must reach the end of a block or of the payload.
+    /// Length of the range, which must end at a block boundary or at the end of the payload.
     pub bytes: u32,
 }
 
-pub(super) enum Job<M> {
+pub(super) enum ReadJob<M> {
     Fetch {
         request: FetchRange,
         /// The caller verifies the blocks.
@@ -88,7 +91,7 @@ pub(super) enum Job<M> {
     Verify(ShardKey, VerifyCallback),
 }
 
-impl<M> Job<M> {
+impl<M> ReadJob<M> {
     pub(super) fn reject(self, error: ShardError) {
         match self {
             Self::Fetch {
@@ -102,7 +105,7 @@ impl<M> Job<M> {
 pub(super) struct Reader<D: Disk, M> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
-    pub(super) queue: Arc<Queue<Job<M>>>,
+    pub(super) queue: Arc<Queue<ReadJob<M>>>,
     pub(super) disk_id: DiskId,
     pub(super) read_failures: ReadFailures,
 }
@@ -138,7 +141,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             let mut fetches = Vec::new();
             for job in jobs.drain(..) {
                 match job {
-                    Job::Fetch {
+                    ReadJob::Fetch {
                         request,
                         skip_verification,
                         memory,
@@ -149,18 +152,22 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                         }
                         Err(error) => callback(Err((memory, error))),
                     },
-                    Job::Verify(_, callback) if pending_verifications.len() >= VERIFIES_MAX => {
+                    ReadJob::Verify(_, callback)
+                        if pending_verifications.len() >= PENDING_VERIFICATIONS_MAX =>
+                    {
                         callback(Err(ShardError::Overloaded));
                     }
-                    Job::Verify(key, callback) => pending_verifications.push_back((key, callback)),
+                    ReadJob::Verify(key, callback) => {
+                        pending_verifications.push_back((key, callback));
+                    }
                 }
             }
             self.read_batch(&mut fetches);
             for fetch in fetches {
                 self.finish_fetch(fetch);
             }
-            // Verifications come from scrub and repair. Do one per batch, so that a fetch waits for
-            // at most one.
+            // Verifications come from scrub and repair. Run only one per batch, so that a fetch
+            // waits for at most one verification.
             if let Some((key, callback)) = pending_verifications.pop_front() {
                 let scratch =
                     scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
@@ -171,7 +178,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
 
     fn batch_size(&self) -> usize {
         if self.queue.is_sibling_busy(CONTENTION_WINDOW) {
-            LONG_BATCH_UNDER_CONTENTION
+            CONTENDED_BATCH_JOBS_MAX
         } else {
             BATCH_JOBS_MAX
         }
@@ -188,9 +195,9 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         Ok(plan)
     }
 
-    fn open_segment(&self, segment: u32) -> Result<(Arc<D::File>, u64), ShardError> {
+    fn open_segment(&self, segment_number: u32) -> Result<(Arc<D::File>, u64), ShardError> {
         self.shared
-            .open_segment(segment)
+            .open_segment(segment_number)
             .map_err(|error| match error.kind() {
                 ErrorKind::NotFound => ShardError::Damaged,
                 _ if is_out_of_descriptors(&error) => ShardError::Overloaded,
@@ -225,7 +232,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         if reads.is_empty() {
             return;
         }
-        let timing = &self.shared.health.timing;
+        let timing = &self.shared.health.timers;
         timing.reads.time(|| self.engine.read(&mut reads));
         let mut results = reads
             .into_iter()
@@ -248,7 +255,8 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 range: fetch.range,
                 table,
             })),
-            // Blame the copy only if it was not moved or deleted between the lookup and the read.
+            // Mark the copy as damaged only if it was not moved or deleted between the lookup and
+            // the read.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
                     tracing::warn!(
@@ -256,36 +264,37 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                         key = ?fetch.request.key,
                         row = ?fetch.row,
                         %error,
-                        "found a bad shard"
+                        "found a bad shard (damaged or unreadable); marking it for repair"
                     );
                     self.shared.index.mark_damaged(fetch.request.key);
                 }
                 (fetch.callback)(Err((fetch.memory, error)));
             }
-            Err(_) => {
-                match self.plan_fetch(fetch.request, &fetch.memory) {
-                    Ok(plan) => {
-                        let mut retry = [plan.into_pending(
-                            fetch.skip_verification,
-                            fetch.memory,
-                            fetch.callback,
-                        )];
-                        self.read_batch(&mut retry);
-                        let [retry] = retry;
-                        match self.verify_fetch(&retry) {
-                            Ok(table) => {
-                                (retry.callback)(Ok(FetchedBlocks {
-                                    memory: retry.memory,
-                                    range: retry.range,
-                                    table,
-                                }));
-                            }
-                            Err(error) => (retry.callback)(Err((retry.memory, error))),
+            Err(_) => match self.plan_fetch(fetch.request, &fetch.memory) {
+                Ok(plan) => {
+                    let mut retry_batch =
+                        [
+                            plan.into_pending(
+                                fetch.skip_verification,
+                                fetch.memory,
+                                fetch.callback,
+                            ),
+                        ];
+                    self.read_batch(&mut retry_batch);
+                    let [retried_fetch] = retry_batch;
+                    match self.verify_fetch(&retried_fetch) {
+                        Ok(table) => {
+                            (retried_fetch.callback)(Ok(FetchedBlocks {
+                                memory: retried_fetch.memory,
+                                range: retried_fetch.range,
+                                table,
+                            }));
                         }
+                        Err(error) => (retried_fetch.callback)(Err((retried_fetch.memory, error))),
                     }
-                    Err(error) => (fetch.callback)(Err((fetch.memory, error))),
                 }
-            }
+                Err(error) => (fetch.callback)(Err((fetch.memory, error))),
+            },
         }
     }
 
@@ -330,15 +339,16 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         }
         let location = self.shared.locate(key);
         let mut result = self.read_record(key, location, scratch);
-        for _ in 1..READ_ATTEMPTS {
+        for _ in 1..READ_ATTEMPTS_MAX {
             if result == Err(ShardError::Disk) {
                 result = self.read_record(key, location, scratch);
             }
         }
         match result {
-            // Any earlier failure was a transient I/O fault, or has been repaired.
+            // Clear the damage mark: any earlier failure was a transient I/O fault, or has been
+            // repaired.
             Ok(()) => {
-                self.shared.index.take_damaged(key);
+                self.shared.index.take_damage_mark(key);
             }
             Err(error @ (ShardError::Damaged | ShardError::Disk))
                 if self.shared.locate(key) == location =>
@@ -374,7 +384,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let buffer = scratch
             .get_mut(..plan.first_read_bytes)
             .ok_or(ShardError::Damaged)?;
-        let (timing, engine) = (&self.shared.health.timing, &mut self.engine);
+        let (timing, engine) = (&self.shared.health.timers, &mut self.engine);
         let result = timing
             .reads
             .time(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), buffer));
@@ -409,19 +419,23 @@ impl<F> ReadPlan<F> {
             request.bytes as usize,
             row.payload_bytes as usize,
         );
-        let end = offset.checked_add(bytes)?;
+        let payload_end = offset.checked_add(bytes)?;
         let is_block_aligned = offset.is_multiple_of(CRC_BLOCK_BYTES)
-            && (end.is_multiple_of(CRC_BLOCK_BYTES) || end == payload_bytes);
-        if bytes == 0 || end > payload_bytes || !is_block_aligned {
+            && (payload_end.is_multiple_of(CRC_BLOCK_BYTES) || payload_end == payload_bytes);
+        if bytes == 0 || payload_end > payload_bytes || !is_block_aligned {
             return None;
         }
-        let start = header_bytes(payload_bytes) + offset;
-        let disk_end = (start + bytes)
+        let offset_in_record = header_bytes(payload_bytes) + offset;
+        let aligned_end = (offset_in_record + bytes)
             .next_multiple_of(BLOCK_BYTES)
             .min(record_bytes(payload_bytes));
-        let disk_start = start / BLOCK_BYTES * BLOCK_BYTES;
-        if disk_start <= BLOCK_BYTES {
-            let (range, second_read, first_read_bytes) = (start..start + bytes, None, disk_end);
+        let aligned_start = offset_in_record / BLOCK_BYTES * BLOCK_BYTES;
+        if aligned_start <= BLOCK_BYTES {
+            let (range, second_read, first_read_bytes) = (
+                offset_in_record..offset_in_record + bytes,
+                None,
+                aligned_end,
+            );
             return Some(Self {
                 request,
                 row,
@@ -432,10 +446,10 @@ impl<F> ReadPlan<F> {
                 first_read_bytes,
             });
         }
-        let buffer_offset = BLOCK_BYTES + start - disk_start;
+        let buffer_offset = BLOCK_BYTES + offset_in_record - aligned_start;
         let second_read = Some((
-            u64::from(row.offset) + disk_start as u64,
-            BLOCK_BYTES..BLOCK_BYTES + disk_end - disk_start,
+            u64::from(row.offset) + aligned_start as u64,
+            BLOCK_BYTES..BLOCK_BYTES + aligned_end - aligned_start,
         ));
         Some(Self {
             request,
@@ -491,7 +505,7 @@ fn map_read_error(result: &io::Result<()>) -> Result<(), ShardError> {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(ShardError::Damaged),
         Err(error) => {
-            tracing::warn!(%error, "disk read failed");
+            tracing::warn!(%error, "failed to read a shard from the disk");
             Err(ShardError::Disk)
         }
     }
@@ -530,9 +544,9 @@ fn check_blocks(
     range: &Range<usize>,
     table: &ShardTable,
 ) -> Result<(), ShardError> {
-    let bytes = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
+    let blocks = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
     let first_block = request.offset as usize / CRC_BLOCK_BYTES;
-    let is_intact = verify_blocks(bytes, first_block, &table.block_sums).is_ok();
+    let is_intact = verify_blocks(blocks, first_block, &table.block_sums).is_ok();
     if is_intact || is_planted(Bug::DigestIgnored) {
         Ok(())
     } else {

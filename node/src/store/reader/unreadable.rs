@@ -1,16 +1,16 @@
 //! Decides when read failures take a disk out of service.
 //!
 //! A single unreadable copy indicates a bad sector, and the shard is rebuilt elsewhere on the same
-//! disk. Several distinct ones within a day indicate a failing disk, which would also lose whatever
-//! is rebuilt on it. Each copy counts once, however often it is retried.
+//! disk. Several distinct unreadable copies within a day indicate a failing disk, which would also
+//! lose whatever is rebuilt on it. Each copy counts once, however often its read is retried.
 
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};
 
-/// Maximum number of distinct unreadable copies within [`WINDOW`]. One more takes the disk out of
-/// service.
+/// Maximum number of distinct unreadable copies within [`FAILURE_WINDOW`]. One more takes the disk
+/// out of service.
 const UNREADABLE_COPIES_MAX: usize = 8;
-const WINDOW: Duration = Duration::from_secs(24 * 3600);
+const FAILURE_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// Segment, offset and detection time of each unreadable copy.
 #[derive(Default)]
@@ -19,8 +19,9 @@ pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 impl ReadFailures {
     /// Records an unreadable copy, and returns whether to take the disk out of service.
     pub(in crate::store) fn record_failure(&mut self, copy: &IndexRow, now: Instant) -> bool {
-        self.0
-            .retain(|(.., detected_at)| now.saturating_duration_since(*detected_at) < WINDOW);
+        self.0.retain(|(.., detected_at)| {
+            now.saturating_duration_since(*detected_at) < FAILURE_WINDOW
+        });
         if self
             .0
             .iter()
@@ -38,7 +39,7 @@ mod tests {
 
     #[test]
     fn only_distinct_failures_within_a_day_fail_the_disk() {
-        let (started, hour) = (Instant::now(), Duration::from_secs(3600));
+        let (started_at, hour) = (Instant::now(), Duration::from_secs(3600));
         let row_at = |offset| IndexRow {
             segment: 1,
             offset,
@@ -46,13 +47,13 @@ mod tests {
             sequence: 1,
         };
         let mut read_failures = ReadFailures::default();
-        assert!((0..100).all(|_| !read_failures.record_failure(&row_at(0), started)));
+        assert!((0..100).all(|_| !read_failures.record_failure(&row_at(0), started_at)));
         assert!(
-            (1..8).all(|offset| !read_failures.record_failure(&row_at(offset), started + hour))
+            (1..8).all(|offset| !read_failures.record_failure(&row_at(offset), started_at + hour))
         );
-        assert!(read_failures.record_failure(&row_at(8), started + 2 * hour));
+        assert!(read_failures.record_failure(&row_at(8), started_at + 2 * hour));
         assert!(
-            !read_failures.record_failure(&row_at(9), started + 25 * hour),
+            !read_failures.record_failure(&row_at(9), started_at + 25 * hour),
             "the earlier failures have expired"
         );
     }

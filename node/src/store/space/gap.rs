@@ -1,7 +1,7 @@
 //! Tracks the unindexed part of the log (the gap) while the index is rebuilt online.
 //!
-//! Invariant: a segment in the gap looks empty, but is not recycled until a checkpoint records that
-//! it is indexed.
+//! Invariant: a segment in the gap appears to be empty, but is not recycled until a checkpoint
+//! records that it is indexed.
 
 use super::{Segment, State};
 use crate::store::index::Gap;
@@ -21,8 +21,8 @@ impl<F> State<F> {
             .any(|gap| gap.contains(order))
     }
 
-    /// Returns an upper bound on the disk space for the missing rows, assuming that all records
-    /// have the minimum size.
+    /// Returns an upper bound on the disk space that the missing index rows will need, by assuming
+    /// that all records have the minimum size.
     pub(in crate::store) fn unindexed_rows_bytes(&self, segment_bytes: u64) -> u64 {
         let unindexed_count = self
             .segments
@@ -102,14 +102,14 @@ mod tests {
                 number,
             });
         }
-        let (end, limit) = (FIRST_RECORD_OFFSET + 4096, 8 << 20);
+        let (end_offset, limit_offset) = (FIRST_RECORD_OFFSET + 4096, 8 << 20);
         // The last segment is preallocated.
         state.active_head = Some(WriteHead {
             segment_number: 4,
             file: Arc::new(()),
-            end_offset: end,
-            zeroed_end: limit,
-            limit_offset: limit,
+            end_offset,
+            zeroed_end: limit_offset,
+            limit_offset,
         });
         state.checkpointed_order = 5;
         assert_eq!(state.recyclable_segments(), [0, 1, 2, 3, 5]);
@@ -132,12 +132,12 @@ mod tests {
                 Gap {
                     first_order: 0,
                     last_order: 5,
-                    end_offset: end
+                    end_offset
                 },
                 5
             )
         );
-        // The checkpointed gap decides, not the scan's progress.
+        // Recycling depends on the checkpointed gap, not just on the scan's progress.
         state.checkpointed_order = 5;
         state.checkpointed_gap = gap.remaining_after(1);
         state.gap = gap.remaining_after(4);

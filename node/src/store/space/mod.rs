@@ -25,16 +25,16 @@ pub(super) struct Space<F> {
     pub(super) maintenance_wakeup: Condvar,
     /// Signalled when space is ready, or is known to have run out.
     pub(super) space_ready: Condvar,
-    /// The compactor sleeps on this.
+    /// Signalled to wake the compactor early.
     pub(super) compactor_wakeup: Condvar,
     pub(super) segment_bytes: u32,
     pub(super) capacity_bytes: u64,
     /// Compaction rate limit in bytes per second; 0 means unlimited.
-    pub(super) compaction_rate: AtomicU64,
+    pub(super) compaction_bytes_per_second: AtomicU64,
     /// Total bytes moved by compaction.
     pub(super) moved_bytes: AtomicU64,
-    /// [`State::dead_bytes`] as last computed by the compactor. Walking all segments is too slow
-    /// for status queries.
+    /// The dead bytes in sealed segments, as last computed by the compactor. Walking all segments
+    /// is too slow for status queries.
     pub(super) dead_bytes: AtomicU64,
 }
 
@@ -73,12 +73,12 @@ impl<F> Space<F> {
             compactor_wakeup: Condvar::new(),
             segment_bytes,
             capacity_bytes,
-            compaction_rate: AtomicU64::new(COMPACTION_BYTES_PER_SECOND_DEFAULT),
+            compaction_bytes_per_second: AtomicU64::new(COMPACTION_BYTES_PER_SECOND_DEFAULT),
             moved_bytes: AtomicU64::new(0),
             dead_bytes: AtomicU64::new(0),
         };
-        // Let tombstones continue in the active segment, which would otherwise never be sealed and
-        // compacted.
+        // Start with enough free segments that tombstones may be written to the active segment.
+        // Otherwise that segment would never be sealed and compacted.
         space.lock().free_segment_count = space.reserved_segments(AllocationPurpose::Tombstone);
         space
     }
@@ -108,30 +108,31 @@ impl<F> Space<F> {
         state.record_allocation(bytes);
         let needs_maintenance = state.needs_maintenance(bytes);
         let State {
-            active_head: active,
+            active_head,
             segments,
             ..
         } = &mut *state;
-        let Some(head) = active else {
+        let Some(head) = active_head else {
             return Allocation::Pending;
         };
-        let (number, offset, file) = (head.segment_number, head.end_offset, Arc::clone(&head.file));
+        let (segment_number, offset, file) =
+            (head.segment_number, head.end_offset, Arc::clone(&head.file));
         head.end_offset += bytes;
         if needs_maintenance {
             self.maintenance_wakeup.notify_one();
         }
         let generation = segments
-            .get(&number)
+            .get(&segment_number)
             .map_or(0, |segment| segment.header.generation_id);
         Allocation::Allocated {
-            segment_number: number,
+            segment_number,
             generation,
             offset,
             file,
         }
     }
 
-    /// Waits until [`Space::allocate`] no longer returns `Pending`.
+    /// Waits until [`Self::allocate`] no longer returns `Pending`.
     pub(super) fn wait_for_space(&self, bytes: u32, purpose: AllocationPurpose) {
         let mut state = self.lock();
         while !state.is_stopping {
@@ -156,11 +157,11 @@ impl<F> Space<F> {
     }
 
     /// Returns a segment's open file, if it is cached.
-    pub(super) fn cached_file(&self, number: u32) -> Option<Arc<F>> {
-        self.lock().open_files.get(&number).cloned()
+    pub(super) fn cached_file(&self, segment_number: u32) -> Option<Arc<F>> {
+        self.lock().open_files.get(&segment_number).cloned()
     }
 
-    /// Returns the disk's live shard count and bytes.
+    /// Returns the number of live shards on the disk, and their total size.
     pub(super) fn live_totals(&self) -> (u64, u64) {
         self.lock().live_totals
     }

@@ -1,14 +1,15 @@
 //! Free segments, and the reserve for tombstones and compaction.
 //!
-//! Invariant: after shards and then tombstones have used all they may, a whole segment remains for
-//! compaction to move records into.
+//! Invariant: even when shards and tombstones have used all the space allowed to them, a whole
+//! segment remains for compaction to move records into.
 
 use super::{AllocationPurpose, Space, State};
 
-/// A disk with this many segments reserves one spare; with twice as many, two.
+/// A disk with this many segments reserves one spare segment. A disk with twice as many reserves
+/// two.
 const SPARE_THRESHOLD_SEGMENTS: u64 = 8;
-/// One more spare is reserved per this many segments. Those spares can hold the tombstones for a
-/// tenth of the shards, even if all shards have the smallest size.
+/// One more spare segment is reserved for every this many segments. These spares can hold the
+/// tombstones for a tenth of the disk's shards, even if all shards have the minimum size.
 const SEGMENTS_PER_SPARE: u64 = 512;
 
 impl<F> Space<F> {
@@ -19,9 +20,9 @@ impl<F> Space<F> {
         (max_segments / SPARE_THRESHOLD_SEGMENTS).min(2 + max_segments / SEGMENTS_PER_SPARE)
     }
 
-    /// Returns the total space for shards, including what they already use. It is less than the
-    /// capacity if the disk is short of space.
-    pub(in crate::store) fn bytes_for_shards(&self) -> u64 {
+    /// Returns the total space for shards, used or free. This is less than the configured capacity
+    /// if the file system is short of space.
+    pub(in crate::store) fn shard_capacity_bytes(&self) -> u64 {
         let state = self.lock();
         let existing_segments = (state.segments.len() - state.released_segments.len()) as u64;
         let creatable_segments = self
@@ -32,9 +33,9 @@ impl<F> Space<F> {
             * u64::from(self.segment_bytes)
     }
 
-    /// Returns how many other segments must be free for an allocation. With two or more spares,
-    /// tombstones leave the last one to compaction; otherwise they could fill it, at a block each,
-    /// and no space could be reclaimed.
+    /// Returns how many segments must remain free for an allocation with this purpose to be
+    /// allowed. With two or more spares, tombstones leave the last spare to compaction. Otherwise
+    /// tombstones could fill it, at one block each, and no space could be reclaimed.
     pub(in crate::store) fn reserved_segments(&self, purpose: AllocationPurpose) -> u64 {
         match purpose {
             AllocationPurpose::Shard => self.spare_segments(),
@@ -48,11 +49,11 @@ impl<F> State<F> {
     /// Returns the number of segments available for a new generation: recyclable ones, and new
     /// files that fit on the disk.
     pub(in crate::store) fn free_segments(&self, space: &Space<F>) -> u64 {
-        self.free_segments_with(space, &self.recyclable_segments())
+        self.count_free_segments_with(space, &self.recyclable_segments())
     }
 
     /// Like `free_segments`, with the recyclable segments already known.
-    pub(in crate::store) fn free_segments_with(
+    pub(in crate::store) fn count_free_segments_with(
         &self,
         space: &Space<F>,
         recyclable_segments: &[u32],
@@ -66,9 +67,10 @@ impl<F> State<F> {
             + (creatable_segments + released_count).min(self.creatable_files)
     }
 
-    /// Raises `free_segment_count` if more segments have become free. The count drops only when a
-    /// segment is taken, so the index's temporary use of space does not affect the active segment.
-    /// Counting is slow with many segments, and is skipped once all spares are free.
+    /// Raises `free_segment_count` if more segments have become free. It never lowers the count;
+    /// only taking a segment does. This keeps the index's temporary use of disk space from stopping
+    /// writes to the active segment. Counting is slow with many segments, so it is skipped once all
+    /// spares are free.
     pub(in crate::store) fn update_free_count(&mut self, space: &Space<F>) {
         if self.free_segment_count < space.spare_segments() {
             self.free_segment_count = self.free_segment_count.max(self.free_segments(space));

@@ -16,7 +16,8 @@ pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
 /// the data on the disk.
 const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
 const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
-// Only half of the zero-ahead range is zeroed urgently, so a larger batch would wait forever.
+// Only half of the zero-ahead range is zeroed with priority, so a move batch larger than that half
+// could wait forever.
 const _: () = assert!(
     ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX
         && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
@@ -34,7 +35,7 @@ const OPEN_FILES_MAX: usize = 64;
 pub(in crate::store) struct State<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
     /// The current generations of all segments.
-    pub(in crate::store) generations: HashSet<u64>,
+    pub(in crate::store) live_generations: HashSet<u64>,
     /// Segments without live records.
     pub(super) dead_segments: BTreeSet<u32>,
     /// Free segments that were truncated to their headers. Reusing one takes as much space as a new
@@ -44,24 +45,26 @@ pub(in crate::store) struct State<F> {
     pub(super) live_totals: (u64, u64),
     pub(in crate::store) active_head: Option<WriteHead<F>>,
     pub(in crate::store) next_head: Option<WriteHead<F>>,
-    /// No segment is available for shards.
+    /// Whether no segment is available for shards.
     pub(in crate::store) is_full: bool,
-    /// No segment is available for moved records or tombstones either.
+    /// Whether no segment is available even for moved records or tombstones.
     pub(in crate::store) is_completely_full: bool,
-    /// Number of free segments as of the last allocation, raised if more have been found since.
+    /// Number of free segments when a segment was last taken, raised if more have become free
+    /// since.
     pub(in crate::store) free_segment_count: u64,
     /// Number of further segment files that fit on the disk, as of the last check.
     pub(in crate::store) creatable_files: u64,
-    /// Disk usage of the index when it was last complete; a rebuild needs as much again. `None` if
-    /// it has been incomplete since startup.
+    /// Disk usage of the index when it was last complete, which is the space that a rebuild needs.
+    /// `None` if the index has been incomplete since startup.
     pub(in crate::store) full_index_bytes: Option<u64>,
-    /// Tombstones or moved records can only be placed in the spare segment reserved for them.
+    /// Whether tombstones or moved records are waiting for one of the spare segments reserved for
+    /// them.
     pub(in crate::store) needs_spare: bool,
     pub(in crate::store) is_stopping: bool,
     /// An append is in progress. Initially true, because torn records found by recovery are erased
     /// first.
     pub(in crate::store) is_appending: bool,
-    /// The index is being rebuilt from the segments, so nothing may be appended.
+    /// The index is being replaced for a rebuild, so nothing may be appended.
     pub(in crate::store) is_rebuilding: bool,
     pub(in crate::store) pending_checkpoint: Option<FrozenRows>,
     /// The checkpoint is waiting for free disk space.
@@ -75,7 +78,8 @@ pub(in crate::store) struct State<F> {
     /// crash.
     pub(in crate::store) checkpointed_gap: Option<Gap>,
     pub(in crate::store) next_sequence: u64,
-    /// Order of the next generation, including while its segment is being prepared.
+    /// Order of the next generation. Incremented only once that generation's segment has been
+    /// prepared.
     pub(in crate::store) next_order: u64,
     /// Segments that have changed since the last checkpoint.
     pub(in crate::store) dirty_segments: BTreeSet<u32>,
@@ -88,7 +92,7 @@ pub(in crate::store) struct State<F> {
     /// Whether some of the space ahead of the heads was allocated but not zeroed.
     pub(in crate::store) has_unwritten_space: bool,
     pub(super) open_files: HashMap<u32, Arc<F>>,
-    pub(super) open_order: VecDeque<u32>,
+    pub(super) open_file_order: VecDeque<u32>,
 }
 
 /// A segment's current generation and its live data.
@@ -102,19 +106,19 @@ pub(in crate::store) struct Segment {
 
 impl Segment {
     pub(in crate::store) fn new(header: SegmentHeader) -> Self {
-        let live = LiveStats {
+        let live_stats = LiveStats {
             order: header.order,
             ..LiveStats::default()
         };
         Self {
             header,
-            live_stats: live,
+            live_stats,
             tombstoned_generations: HashSet::new(),
         }
     }
 }
 
-/// The active segment, or the next one.
+/// The write position in the active segment, or in the next one.
 pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) segment_number: u32,
     pub(in crate::store) file: Arc<F>,
@@ -132,8 +136,8 @@ impl<F> WriteHead<F> {
         self.limit_offset / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
-    /// Whether the next segment should be prepared once `bytes` more are placed. Triggers before
-    /// any writer has to stop at the reserve.
+    /// Whether the next segment should be prepared once `bytes` more are appended. This becomes
+    /// true before any writer reaches the tombstone reserve and has to stop.
     pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
         let remaining = self
             .limit_offset
@@ -147,7 +151,7 @@ pub(super) enum Placement {
     ActiveSegment,
     NextSegment,
     NotReady,
-    /// In a new segment, which may be the reserved spare.
+    /// A new segment is needed, and it may be one of the reserved spares.
     SpareSegment,
     Full,
 }
@@ -161,7 +165,7 @@ impl<F> State<F> {
             .unwrap_or(1);
         let is_dead = |(_, segment): &(&u32, &Segment)| segment.live_stats.records == 0;
         Self {
-            generations: segments
+            live_generations: segments
                 .values()
                 .map(|segment| segment.header.generation_id)
                 .collect(),
@@ -202,7 +206,7 @@ impl<F> State<F> {
             has_large_records: false,
             has_unwritten_space: false,
             open_files: HashMap::new(),
-            open_order: VecDeque::new(),
+            open_file_order: VecDeque::new(),
         }
     }
 
@@ -210,12 +214,12 @@ impl<F> State<F> {
         &self,
         bytes: u32,
         purpose: AllocationPurpose,
-        reserved_segments: u64,
+        reserved_segment_count: u64,
     ) -> Placement {
         let fits = |head: &WriteHead<F>, reserve_bytes: u32| {
             head.end_offset.saturating_add(bytes) <= head.limit_offset.saturating_sub(reserve_bytes)
         };
-        let placement_in = |head: &WriteHead<F>| {
+        let placement_if_zeroed = |head: &WriteHead<F>| {
             if head.end_offset.saturating_add(bytes) <= head.zeroed_end {
                 Placement::ActiveSegment
             } else {
@@ -228,21 +232,23 @@ impl<F> State<F> {
         );
         // The next segment is still unused, so it counts as free.
         let is_below_reserve =
-            self.free_segment_count + u64::from(self.next_head.is_some()) < reserved_segments;
+            self.free_segment_count + u64::from(self.next_head.is_some()) < reserved_segment_count;
         match (&self.active_head, &self.next_head) {
             (Some(_), _) if is_below_reserve => Placement::Full,
-            (Some(head), Some(_)) if fits(head, 0) => placement_in(head),
+            (Some(head), Some(_)) if fits(head, 0) => placement_if_zeroed(head),
             (_, Some(_))
                 if purpose == AllocationPurpose::Shard
-                    && self.free_segment_count < reserved_segments =>
+                    && self.free_segment_count < reserved_segment_count =>
             {
                 Placement::Full
             }
-            // Switch even for a tombstone that may not use the next segment, because only a sealed
-            // segment can be compacted.
+            // Switch segments even for a tombstone that is not allowed to use the next segment: the
+            // switch seals the active segment, and only a sealed segment can be compacted.
             (_, Some(_)) => Placement::NextSegment,
-            (Some(head), None) if is_tombstone && fits(head, 0) => placement_in(head),
-            (Some(head), None) if fits(head, head.tombstone_reserve_bytes()) => placement_in(head),
+            (Some(head), None) if is_tombstone && fits(head, 0) => placement_if_zeroed(head),
+            (Some(head), None) if fits(head, head.tombstone_reserve_bytes()) => {
+                placement_if_zeroed(head)
+            }
             (_, None) if purpose != AllocationPurpose::Shard && !self.is_completely_full => {
                 Placement::SpareSegment
             }
@@ -274,8 +280,9 @@ impl<F> State<F> {
         }
     }
 
-    /// Returns how many bytes to zero ahead. If a new disk zeroed as much as a busy one, it would
-    /// delay its first writer, and the writers of other disks on the same device.
+    /// Returns how many bytes to zero ahead. The amount grows with the data on the disk. Zeroing
+    /// the maximum on a new disk would delay its first write, and also writes to other disks that
+    /// share its device.
     pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
         let Some(head) = &self.active_head else {
             return ZERO_AHEAD_BYTES_MIN;
@@ -300,16 +307,17 @@ impl<F> State<F> {
         if self.has_unwritten_space && !self.has_large_records {
             return true;
         }
-        let (has_no_next, is_full) = (self.next_head.is_none(), self.is_full);
+        let (lacks_next_segment, is_full) = (self.next_head.is_none(), self.is_full);
         self.active_head.as_ref().is_none_or(|head| {
-            let end = head.end_offset.saturating_add(bytes);
-            let needs_zeroing = head.zeroed_end.saturating_sub(end) < self.zero_ahead_bytes()
+            let end_offset = head.end_offset.saturating_add(bytes);
+            let needs_zeroing = head.zeroed_end.saturating_sub(end_offset)
+                < self.zero_ahead_bytes()
                 && head.zeroed_end < head.limit_offset;
-            needs_zeroing || (has_no_next && !is_full && head.needs_next_segment(bytes))
+            needs_zeroing || (lacks_next_segment && !is_full && head.needs_next_segment(bytes))
         })
     }
 
-    /// Whether a dead segment needs only a checkpoint before it can be recycled.
+    /// Whether some segment without live records needs only a checkpoint before it can be recycled.
     pub(in crate::store) fn awaits_checkpoint(&self) -> bool {
         let current_order = self.position().order;
         let needs_checkpoint = |segment: &Segment| {
@@ -327,19 +335,19 @@ impl<F> State<F> {
     /// Starts a new generation of a segment, ending the previous one. Returns whether there was a
     /// previous one.
     pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
-        let previous = self.segments.insert(header.number, Segment::new(header));
-        if let Some(previous) = &previous {
-            self.generations.remove(&previous.header.generation_id);
+        let previous_segment = self.segments.insert(header.number, Segment::new(header));
+        if let Some(previous) = &previous_segment {
+            self.live_generations.remove(&previous.header.generation_id);
             self.live_totals = (
                 self.live_totals.0 - previous.live_stats.records,
                 self.live_totals.1 - previous.live_stats.bytes,
             );
         }
-        self.generations.insert(header.generation_id);
+        self.live_generations.insert(header.generation_id);
         self.dead_segments.insert(header.number);
         self.dirty_segments.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
-        previous.is_some()
+        previous_segment.is_some()
     }
 
     /// Includes the segment headers in all future checkpoints.
@@ -358,15 +366,15 @@ impl<F> State<F> {
             .max_by_key(|header| header.order)
     }
 
-    /// Records that tombstones in segment `number` refer to these generations.
+    /// Records that tombstones in the given segment refer to these generations.
     pub(in crate::store) fn add_tombstone_refs(
         &mut self,
-        number: u32,
+        segment_number: u32,
         generations: impl Iterator<Item = u64>,
     ) {
-        if let Some(segment) = self.segments.get_mut(&number) {
+        if let Some(segment) = self.segments.get_mut(&segment_number) {
             segment.tombstoned_generations.extend(generations);
-            self.dirty_segments.insert(number);
+            self.dirty_segments.insert(segment_number);
         }
     }
 
@@ -382,13 +390,13 @@ impl<F> State<F> {
         }
     }
 
-    pub(in crate::store) fn cache_file(&mut self, number: u32, file: Arc<F>) {
-        if self.open_files.insert(number, file).is_none() {
-            self.open_order.push_back(number);
+    pub(in crate::store) fn cache_file(&mut self, segment_number: u32, file: Arc<F>) {
+        if self.open_files.insert(segment_number, file).is_none() {
+            self.open_file_order.push_back(segment_number);
         }
-        while self.open_order.len() > OPEN_FILES_MAX {
-            if let Some(oldest) = self.open_order.pop_front() {
-                self.open_files.remove(&oldest);
+        while self.open_file_order.len() > OPEN_FILES_MAX {
+            if let Some(oldest_number) = self.open_file_order.pop_front() {
+                self.open_files.remove(&oldest_number);
             }
         }
     }
@@ -402,18 +410,24 @@ impl<F> State<F> {
             segment.filter(|segment| copy.sequence >= segment.header.min_sequence)
         {
             self.dirty_segments.insert(copy.segment);
-            let live = &mut segment.live_stats;
+            let live_stats = &mut segment.live_stats;
             if is_added {
-                live.records += 1;
-                live.bytes += record_bytes;
+                live_stats.records += 1;
+                live_stats.bytes += record_bytes;
                 self.live_totals = (self.live_totals.0 + 1, self.live_totals.1 + record_bytes);
                 self.dead_segments.remove(&copy.segment);
             } else {
-                let (records, bytes) = (live.records.min(1), live.bytes.min(record_bytes));
-                live.records -= records;
-                live.bytes -= bytes;
-                self.live_totals = (self.live_totals.0 - records, self.live_totals.1 - bytes);
-                if live.records == 0 {
+                let (removed_records, removed_bytes) = (
+                    live_stats.records.min(1),
+                    live_stats.bytes.min(record_bytes),
+                );
+                live_stats.records -= removed_records;
+                live_stats.bytes -= removed_bytes;
+                self.live_totals = (
+                    self.live_totals.0 - removed_records,
+                    self.live_totals.1 - removed_bytes,
+                );
+                if live_stats.records == 0 {
                     self.dead_segments.insert(copy.segment);
                     self.clear_full();
                 }
@@ -426,9 +440,10 @@ impl<F> State<F> {
         (self.is_full, self.is_completely_full) = (false, false);
     }
 
-    /// Returns the summaries of the segments that changed since the last checkpoint. References to
-    /// ended generations are omitted.
-    pub(in crate::store) fn checkpoint_meta(&mut self) -> CheckpointMeta {
+    /// Returns the metadata for the next checkpoint, including summaries of the segments that
+    /// changed since the last one, and marks those segments as clean. References to ended
+    /// generations are omitted.
+    pub(in crate::store) fn take_checkpoint_meta(&mut self) -> CheckpointMeta {
         let dirty_segments = std::mem::take(&mut self.dirty_segments);
         let summarise = |segment: &Segment| SegmentSummary {
             segment: segment.header.number,
@@ -438,7 +453,7 @@ impl<F> State<F> {
                 .then_some(segment.header),
             tombstoned_generations: segment
                 .tombstoned_generations
-                .intersection(&self.generations)
+                .intersection(&self.live_generations)
                 .copied()
                 .collect(),
         };
@@ -448,14 +463,13 @@ impl<F> State<F> {
                 .filter_map(|number| self.segments.get(number))
                 .map(summarise)
                 .collect(),
-            generations_below: self
+            headers_below_order: self
                 .includes_headers_in_checkpoints
                 .then_some(self.next_order),
             gap: self.gap,
         }
     }
 
-    /// Returns the current end of the log.
     pub(in crate::store) fn position(&self) -> Position {
         let head = self.active_head.as_ref();
         let order = head
@@ -469,17 +483,17 @@ impl<F> State<F> {
     }
 
     /// Whether this is the active or the next segment.
-    pub(in crate::store) fn is_head(&self, number: u32) -> bool {
+    pub(in crate::store) fn is_head(&self, segment_number: u32) -> bool {
         [&self.active_head, &self.next_head]
             .into_iter()
             .flatten()
-            .any(|head| head.segment_number == number)
+            .any(|head| head.segment_number == segment_number)
     }
 
-    /// Returns the segments that can be recycled: they have no live records, their tombstones refer
-    /// to no other existing generation, and the checkpoint covers all their records (or an earlier
-    /// run prepared them and never used them). Unindexed segments are excluded, because they only
-    /// appear to be dead.
+    /// Returns the segments that can be recycled. Such a segment has no live records, and its
+    /// tombstones refer to no other existing generation. It must also be covered by the checkpoint,
+    /// unless it was prepared before the last restart and never used. Unindexed segments are
+    /// excluded, because they only appear to be empty.
     pub(in crate::store) fn recyclable_segments(&self) -> Vec<u32> {
         let current_order = self.position().order;
         let is_free = |segment: &Segment| {
@@ -489,7 +503,7 @@ impl<F> State<F> {
                     || segment.header.order > current_order)
                 && segment.tombstoned_generations.iter().all(|generation| {
                     *generation == segment.header.generation_id
-                        || !self.generations.contains(generation)
+                        || !self.live_generations.contains(generation)
                 })
         };
         self.dead_segments
@@ -507,7 +521,7 @@ mod tests {
     #[test]
     fn totals_equal_sum_of_segments() {
         let mut state = State::<()>::new(BTreeMap::new(), 0);
-        let header = |number, generation| SegmentHeader {
+        let make_header = |number, generation| SegmentHeader {
             generation_id: generation,
             order: generation,
             min_sequence: 0,
@@ -515,20 +529,20 @@ mod tests {
             segment_bytes: 8 << 20,
             number,
         };
-        let copy = |segment, payload_bytes| IndexRow {
+        let make_row = |segment, payload_bytes| IndexRow {
             segment,
             offset: FIRST_RECORD_OFFSET,
             payload_bytes,
             sequence: 1,
         };
-        state.start_generation(header(1, 1));
-        state.start_generation(header(2, 2));
-        let copies = [copy(1, 5_000), copy(2, 70_000), copy(2, 1)];
+        state.start_generation(make_header(1, 1));
+        state.start_generation(make_header(2, 2));
+        let copies = [make_row(1, 5_000), make_row(2, 70_000), make_row(2, 1)];
         copies
             .iter()
             .for_each(|copy| state.update_live_stats(copy, true));
         state.update_live_stats(&copies[1], false);
-        let bytes = [5_000, 1]
+        let live_bytes = [5_000, 1]
             .map(|bytes| record_bytes(bytes) as u64)
             .iter()
             .sum();
@@ -537,9 +551,9 @@ mod tests {
                 state.live_totals,
                 State::<()>::new(state.segments.clone(), 0).live_totals
             ),
-            ((2, bytes), (2, bytes))
+            ((2, live_bytes), (2, live_bytes))
         );
-        state.start_generation(header(2, 3));
+        state.start_generation(make_header(2, 3));
         assert_eq!(
             state.live_totals,
             (1, record_bytes(5_000) as u64),
@@ -549,7 +563,7 @@ mod tests {
 
     #[test]
     fn checkpoint_includes_only_changed_segments() {
-        let header = |number, order| SegmentHeader {
+        let make_header = |number, order| SegmentHeader {
             generation_id: 100 + order,
             order,
             min_sequence: 0,
@@ -559,11 +573,11 @@ mod tests {
         };
         let mut state = State::<()>::new(BTreeMap::new(), 0);
         for number in 0..1000 {
-            state.start_generation(header(number, u64::from(number) + 1));
+            state.start_generation(make_header(number, u64::from(number) + 1));
         }
         let checkpointed_segments = |state: &mut State<()>| -> Vec<u32> {
             state
-                .checkpoint_meta()
+                .take_checkpoint_meta()
                 .segments
                 .iter()
                 .map(|summary| summary.segment)
@@ -584,21 +598,21 @@ mod tests {
         };
         state.update_live_stats(&copy, true);
         state.add_tombstone_refs(7, [105].into_iter());
-        state.start_generation(header(9, 1001));
+        state.start_generation(make_header(9, 1001));
         assert_eq!(checkpointed_segments(&mut state), [5, 7, 9]);
         state.update_live_stats(&copy, false);
-        state.clear_tombstone_refs(&header(7, 8));
+        state.clear_tombstone_refs(&make_header(7, 8));
         assert_eq!(checkpointed_segments(&mut state), [5, 7]);
         state.enable_header_checkpoints();
         let CheckpointMeta {
             segments,
-            generations_below,
+            headers_below_order,
             ..
-        } = state.checkpoint_meta();
+        } = state.take_checkpoint_meta();
         assert_eq!(
-            (segments.len(), generations_below),
+            (segments.len(), headers_below_order),
             (1000, Some(1002)),
-            "the index does not have the headers yet"
+            "the first checkpoint with headers must include every segment"
         );
         assert!(
             segments
@@ -608,16 +622,16 @@ mod tests {
     }
 
     #[test]
-    fn waiter_triggers_next_segment_at_any_segment_size() {
-        for limit in [1 << 20, 64 << 20, 512 << 20, 1 << 30] {
+    fn next_segment_is_requested_before_writes_block_at_any_segment_size() {
+        for limit_offset in [1 << 20, 64 << 20, 512 << 20, 1 << 30] {
             let mut state = State::<()>::new(BTreeMap::new(), 0);
-            for end in (FIRST_RECORD_OFFSET..limit).step_by(64 << 10) {
+            for end_offset in (FIRST_RECORD_OFFSET..limit_offset).step_by(64 << 10) {
                 let head = WriteHead {
                     segment_number: 0,
                     file: Arc::new(()),
-                    end_offset: end,
-                    zeroed_end: limit,
-                    limit_offset: limit,
+                    end_offset,
+                    zeroed_end: limit_offset,
+                    limit_offset,
                 };
                 let needs_next_segment = head.needs_next_segment(0);
                 state.active_head = Some(head);
@@ -632,7 +646,7 @@ mod tests {
                     );
                     assert!(
                         is_placed || needs_next_segment,
-                        "{purpose:?} at {end} of {limit}"
+                        "{purpose:?} at {end_offset} of {limit_offset}"
                     );
                 }
             }

@@ -1,8 +1,8 @@
-//! Selects the segments to compact.
+//! Selects the segments to compact (the victims).
 //!
 //! Invariant: after the victims' live records have been appended again, fewer segments are in use
-//! than before, even if every new segment ends with a gap too small for the next record. Compaction
-//! therefore terminates, however large records are relative to a segment.
+//! than before. This holds even if every new segment ends with unused space too small for the next
+//! record. Compaction therefore terminates, however large records are relative to a segment.
 
 use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, Space, State};
@@ -19,8 +19,8 @@ const VICTIMS_MAX: usize = 16;
 const TOMBSTONE_RECORDS_MAX: usize = 16;
 
 impl<F> Space<F> {
-    /// Bytes moved per flush, unless a single record is longer. Small relative to a segment, since
-    /// a batch must fit into one.
+    /// Returns the bytes moved per flush, unless a single record is longer. The value is small
+    /// relative to a segment, since a batch must fit into one segment.
     pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
         ((self.segment_bytes - FIRST_RECORD_OFFSET) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
@@ -44,9 +44,9 @@ impl<F> State<F> {
         self.free_segments(space) <= space.spare_segments() + space.segments_max() / 16
     }
 
-    /// Returns the segments to compact, among those that `is_eligible` accepts by generation and
-    /// live record count. At least half of a segment must be dead, or a sixteenth if the disk is
-    /// nearly full.
+    /// Returns the segments to compact. Only segments for which `is_eligible(generation,
+    /// live_records)` is true are considered. At least half of a segment's bytes must be dead, or
+    /// at least a sixteenth if the disk is nearly full.
     pub(in crate::store) fn select_victims(
         &self,
         space: &Space<F>,
@@ -61,12 +61,12 @@ impl<F> State<F> {
         let is_candidate = |segment: &&Segment| {
             let Segment {
                 header,
-                live_stats: live,
+                live_stats,
                 tombstoned_generations,
             } = segment;
-            live.bytes <= live_bytes_max
-                && (live.records > 0 || !tombstoned_generations.is_empty())
-                && is_eligible(header.generation_id, live.records)
+            live_stats.bytes <= live_bytes_max
+                && (live_stats.records > 0 || !tombstoned_generations.is_empty())
+                && is_eligible(header.generation_id, live_stats.records)
         };
         let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live_stats.bytes);
@@ -110,11 +110,12 @@ impl<F> State<F> {
     }
 }
 
-/// Upper bound on the size of a segment's longest record, given that every other takes at least one
-/// block.
-fn max_record_size(live: LiveStats) -> u64 {
-    let other_records_bytes = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
-    live.bytes
+/// Returns an upper bound on the size of a segment's longest record, given that each of the other
+/// records takes at least one block.
+fn max_record_size(live_stats: LiveStats) -> u64 {
+    let other_records_bytes = live_stats.records.saturating_sub(1) * BLOCK_BYTES as u64;
+    live_stats
+        .bytes
         .saturating_sub(other_records_bytes)
         .min(RECORD_BYTES_MAX as u64)
 }

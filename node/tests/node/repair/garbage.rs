@@ -4,20 +4,20 @@
 use super::*;
 use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
 use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
-use tenfour_node::Collector;
+use tenfour_node::GarbageCollector;
 use tenfour_types::StripeId;
 
 type Copies = BTreeSet<(DiskId, ShardKey)>;
 
 impl Cluster {
-    fn start_collectors(&self) -> Vec<Collector> {
+    fn start_collectors(&self) -> Vec<GarbageCollector> {
         self.nodes
             .values()
             .map(|running_node| running_node.node.start_gc(self.metadata.clone()))
             .collect()
     }
 
-    /// All copies on all disks.
+    /// Returns all shard copies on all disks.
     fn stored_copies(&self) -> Copies {
         let mut stored_copies = Copies::new();
         for status in self
@@ -60,38 +60,39 @@ impl Cluster {
 
     /// Waits until at most `max_stripes` rows remain in the stripe table.
     async fn wait_for_stripe_count(&self, max_stripes: usize) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         while self.stripe_rows().await.len() > max_stripes {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Waits until the disks hold exactly the referenced copies.
     async fn wait_until_collected(&self) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let map_before = self.metadata.refresh_map().await.unwrap();
+            let initial_map = self.metadata.refresh_map().await.unwrap();
             let (stored_copies, referenced_copies) =
                 (self.stored_copies(), self.referenced_copies().await);
             if stored_copies == referenced_copies {
                 return;
             }
-            // A shard may not be at home yet while its slot is moving, and the balancer moves slots
-            // in batches.
-            let is_repaired = map_before
+            // Check for lost copies only while no slot is moving, since a shard may not have
+            // reached its slot's new disk yet. The balancer moves slots in batches, so the epoch
+            // must not have changed either.
+            let is_repaired = initial_map
                 .groups
                 .iter()
-                .flat_map(|row| &row.slots)
+                .flat_map(|placement_group| &placement_group.slots)
                 .all(|slot| slot.sources.is_empty());
             let lost_copies: Vec<_> = referenced_copies.difference(&stored_copies).collect();
-            let is_stable = is_repaired && self.metadata.map().epoch == map_before.epoch;
+            let is_stable = is_repaired && self.metadata.map().epoch == initial_map.epoch;
             assert!(
                 lost_copies.is_empty() || !is_stable,
                 "referenced copies are missing: {lost_copies:?}"
             );
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT,
+                started_at.elapsed() < REPAIR_TIMEOUT,
                 "unreferenced copies remain: {:?}",
                 stored_copies.difference(&referenced_copies)
             );
@@ -103,7 +104,7 @@ impl Cluster {
         let key = ObjectKey::new(&format!("object-{number}")).unwrap();
         let group = self.metadata.group_of(self.bucket.id, &key);
         let command = self.lease.allocate_command();
-        let delete = IndexCommand::DeleteObject {
+        let delete_command = IndexCommand::DeleteObject {
             bucket: self.bucket.id,
             key,
             precondition: Precondition::None,
@@ -111,7 +112,7 @@ impl Cluster {
         let envelope = Envelope {
             id: command.id(),
             config: self.metadata.config().version,
-            command: delete,
+            command: delete_command,
         };
         self.metadata
             .commit(group, envelope)
@@ -124,8 +125,8 @@ impl Cluster {
     /// Stores a shard that no commit references.
     async fn store_orphan(&mut self, stripe: StripeId, disk_id: u32) {
         let shard = payload(9, SHARD_BYTES_MIN);
-        let (sums, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
-        let digest = shard_digest(stripe, index, shard.len() as u32, &sums);
+        let (block_crcs, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
+        let digest = shard_digest(stripe, index, shard.len() as u32, &block_crcs);
         let (payload_bytes, epoch) = (shard.len() as u32, self.metadata.map().epoch);
         let header = ShardHeader {
             stripe,
@@ -135,25 +136,26 @@ impl Cluster {
             disk: DiskId(disk_id),
             digest,
         };
-        self.store_shard(&header, &sums, &shard, disk_id).await;
+        self.store_shard(&header, &block_crcs, &shard, disk_id)
+            .await;
     }
 }
 
-fn gc_progress(collectors: &[Collector]) -> Vec<GcProgress> {
-    collectors.iter().map(Collector::progress).collect()
+fn gc_progress(collectors: &[GarbageCollector]) -> Vec<GcProgress> {
+    collectors.iter().map(GarbageCollector::progress).collect()
 }
 
-/// Waits until every node has completed `extra_rounds` further rounds.
-async fn wait_for_rounds(collectors: &[Collector], extra_rounds: u64) {
+/// Waits until every node has completed `extra_rounds` more garbage collection passes.
+async fn wait_for_rounds(collectors: &[GarbageCollector], extra_rounds: u64) {
     let initial_progress = gc_progress(collectors);
-    let started = Instant::now();
-    while gc_progress(collectors)
-        .iter()
-        .zip(&initial_progress)
-        .any(|(current_progress, initial)| current_progress.rounds < initial.rounds + extra_rounds)
-    {
+    let started_at = Instant::now();
+    while gc_progress(collectors).iter().zip(&initial_progress).any(
+        |(current_progress, start_progress)| {
+            current_progress.rounds < start_progress.rounds + extra_rounds
+        },
+    ) {
         assert!(
-            started.elapsed() < REPAIR_TIMEOUT,
+            started_at.elapsed() < REPAIR_TIMEOUT,
             "{:?}",
             gc_progress(collectors)
         );
@@ -165,22 +167,22 @@ async fn wait_for_rounds(collectors: &[Collector], extra_rounds: u64) {
 fn garbage_is_collected_and_open_stripes_are_kept() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         let collectors = cluster.start_collectors();
-        // Two orphans: a shard of an open stripe, which may still be committed, and a surplus copy
-        // as left by a hedged write.
+        // Create two unreferenced copies: a shard of an open stripe, which may still be committed,
+        // and a surplus copy such as a hedged write leaves.
         let open_stripe = cluster.lease.allocate_stripe(tenfour_types::MetaGroupId(1));
         cluster.store_orphan(open_stripe.id(), 5).await;
         let committed_stripe = cluster.stripe_rows().await[0].id;
-        let home = cluster
+        let home_disk = cluster
             .metadata
             .map()
             .home(&cluster.stripe_rows().await[0], ShardIndex::new(3).unwrap())
             .unwrap();
         cluster
-            .store_orphan(committed_stripe, home.0 % 14 + 1)
+            .store_orphan(committed_stripe, home_disk.0 % 14 + 1)
             .await;
         for number in 0..5 {
             cluster.put_object(number, 4032).await;
@@ -188,12 +190,12 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         }
         cluster.lease.publish().await.unwrap();
         wait_for_rounds(&collectors, 2).await;
-        let is_open = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
+        let is_of_open_stripe = |(_, key): &(DiskId, ShardKey)| key.stripe == open_stripe.id();
         assert_eq!(
             cluster
                 .stored_copies()
                 .iter()
-                .filter(|copy| is_open(copy))
+                .filter(|copy| is_of_open_stripe(copy))
                 .count(),
             1
         );
@@ -209,7 +211,8 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
         cluster.lease.publish().await.unwrap();
         cluster.wait_until_collected().await;
         assert_eq!(cluster.stripe_rows().await.len(), 15);
-        // The counter is updated shortly after the deletion, within the same round.
+        // The counter is updated shortly after the deletion, within the same garbage collection
+        // pass.
         wait_for_rounds(&collectors, 1).await;
         let tombstoned_count: u64 = gc_progress(&collectors)
             .iter()
@@ -217,7 +220,7 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
             .sum();
         assert_eq!(tombstoned_count, 10 * 14 + 2);
 
-        // A late record arrives long after its lease has ended.
+        // Simulate a shard that arrives long after its writer's lease has ended.
         let ended_lease = cluster.metadata.acquire_lease("gone").await.unwrap();
         let stripe = ended_lease
             .allocate_stripe(tenfour_types::MetaGroupId(2))
@@ -231,12 +234,12 @@ fn garbage_is_collected_and_open_stripes_are_kept() {
 }
 
 #[test]
-fn shards_moved_home_leave_no_copies_and_lose_nothing() {
+fn moving_shards_leaves_no_surplus_copies_and_loses_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.start_collectors();
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
@@ -251,16 +254,16 @@ fn shards_moved_home_leave_no_copies_and_lose_nothing() {
         cluster.wait_for_stripe_count(15).await;
         cluster.wait_until_repaired().await;
         cluster.wait_until_collected().await;
-        // A moved slot's old copies are collected once it is repaired elsewhere, so none are left
-        // when it moves back.
+        // Move node 7's slots away and back. The old copies are collected once each slot is
+        // repaired elsewhere, so none are left when the slot moves back.
         for state in [NodeState::Out, NodeState::Up] {
-            let move_slots = ClusterCommand::SetNodeState {
+            let set_node_state = ClusterCommand::SetNodeState {
                 node: NodeId(7),
                 state,
             };
             cluster
                 .metadata
-                .cluster_command(move_slots)
+                .cluster_command(set_node_state)
                 .await
                 .unwrap()
                 .unwrap();
@@ -277,7 +280,7 @@ fn unknown_metadata_state_deletes_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.start_collectors();
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         cluster.wait_until_collected().await;
@@ -292,10 +295,10 @@ fn unknown_metadata_state_deletes_nothing() {
         };
         // Simulate a metadata service that was wiped or restored: it has a different mark and does
         // not know some objects.
-        let set_mark = async |old_mark: StateMark, mark| {
+        let set_mark = async |old_mark: StateMark, new_mark| {
             let command = ClusterCommand::SetStateMark {
                 expected_mark: Some(old_mark.mark),
-                state_mark: mark,
+                state_mark: new_mark,
             };
             cluster
                 .metadata
@@ -309,7 +312,7 @@ fn unknown_metadata_state_deletes_nothing() {
             adopts_all: false,
         };
         set_mark(mark, foreign_mark).await;
-        let copies_before = cluster.stored_copies();
+        let initial_copies = cluster.stored_copies();
         for number in 0..10 {
             cluster.delete_object(number).await;
         }
@@ -320,7 +323,7 @@ fn unknown_metadata_state_deletes_nothing() {
         {
             wait_for_rounds(&collectors, 1).await;
         }
-        assert_eq!(cluster.stored_copies(), copies_before);
+        assert_eq!(cluster.stored_copies(), initial_copies);
         set_mark(
             foreign_mark,
             StateMark {
@@ -343,17 +346,18 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
         let collectors = cluster.start_collectors();
         wait_for_rounds(&collectors, 1).await;
         drop(collectors);
-        // Keep one handle throughout, as a running node does: it still caches the lost service's
-        // map.
+        // Keep the same metadata client throughout, as a running node does. That client still
+        // caches the lost service's map.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
-        let unknown_disk = async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();
-        assert_eq!(unknown_disk().await, None);
+        let find_unknown_disk =
+            async || node.find_disk_unknown_to_metadata(metadata).await.unwrap();
+        assert_eq!(find_unknown_disk().await, None);
         let listen_address = cluster.server.local_addr();
         cluster.server.shutdown().await;
         let new_metadata;
         (cluster.server, new_metadata) =
             start_metadata(&cluster.dir.path().join("anew"), listen_address).await;
-        assert_eq!(unknown_disk().await, Some(DiskId(5)));
+        assert_eq!(find_unknown_disk().await, Some(DiskId(5)));
         for (adopts_all, expected) in [(false, Some(DiskId(5))), (true, None)] {
             let old_mark = (adopts_all).then_some(1);
             let mark = StateMark {
@@ -368,7 +372,7 @@ fn node_with_used_disks_rejects_reinitialised_metadata() {
                 .await
                 .unwrap()
                 .unwrap();
-            assert_eq!(unknown_disk().await, expected);
+            assert_eq!(find_unknown_disk().await, expected);
         }
         drop(new_metadata);
         cluster.shut_down().await;

@@ -8,9 +8,9 @@ use tenfour_node::store::VerifiedRecord;
 use tenfour_types::PlacementGroupId;
 
 /// Starts node 15 with two disks that can be made to hang.
-async fn start_on_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 2]) {
+async fn start_node_with_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 2]) {
     let disk_ids = [15, 16].map(DiskId);
-    let disk_dir = |id: DiskId| dir.join(format!("target-{}", id.0));
+    let disk_dir = |disk_id: DiskId| dir.join(format!("target-{}", disk_id.0));
     let disks = disk_ids.map(|id| (id, FaultyDisk::new(&disk_dir(id))));
     let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(15));
     config.fabric = vec![Endpoint::Shm(dir.join("15.sock")).into()];
@@ -42,15 +42,15 @@ async fn start_on_two_disks(dir: &Path) -> (Node, [(DiskId, FaultyDisk); 2]) {
 fn hung_disk_does_not_block_repair_of_other_disks() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         // Add a node with two disks, with automatic rebalancing paused.
-        let (node, disks) = start_on_two_disks(cluster.dir.path()).await;
+        let (node, disks) = start_node_with_two_disks(cluster.dir.path()).await;
         let disk_ids = disks.each_ref().map(|(id, _)| *id);
         let to_advertised =
             |endpoint: &Endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string();
-        let register = ClusterCommand::RegisterNode {
+        let register_command = ClusterCommand::RegisterNode {
             node: NodeId(15),
             endpoints: node.endpoints().iter().map(to_advertised).collect(),
             rack: "r".to_owned(),
@@ -60,10 +60,14 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
             slots: Some(0),
             bytes_per_second: None,
         };
-        let admit = ClusterCommand::AdmitNodes {
+        let admit_command = ClusterCommand::AdmitNodes {
             nodes: vec![NodeId(15)],
         };
-        for command in [ClusterCommand::SetRebalanceRate { rate }, register, admit] {
+        for command in [
+            ClusterCommand::SetRebalanceRate { rate },
+            register_command,
+            admit_command,
+        ] {
             cluster
                 .metadata
                 .cluster_command(command)
@@ -95,13 +99,13 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
                 }
             },
         );
-        let moves = ClusterCommand::MoveSlots {
+        let move_command = ClusterCommand::MoveSlots {
             epoch: map.epoch,
             moves: moves.collect(),
         };
         cluster
             .metadata
-            .cluster_command(moves)
+            .cluster_command(move_command)
             .await
             .unwrap()
             .unwrap();
@@ -114,10 +118,10 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
                 .sources
                 .is_empty()
         };
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !is_repaired(1).await {
             assert!(
-                started.elapsed() < 2 * REPAIR_TIMEOUT,
+                started_at.elapsed() < 2 * REPAIR_TIMEOUT,
                 "repair is blocked by the hung disk"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -125,7 +129,7 @@ fn hung_disk_does_not_block_repair_of_other_disks() {
         assert!(!is_repaired(0).await);
         disks[0].1.set_faults(Faults::default());
         while !is_repaired(0).await {
-            assert!(started.elapsed() < 3 * REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         drop(repair);
@@ -144,7 +148,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
             .local_addr()
             .unwrap();
         let (server, metadata) = start_metadata(&dir.path().join("meta"), listen_address).await;
-        let (node, disks) = start_on_two_disks(dir.path()).await;
+        let (node, disks) = start_node_with_two_disks(dir.path()).await;
         let lease = metadata.acquire_lease("gone").await.unwrap();
         let stripe = lease.allocate_stripe(metadata.index_groups()[0]).id();
         lease.end().await.unwrap();
@@ -157,14 +161,14 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         .unwrap();
         for (disk_id, disk) in &disks {
             let (shard, index) = (payload(9, SHARD_BYTES_MIN), ShardIndex::new(3).unwrap());
-            let (sums, payload_bytes, start) = (
+            let (block_crcs, payload_bytes, payload_offset) = (
                 block_sums(&shard),
                 shard.len() as u32,
                 header_bytes(shard.len()),
             );
             let (epoch, digest) = (
                 metadata.map().epoch,
-                shard_digest(stripe, index, payload_bytes, &sums),
+                shard_digest(stripe, index, payload_bytes, &block_crcs),
             );
             let header = ShardHeader {
                 stripe,
@@ -179,9 +183,9 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
                 .lease(record_bytes(shard.len()))
                 .await
                 .unwrap();
-            assert!(header.write(&sums, crc64, &mut memory[..start]));
-            memory[start..start + shard.len()].copy_from_slice(&shard);
-            let record = VerifiedRecord::verify(memory, start + shard.len());
+            assert!(header.write(&block_crcs, crc64, &mut memory[..payload_offset]));
+            memory[payload_offset..payload_offset + shard.len()].copy_from_slice(&shard);
+            let record = VerifiedRecord::verify(memory, payload_offset + shard.len());
             let record = record.unwrap_or_else(|(_, error)| panic!("{error}"));
             node.disk(*disk_id)
                 .unwrap()
@@ -197,10 +201,10 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         let collector = node.start_gc(metadata.clone());
         let shard_count_at =
             |position: usize| node.disk(disks[position].0).unwrap().status().shards;
-        let started = Instant::now();
+        let started_at = Instant::now();
         while shard_count_at(1) > 0 {
             assert!(
-                started.elapsed() < 2 * REPAIR_TIMEOUT,
+                started_at.elapsed() < 2 * REPAIR_TIMEOUT,
                 "garbage collection is blocked by the hung disk"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -208,7 +212,7 @@ fn hung_disk_does_not_block_gc_of_other_disks() {
         assert_eq!(shard_count_at(0), 1);
         disks[0].1.set_faults(Faults::default());
         while shard_count_at(0) > 0 {
-            assert!(started.elapsed() < 3 * REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         drop(collector);

@@ -1,19 +1,19 @@
-//! Lost shards are reconstructed by nodes that hold other shards of the stripe; the new home only
-//! stores them.
+//! Lost shards are reconstructed by helper nodes, which hold other shards of the stripe. The node
+//! with the replacement disk only stores the result.
 
 use super::homes::replace_disk;
 use super::*;
-use tenfour_types::level::REMOTE_RECONSTRUCTION;
+use tenfour_types::level::REMOTE_RECONSTRUCTION_LEVEL;
 
 #[test]
 fn lost_shards_are_reconstructed_by_helper_nodes() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         replace_disk(&mut cluster).await;
-        assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION);
+        assert!(cluster.metadata.level() >= REMOTE_RECONSTRUCTION_LEVEL);
         let helper_repairs = cluster.nodes.iter().filter(|(number, _)| **number != 5);
         let helper_repairs: Vec<_> = helper_repairs
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))

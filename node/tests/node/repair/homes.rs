@@ -1,4 +1,5 @@
-//! Repair restores every shard to its home disk.
+//! Repair restores every shard to its home: the disk to which the shard's placement group slot is
+//! assigned.
 
 use super::*;
 use std::path::Path;
@@ -7,27 +8,27 @@ use std::path::Path;
 pub(super) async fn replace_disk(cluster: &mut Cluster) {
     cluster.stop_node(5).await;
     crate::support::remove_dir(&cluster.disk_dir(5));
-    let replace = ClusterCommand::ReplaceDisk {
+    let replace_command = ClusterCommand::ReplaceDisk {
         node: NodeId(5),
         disk: DiskId(5),
     };
     let response = cluster
         .metadata
-        .cluster_command(replace)
+        .cluster_command(replace_command)
         .await
         .unwrap()
         .unwrap();
-    let ClusterSuccess::Disk(id) = response else {
+    let ClusterSuccess::Disk(new_disk_id) = response else {
         panic!("{response:?}")
     };
-    cluster.start_node(5, id.0).await;
+    cluster.start_node(5, new_disk_id.0).await;
 }
 
 #[test]
 fn lost_disk_is_rebuilt_across_repair_restart() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         replace_disk(&mut cluster).await;
@@ -43,21 +44,22 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
             .node
             .start_repair(cluster.metadata.clone());
         tokio::time::sleep(Duration::from_millis(60)).await;
-        let rebuilt_before_restart = first_repair.progress().shards_rebuilt;
+        let first_task_rebuilt_count = first_repair.progress().shards_rebuilt;
         drop(first_repair);
         let repair = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
         cluster.wait_until_repaired().await;
         let progress = repair.progress();
-        // A shard being stored when the first task was dropped may be counted by neither.
+        // A shard that was being stored when the first task was dropped may be counted by neither
+        // task.
         assert!(
-            rebuilt_before_restart + progress.shards_rebuilt <= 20 && progress.shards_left == 0,
-            "{rebuilt_before_restart} and {progress:?}"
+            first_task_rebuilt_count + progress.shards_rebuilt <= 20 && progress.shards_left == 0,
+            "first task rebuilt {first_task_rebuilt_count} shards; second task: {progress:?}"
         );
         assert!(
             progress.bytes_read >= 9 * progress.bytes_rebuilt,
-            "a shard is computed from ten: {progress:?}"
+            "rebuilding a shard must read ten shards: {progress:?}"
         );
         drop(repair);
         cluster.shut_down().await;
@@ -68,7 +70,7 @@ fn lost_disk_is_rebuilt_across_repair_restart() {
 fn nothing_is_read_while_too_many_nodes_are_down() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         for node in 1..=4 {
@@ -78,9 +80,9 @@ fn nothing_is_read_while_too_many_nodes_are_down() {
         let repair = cluster.nodes[&5]
             .node
             .start_repair(cluster.metadata.clone());
-        let started = Instant::now();
+        let started_at = Instant::now();
         while repair.progress().shards_left == 0 {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for node in 1..=4 {
@@ -109,10 +111,10 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             cluster.stripe_rows().await,
         );
         let delete_shard = async |row: &StripeRow, index: ShardIndex| {
-            let home = map.home(row, index).unwrap();
-            let store = cluster.nodes[&map.node_of(home).unwrap().0]
+            let home_disk = map.home(row, index).unwrap();
+            let store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
                 .node
-                .disk(home)
+                .disk(home_disk)
                 .unwrap();
             let key = ShardKey {
                 stripe: row.id,
@@ -139,7 +141,8 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             }
             attempt_times.push(Instant::now());
         }
-        // A new map triggers an immediate retry.
+        // A map change triggers an immediate retry, so the backoff is checked only if the epoch is
+        // unchanged.
         let is_same_epoch = cluster.metadata.refresh_map().await.unwrap().epoch == map.epoch;
         assert!(
             attempt_times[2] - attempt_times[1] > Duration::from_secs(8) || !is_same_epoch,
@@ -151,10 +154,10 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
             .unwrap();
         let (store, key) = delete_shard(&rows[1], index).await;
         store.mark_missing(key);
-        let started = Instant::now();
+        let started_at = Instant::now();
         while store.verify_async(key).await != Ok(()) {
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT / 2,
+                started_at.elapsed() < REPAIR_TIMEOUT / 2,
                 "the repair waited for the unrepairable stripe's backoff"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -168,16 +171,16 @@ fn unrepairable_stripe_backs_off_without_blocking_others() {
 fn poisoned_disks_are_read_as_last_resort() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         for disk_id in 1..=5 {
-            let poison = ClusterCommand::PoisonDisk {
+            let poison_command = ClusterCommand::PoisonDisk {
                 disk: DiskId(disk_id),
             };
             cluster
                 .metadata
-                .cluster_command(poison)
+                .cluster_command(poison_command)
                 .await
                 .unwrap()
                 .unwrap();
@@ -200,25 +203,25 @@ fn poisoned_disks_are_read_as_last_resort() {
 
 /// Deletes two shards of a stripe from one disk, and checks that both are rebuilt from a single
 /// read of the sources.
-async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
+async fn assert_two_lost_shards_share_one_read(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let find_colocated_pair = |row: StripeRow| {
         row.overrides.iter().find_map(|shard_override| {
             let home_index = ShardIndex::all()
                 .find(|index| map.home(&row, *index) == Some(shard_override.disk))?;
-            let key = |index: ShardIndex| ShardKey {
+            let key_for = |index: ShardIndex| ShardKey {
                 stripe: row.id,
                 index,
                 digest: row.digests[index.get()],
             };
             Some((
                 shard_override.disk,
-                vec![key(shard_override.index), key(home_index)],
+                vec![key_for(shard_override.index), key_for(home_index)],
                 row.shard_bytes() as u64,
             ))
         })
     };
-    let (disk_id, keys, bytes) = cluster
+    let (disk_id, keys, shard_bytes) = cluster
         .stripe_rows()
         .await
         .into_iter()
@@ -229,20 +232,21 @@ async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     store.delete_async(keys.clone()).await.unwrap();
     keys.iter().for_each(|key| store.mark_missing(*key));
     let repair = node.start_repair(cluster.metadata.clone());
-    let started = Instant::now();
-    // A shard leaves the damaged list as soon as its store starts, so wait until it verifies.
+    let started_at = Instant::now();
+    // A shard leaves the damaged list as soon as its write starts, so wait until verification
+    // succeeds.
     for key in keys {
         while store.verify_async(key).await != Ok(()) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
     assert_eq!(store.damaged_keys(), []);
-    assert_eq!(repair.progress().bytes_read, 10 * bytes);
+    assert_eq!(repair.progress().bytes_read, 10 * shard_bytes);
 }
 
 #[test]
-fn overridden_shards_return_home_and_absent_node_is_replaced() {
+fn displaced_shards_are_copied_back_and_lost_node_is_rebuilt() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let start_repairs = |cluster: &Cluster| {
@@ -255,7 +259,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         // Two nodes are down during the writes, so their shards go to disks that already hold a
         // shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         assert!(
@@ -265,7 +269,7 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
                 .iter()
                 .all(|row| row.overrides.len() >= 2)
         );
-        lose_two_shards_of_a_stripe(&cluster).await;
+        assert_two_lost_shards_share_one_read(&cluster).await;
         cluster.set_heartbeats([3, 9], true).await;
         let repairs = start_repairs(&cluster);
         cluster.wait_until_repaired().await;
@@ -286,25 +290,25 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
         // Take one node out permanently: its shards must be reconstructed, and the other nodes
         // share the work.
         cluster.stop_node(7).await;
-        let mark_out = ClusterCommand::SetNodeState {
+        let mark_out_command = ClusterCommand::SetNodeState {
             node: NodeId(7),
             state: NodeState::Out,
         };
         cluster
             .metadata
-            .cluster_command(mark_out)
+            .cluster_command(mark_out_command)
             .await
             .unwrap()
             .unwrap();
         let repairs = start_repairs(&cluster);
         cluster.wait_until_repaired().await;
-        let participating_nodes = repairs
+        let participating_node_count = repairs
             .iter()
             .filter(|repair| repair.progress().shards_rebuilt > 0)
             .count();
         assert!(
-            participating_nodes > 3,
-            "only {participating_nodes} nodes took part"
+            participating_node_count > 3,
+            "only {participating_node_count} nodes took part"
         );
         drop(repairs);
         cluster.shut_down().await;
@@ -315,8 +319,8 @@ fn overridden_shards_return_home_and_absent_node_is_replaced() {
 fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        // The first ten sources differ per stripe, and for most stripes include the wrong parity
-        // shard.
+        // Store a wrong parity shard in each stripe. The ten shards that repair reads first differ
+        // per stripe, and for most stripes they include the wrong one.
         for number in 0..5 {
             cluster
                 .put_modified_object(number, 4032, |shards| shards[DATA_SHARDS][7] ^= 1)
@@ -327,9 +331,9 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
         let mut lost_shards = Vec::new();
         for row in cluster.stripe_rows().await {
             let index = ShardIndex::new(0).unwrap();
-            let home = map.home(&row, index).unwrap();
-            let node = &cluster.nodes[&map.node_of(home).unwrap().0].node;
-            let store = node.disk(home).unwrap();
+            let home_disk = map.home(&row, index).unwrap();
+            let node = &cluster.nodes[&map.node_of(home_disk).unwrap().0].node;
+            let store = node.disk(home_disk).unwrap();
             let key = ShardKey {
                 stripe: row.id,
                 index,
@@ -340,10 +344,10 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
             repairs.push(node.start_repair(cluster.metadata.clone()));
             lost_shards.push((store, key));
         }
-        let started = Instant::now();
+        let started_at = Instant::now();
         for (store, key) in lost_shards {
             while store.verify_async(key).await != Ok(()) {
-                assert!(started.elapsed() < REPAIR_TIMEOUT, "{key:?}");
+                assert!(started_at.elapsed() < REPAIR_TIMEOUT, "{key:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -352,8 +356,8 @@ fn shard_is_rebuilt_despite_wrong_stored_parity() {
     });
 }
 
-/// The wrong parity shard is itself lost. It cannot be rebuilt, but must not block the repair of
-/// other shards.
+/// A stripe loses both a data shard and a parity shard that was stored with wrong contents. The
+/// parity shard cannot be rebuilt, but must not block the repair of the data shard.
 #[test]
 fn shard_is_rebuilt_alongside_unrepairable_one() {
     run(async |provider| {
@@ -385,9 +389,9 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
         store.delete_async(keys.to_vec()).await.unwrap();
         keys.iter().for_each(|key| store.mark_missing(*key));
         let repair = node.start_repair(cluster.metadata.clone());
-        let started = Instant::now();
+        let started_at = Instant::now();
         while store.verify_async(keys[0]).await != Ok(()) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(
@@ -401,7 +405,7 @@ fn shard_is_rebuilt_alongside_unrepairable_one() {
 
 /// Flips a bit in each occurrence of `bytes` in a disk's segments, and returns the number of
 /// occurrences.
-fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
+fn corrupt_matching_bytes(dir: &Path, bytes: &[u8]) -> usize {
     let mut occurrences = 0;
     for path in std::fs::read_dir(dir)
         .unwrap()
@@ -434,7 +438,7 @@ fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
 fn damaged_copy_is_rebuilt_in_place() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
@@ -445,12 +449,12 @@ fn damaged_copy_is_rebuilt_in_place() {
             .find(|row| row.shard_bytes() > 50_000)
             .unwrap();
         let index = ShardIndex::new(4).unwrap();
-        let home = map.home(&row, index).unwrap();
-        let node = map.node_of(home).unwrap().0;
+        let home_disk = map.home(&row, index).unwrap();
+        let node = map.node_of(home_disk).unwrap().0;
         // The row does not identify the object, so try the payloads of all objects.
         let corrupted_count: usize = (0..20)
             .map(|number| {
-                corrupt(
+                corrupt_matching_bytes(
                     &cluster.disk_dir(node),
                     &payload(number * 100 + 4, row.shard_bytes())[..64],
                 )
@@ -462,25 +466,25 @@ fn damaged_copy_is_rebuilt_in_place() {
             .values()
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        let store = cluster.nodes[&node].node.disk(home).unwrap();
-        let verify = async || {
-            let shard = ShardKey {
+        let store = cluster.nodes[&node].node.disk(home_disk).unwrap();
+        let verify_shard = async || {
+            let key = ShardKey {
                 stripe: row.id,
                 index,
                 digest: row.digests[index.get()],
             };
-            store.verify_async(shard).await
+            store.verify_async(key).await
         };
-        assert!(verify().await.is_err(), "the copy should be corrupt");
+        assert!(verify_shard().await.is_err(), "the copy should be corrupt");
         assert!(
             store
                 .damaged_keys()
                 .iter()
                 .any(|damaged_key| damaged_key.stripe == row.id)
         );
-        let started = Instant::now();
-        while verify().await.is_err() {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+        let started_at = Instant::now();
+        while verify_shard().await.is_err() {
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(store.damaged_keys(), []);
@@ -490,29 +494,31 @@ fn damaged_copy_is_rebuilt_in_place() {
     });
 }
 
-/// Repair verifies the reconstructed shard, not its ten sources. On a mismatch it verifies the
-/// sources, and rebuilds the corrupt one too.
+/// Repair verifies the reconstructed shard, not its ten source shards. Only on a mismatch does it
+/// verify the sources, and it then rebuilds the corrupt source too.
 #[test]
 fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
-    const STRIPES: u64 = 8;
+    const STRIPE_COUNT: u64 = 8;
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for number in 0..STRIPES {
+        for number in 0..STRIPE_COUNT {
             cluster.put_object(number, 40_000).await;
         }
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [missing_index, corrupt_index] = [0, 4].map(|index| ShardIndex::new(index).unwrap());
         let (mut lost_shards, mut corrupted_count) = (Vec::new(), 0);
         for row in cluster.stripe_rows().await {
-            let [home, corrupt_home] =
+            let [home_disk, corrupt_disk] =
                 [missing_index, corrupt_index].map(|index| map.home(&row, index).unwrap());
-            let dir = cluster.disk_dir(map.node_of(corrupt_home).unwrap().0);
-            corrupted_count += (0..STRIPES)
-                .map(|number| corrupt(&dir, &payload(number * 100 + 4, 40_000)[..64]))
+            let dir = cluster.disk_dir(map.node_of(corrupt_disk).unwrap().0);
+            corrupted_count += (0..STRIPE_COUNT)
+                .map(|number| {
+                    corrupt_matching_bytes(&dir, &payload(number * 100 + 4, 40_000)[..64])
+                })
                 .sum::<usize>();
-            let store = cluster.nodes[&map.node_of(home).unwrap().0]
+            let store = cluster.nodes[&map.node_of(home_disk).unwrap().0]
                 .node
-                .disk(home)
+                .disk(home_disk)
                 .unwrap();
             let key = ShardKey {
                 stripe: row.id,
@@ -525,30 +531,30 @@ fn shard_is_rebuilt_despite_undetected_corruption_in_a_source() {
         }
         assert_eq!(
             (lost_shards.len(), corrupted_count),
-            (STRIPES as usize, STRIPES as usize)
+            (STRIPE_COUNT as usize, STRIPE_COUNT as usize)
         );
         let repairs: Vec<_> = cluster
             .nodes
             .values()
             .map(|running_node| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();
-        let started = Instant::now();
+        let started_at = Instant::now();
         for (store, key) in lost_shards {
             while store.verify_async(key).await != Ok(()) {
-                assert!(started.elapsed() < REPAIR_TIMEOUT, "{key:?}");
+                assert!(started_at.elapsed() < REPAIR_TIMEOUT, "{key:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        // Each stripe reads a different ten of its thirteen sources, so most corrupt copies are
-        // read.
+        // Repair reads a different 10 of the 13 surviving shards for each stripe, so it reads most
+        // of the corrupt copies.
         while repairs
             .iter()
             .map(|repair| repair.progress().shards_rebuilt)
             .sum::<u64>()
-            <= STRIPES
+            <= STRIPE_COUNT
         {
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT,
+                started_at.elapsed() < REPAIR_TIMEOUT,
                 "no corrupt copy was found"
             );
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -40,7 +40,8 @@ use tenfour_types::{
 
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Well above the heartbeat delays on a busy machine.
+/// Time after which a silent node is marked down. It is well above the heartbeat delays on a busy
+/// machine.
 const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 const ROOT: &str = "root";
@@ -151,7 +152,7 @@ impl Cluster {
             Arc::clone(&live_nodes),
             Arc::clone(&full_nodes),
         ));
-        let scrub = ScrubConfig::default();
+        let scrub_config = ScrubConfig::default();
         let mut cluster = Self {
             dir,
             provider,
@@ -164,15 +165,15 @@ impl Cluster {
             live_nodes,
             full_nodes,
             heartbeat_task,
-            scrub,
+            scrub: scrub_config,
         };
         for number in 1..=14 {
             cluster.start_node(number, number).await;
         }
-        let build_groups = ClusterCommand::BuildGroups { count: Some(8) };
+        let build_groups_command = ClusterCommand::BuildGroups { count: Some(8) };
         cluster
             .metadata
-            .cluster_command(build_groups)
+            .cluster_command(build_groups_command)
             .await
             .unwrap()
             .unwrap();
@@ -185,7 +186,7 @@ impl Cluster {
     }
 
     /// Starts a node with one disk, and registers the node.
-    async fn start_node(&mut self, node_number: u32, disk: u32) {
+    async fn start_node(&mut self, node_number: u32, disk_number: u32) {
         let map = self.metadata.refresh_map().await.unwrap();
         let mut config = NodeConfig::new(CLUSTER, cluster_key(), NodeId(node_number));
         let endpoint = match self.provider {
@@ -195,12 +196,15 @@ impl Cluster {
         config.fabric = vec![endpoint.into()];
         let dir = self.disk_dir(node_number);
         std::fs::create_dir_all(&dir).unwrap();
-        let (id, create) = (DiskId(disk), !map.disks.contains_key(&DiskId(disk)));
+        let (id, may_create) = (
+            DiskId(disk_number),
+            !map.disks.contains_key(&DiskId(disk_number)),
+        );
         config.disks = vec![DiskConfig {
             id,
             dir,
             capacity_bytes: CAPACITY_BYTES,
-            may_create: create,
+            may_create,
         }];
         config.segment_bytes = 8 << 20;
         config.staging_bytes = 16 << 20;
@@ -208,7 +212,7 @@ impl Cluster {
         config.scrub = self.scrub;
         let node = Node::start(config).await.unwrap();
         let endpoints = node.endpoints().iter();
-        let register = ClusterCommand::RegisterNode {
+        let register_command = ClusterCommand::RegisterNode {
             node: NodeId(node_number),
             endpoints: endpoints
                 .map(|endpoint| AdvertisedEndpoint::local(endpoint.clone()).to_string())
@@ -217,7 +221,7 @@ impl Cluster {
             disks: vec![(id, 1)],
         };
         self.metadata
-            .cluster_command(register)
+            .cluster_command(register_command)
             .await
             .unwrap()
             .unwrap();
@@ -269,36 +273,38 @@ impl Cluster {
                 live_nodes.remove(&node)
             };
         }
-        let expected = if is_alive {
+        let expected_state = if is_alive {
             NodeState::Up
         } else {
             NodeState::Down
         };
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             if nodes
                 .iter()
-                .all(|node| map.nodes[&NodeId(*node)].state == expected)
+                .all(|node| map.nodes[&NodeId(*node)].state == expected_state)
             {
                 return;
             }
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "{expected:?}");
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT, "{expected_state:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// Writes a single-stripe object. A shard whose home is unusable goes to the next shard's disk.
+    /// Writes a single-stripe object. If a shard's assigned disk is unusable, the shard goes to the
+    /// next shard's disk.
     async fn put_object(&mut self, number: u64, shard_bytes: usize) {
         self.put_modified_object(number, shard_bytes, |_| {}).await;
     }
 
-    /// Like `put_object`, but applies `change` to the shards before their checksums are computed.
+    /// Like `put_object`, but applies `modify_shards` to the shards before their checksums are
+    /// computed.
     async fn put_modified_object(
         &mut self,
         number: u64,
         shard_bytes: usize,
-        change: impl FnOnce(&mut [Vec<u8>]),
+        modify_shards: impl FnOnce(&mut [Vec<u8>]),
     ) {
         let map = self.metadata.refresh_map().await.unwrap();
         let object_key = ObjectKey::new(&format!("object-{number}")).unwrap();
@@ -320,7 +326,7 @@ impl Cluster {
             .encode(data_views, parity_outputs.try_into().unwrap(), None)
             .unwrap();
         let mut shards: Vec<Vec<u8>> = data.into_iter().chain(parity).collect();
-        change(&mut shards);
+        modify_shards(&mut shards);
         let mut row = StripeRow {
             id: ticket.id(),
             group,
@@ -331,17 +337,17 @@ impl Cluster {
             overrides: Vec::new(),
         };
         for (index, shard) in ShardIndex::all().zip(&shards) {
-            let sums = block_sums(shard);
-            let digest = shard_digest(row.id, index, shard_bytes as u32, &sums);
+            let block_crcs = block_sums(shard);
+            let digest = shard_digest(row.id, index, shard_bytes as u32, &block_crcs);
             row.digests[index.get()] = digest;
-            let home = map.home(&row, index).unwrap();
-            let disk = if map.is_usable(home) {
-                home
+            let home_disk = map.home(&row, index).unwrap();
+            let disk = if map.is_usable(home_disk) {
+                home_disk
             } else {
-                let neighbour = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
-                map.home(&row, neighbour).unwrap()
+                let next_index = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
+                map.home(&row, next_index).unwrap()
             };
-            if disk != home {
+            if disk != home_disk {
                 row.overrides.push(Override { index, disk });
             }
             let header = ShardHeader {
@@ -352,11 +358,11 @@ impl Cluster {
                 disk,
                 digest,
             };
-            self.store_shard(&header, &sums, shard, map.node_of(disk).unwrap().0)
+            self.store_shard(&header, &block_crcs, shard, map.node_of(disk).unwrap().0)
                 .await;
         }
         let command = self.lease.allocate_command();
-        let id = command.id();
+        let command_id = command.id();
         let size = row.data_bytes;
         let extent = Extent {
             stripe: row.id,
@@ -364,7 +370,7 @@ impl Cluster {
             bytes: size,
         };
         let manifest = Manifest {
-            version: id,
+            version: command_id,
             size: u64::from(size),
             etag: ETag {
                 md5: [1; 16],
@@ -375,7 +381,7 @@ impl Cluster {
             headers: Headers::default(),
             body: Body::Extents(vec![extent]),
         };
-        let put = IndexCommand::PutObject {
+        let put_command = IndexCommand::PutObject {
             bucket: self.bucket.id,
             key: object_key,
             precondition: Precondition::None,
@@ -384,9 +390,9 @@ impl Cluster {
         };
         ticket.mark_commit_sent();
         let envelope = Envelope {
-            id,
+            id: command_id,
             config: self.metadata.config().version,
-            command: put,
+            command: put_command,
         };
         self.metadata
             .commit(meta_group, envelope)
@@ -397,17 +403,26 @@ impl Cluster {
         ticket.mark_committed();
     }
 
-    async fn store_shard(&mut self, header: &ShardHeader, sums: &[u64], shard: &[u8], node: u32) {
+    async fn store_shard(
+        &mut self,
+        header: &ShardHeader,
+        block_crcs: &[u64],
+        shard: &[u8],
+        node: u32,
+    ) {
         let mut record = self
             .domain
             .pool()
             .lease(record_bytes(shard.len()))
             .await
             .unwrap();
-        let start = header_bytes(shard.len());
-        assert!(header.write(sums, crc64, &mut record[..start]));
-        record[start..start + shard.len()].copy_from_slice(shard);
-        let source = record.freeze().slice(0..start + shard.len()).unwrap();
+        let payload_offset = header_bytes(shard.len());
+        assert!(header.write(block_crcs, crc64, &mut record[..payload_offset]));
+        record[payload_offset..payload_offset + shard.len()].copy_from_slice(shard);
+        let source = record
+            .freeze()
+            .slice(0..payload_offset + shard.len())
+            .unwrap();
         let running_node = self.nodes.get_mut(&node).unwrap();
         let destination = running_node.slots[0]
             .subrange(0, source.len() as u32)
@@ -422,9 +437,9 @@ impl Cluster {
         match next_message(&running_node.connection).await {
             Some(FromNode::Stored {
                 result: Ok(()),
-                next_grant: next,
+                next_grant,
                 ..
-            }) => running_node.slots[0] = next,
+            }) => running_node.slots[0] = next_grant,
             other => panic!("{other:?}"),
         }
     }
@@ -445,19 +460,19 @@ impl Cluster {
     }
 
     /// Waits until every slot is repaired and no stripe has an override, then verifies every shard
-    /// at its home. Uses a single map for the check, since the balancer may move more slots at any
-    /// time.
+    /// on its assigned disk. Each check uses one snapshot of the map, since the balancer may move
+    /// more slots at any time.
     async fn wait_until_repaired(&self) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.stripe_rows().await;
-            // Check the slots too: redundancy also counts shards that are still on a slot's
-            // previous disk.
+            // Check the slots too, because `redundancy` also counts shards that are still on a
+            // slot's previous disk.
             let is_repaired = map
                 .groups
                 .iter()
-                .flat_map(|row| &row.slots)
+                .flat_map(|placement_group| &placement_group.slots)
                 .all(|slot| slot.sources.is_empty());
             if is_repaired && rows.iter().all(|row| map.redundancy(row).is_full()) {
                 let missing_shard = self.find_missing_shard(&map, &rows).await;
@@ -468,7 +483,7 @@ impl Cluster {
                 assert!(!is_same_epoch, "{missing_shard:?}");
             }
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT,
+                started_at.elapsed() < REPAIR_TIMEOUT,
                 "{:?}",
                 rows.iter()
                     .map(|row| map.redundancy(row))
@@ -478,7 +493,7 @@ impl Cluster {
         }
     }
 
-    /// Returns a shard that is missing or damaged at its home, if any.
+    /// Returns a shard that is missing or damaged on its assigned disk, if any.
     async fn find_missing_shard(
         &self,
         map: &ClusterMap,
@@ -486,21 +501,21 @@ impl Cluster {
     ) -> Option<(StripeId, DiskId, ShardError)> {
         for row in rows {
             for index in ShardIndex::all() {
-                let home = map.home(row, index).unwrap();
-                let running_node = &self.nodes[&map.node_of(home).unwrap().0];
-                let shard = ShardKey {
+                let home_disk = map.home(row, index).unwrap();
+                let running_node = &self.nodes[&map.node_of(home_disk).unwrap().0];
+                let key = ShardKey {
                     stripe: row.id,
                     index,
                     digest: row.digests[index.get()],
                 };
                 if let Err(error) = running_node
                     .node
-                    .disk(home)
+                    .disk(home_disk)
                     .unwrap()
-                    .verify_async(shard)
+                    .verify_async(key)
                     .await
                 {
-                    return Some((row.id, home, error));
+                    return Some((row.id, home_disk, error));
                 }
             }
         }
@@ -556,7 +571,7 @@ async fn send_heartbeats(
 async fn next_message(connection: &Connection) -> Option<FromNode> {
     match tokio::time::timeout(Duration::from_secs(10), connection.recv())
         .await
-        .expect("timed out")
+        .expect("timed out waiting for a message from the node")
     {
         Ok(Received::Message(message)) => {
             let message: Bytes = message;
@@ -579,12 +594,11 @@ fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) ->
     runtime.block_on(async {
         tokio::time::timeout(Duration::from_secs(120), test(provider))
             .await
-            .expect("timed out");
+            .expect("the test timed out");
     });
 }
 
-/// Returns the numbers and shard sizes of the test objects.
-fn object_sizes() -> impl Iterator<Item = (u64, usize)> {
+fn object_numbers_and_shard_sizes() -> impl Iterator<Item = (u64, usize)> {
     (0..20).map(|number| {
         (
             number,

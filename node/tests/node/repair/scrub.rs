@@ -8,14 +8,14 @@ use std::path::PathBuf;
 use tenfour_node::store::FIRST_RECORD_OFFSET;
 use tenfour_types::record::Stamp;
 
-struct Record {
+struct RecordOnDisk {
     file: PathBuf,
     file_offset: u64,
     header: ShardHeader,
     bytes: usize,
 }
 
-impl Record {
+impl RecordOnDisk {
     fn key(&self) -> ShardKey {
         ShardKey::from(&self.header)
     }
@@ -27,7 +27,7 @@ impl Record {
 }
 
 /// Returns the shard records in a disk's segment files, sorted by offset.
-fn read_records(dir: &Path) -> Vec<Record> {
+fn read_records(dir: &Path) -> Vec<RecordOnDisk> {
     let paths = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path());
@@ -38,18 +38,18 @@ fn read_records(dir: &Path) -> Vec<Record> {
             .starts_with("segment-")
     };
     let mut records = Vec::new();
-    for file in paths.filter(is_segment) {
-        let segment = std::fs::read(&file).unwrap();
+    for segment_path in paths.filter(is_segment) {
+        let segment = std::fs::read(&segment_path).unwrap();
         for (block_number, block) in segment.chunks(4096).enumerate() {
             if let (Ok(_), Ok(header)) =
                 (Stamp::read(block, crc64), ShardHeader::read(block, crc64))
             {
                 let (file, file_offset, bytes) = (
-                    file.clone(),
+                    segment_path.clone(),
                     block_number as u64 * 4096,
                     header.record_bytes(),
                 );
-                records.push(Record {
+                records.push(RecordOnDisk {
                     file,
                     file_offset,
                     header,
@@ -62,21 +62,21 @@ fn read_records(dir: &Path) -> Vec<Record> {
     records
 }
 
-/// Damages shards on four nodes, differently on each, so that no stripe loses more than four.
-/// Returns the number damaged per node.
+/// Damages shards on four nodes, in a different way on each node. No stripe loses more than four
+/// shards. Returns the number of damaged shards per node.
 async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let records_on_node = |node: u32| read_records(&cluster.disk_dir(node));
     let mut damaged_per_node = BTreeMap::new();
 
-    let corrupt_records: Vec<Record> = records_on_node(1).into_iter().step_by(3).collect();
-    for (bit, record) in corrupt_records.iter().enumerate() {
-        let offset = header_bytes(record.header.payload_bytes as usize) + bit;
+    let corrupt_records: Vec<RecordOnDisk> = records_on_node(1).into_iter().step_by(3).collect();
+    for (record_index, record) in corrupt_records.iter().enumerate() {
+        let offset = header_bytes(record.header.payload_bytes as usize) + record_index;
         let byte = std::fs::read(&record.file).unwrap()[record.file_offset as usize + offset];
-        record.write(offset, &[byte ^ (1 << (bit % 8))]);
+        record.write(offset, &[byte ^ (1 << (record_index % 8))]);
     }
     damaged_per_node.insert(1, corrupt_records.len() as u64);
 
-    // A misdirected write, and a lost write that leaves the old sector contents.
+    // Node 2: simulate a misdirected write, and a lost write that leaves the old sector contents.
     let node_records = records_on_node(2);
     let misdirected_block = std::fs::read(&node_records[0].file).unwrap()
         [node_records[0].file_offset as usize..][..4096]
@@ -90,7 +90,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
     large_record.write(large_record.bytes - 8192, &[0; 4096]);
     damaged_per_node.insert(2, 2);
 
-    // A torn write, and a missing shard that its stripe row still references.
+    // Node 3: simulate a torn write, and delete a shard that its stripe row still references.
     let node_records = records_on_node(3);
     let torn_record = node_records
         .iter()
@@ -129,7 +129,7 @@ async fn damage_shards(cluster: &Cluster) -> BTreeMap<u32, u64> {
 fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         let damaged_per_node = damage_shards(&cluster).await;
@@ -147,10 +147,10 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
         let tasks: BTreeMap<u32, _> = cluster
             .nodes
             .iter()
-            .map(|(id, node)| (*id, start_tasks(node)))
+            .map(|(node_number, node)| (*node_number, start_tasks(node)))
             .collect();
         tasks.values().for_each(|(_, scrub)| scrub.request_cycle(1));
-        let started = Instant::now();
+        let started_at = Instant::now();
         let expected_rebuilds = |node: &u32| damaged_per_node.get(node).copied().unwrap_or(0);
         while !tasks.iter().all(|(node, (repair, scrub))| {
             let progress = scrub.progress();
@@ -159,14 +159,14 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
                 && progress.pending_rebuilds == 0
                 && repair.progress().shards_rebuilt >= expected_rebuilds(node)
         }) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub)) in &tasks {
-            let (progress, expected) = (scrub.progress(), expected_rebuilds(node));
+            let (progress, expected_count) = (scrub.progress(), expected_rebuilds(node));
             assert_eq!(
                 progress.damaged + progress.missing,
-                expected,
+                expected_count,
                 "node {node}: {progress:?}"
             );
             assert_eq!(
@@ -174,7 +174,11 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
                 u64::from(*node == 3),
                 "node {node}: {progress:?}"
             );
-            assert_eq!(repair.progress().shards_rebuilt, expected, "node {node}");
+            assert_eq!(
+                repair.progress().shards_rebuilt,
+                expected_count,
+                "node {node}"
+            );
         }
         cluster.wait_until_repaired().await;
         drop(tasks);
@@ -186,7 +190,7 @@ fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
 fn cycle_ends_when_writes_outpace_scrub() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         let bytes_per_second = cluster.nodes[&1].node.disk_statuses()[0].used_bytes;
@@ -198,13 +202,13 @@ fn cycle_ends_when_writes_outpace_scrub() {
         cluster.start_node(1, 1).await;
         let scrub = cluster.nodes[&1].node.start_scrub(&cluster.metadata);
         scrub.request_cycle(1);
-        let started = Instant::now();
-        let mut number = 100;
+        let started_at = Instant::now();
+        let mut object_number = 100;
         while scrub.progress().completed_request < 1 {
-            cluster.put_object(number, 100_032).await;
-            number += 1;
+            cluster.put_object(object_number, 100_032).await;
+            object_number += 1;
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT / 2,
+                started_at.elapsed() < REPAIR_TIMEOUT / 2,
                 "{:?}",
                 scrub.progress()
             );
@@ -220,10 +224,10 @@ fn cycle_ends_when_writes_outpace_scrub() {
 }
 
 #[test]
-fn index_rebuild_causes_no_false_missing_repair_or_gc() {
+fn index_rebuild_does_not_trigger_repair_or_garbage_collection() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         cluster.stop_node(5).await;
@@ -247,16 +251,16 @@ fn index_rebuild_causes_no_false_missing_repair_or_gc() {
         let tasks: BTreeMap<u32, _> = cluster
             .nodes
             .iter()
-            .map(|(id, node)| (*id, start_tasks(node)))
+            .map(|(node_number, node)| (*node_number, start_tasks(node)))
             .collect();
         tasks
             .values()
             .for_each(|(_, scrub, _)| scrub.request_cycle(1));
-        let started = Instant::now();
+        let started_at = Instant::now();
         while !tasks.values().all(|(_, scrub, collector)| {
             scrub.progress().completed_request == 1 && collector.progress().rounds > 0
         }) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub, collector)) in &tasks {

@@ -1,5 +1,5 @@
-//! Shards that cannot return home are spread out, so that one node failure does not take several
-//! shards of a stripe.
+//! Shards that cannot return to their assigned disks are spread over other nodes, so that one node
+//! failure does not lose several shards of a stripe.
 
 use super::*;
 use tenfour_metadata_client::api::cluster::RebalanceRate;
@@ -15,9 +15,9 @@ impl Cluster {
             .unwrap();
     }
 
-    /// Waits until this many nodes have reported full disks to the metadata service.
+    /// Waits until `node_count` nodes have reported full disks to the metadata service.
     async fn wait_for_full_reports(&self, node_count: usize) {
-        let started = Instant::now();
+        let started_at = Instant::now();
         loop {
             let response = self
                 .metadata
@@ -33,31 +33,31 @@ impl Cluster {
             {
                 return;
             }
-            assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", status.disks);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT, "{:?}", status.disks);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
 #[test]
-fn shards_with_full_homes_spread_to_unused_nodes() {
+fn shards_spread_to_unused_nodes_when_their_assigned_disks_are_full() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         // The shards of the down nodes go to disks that already hold a shard of the stripe.
         cluster.set_heartbeats([3, 9], false).await;
-        for (number, bytes) in object_sizes() {
+        for (number, bytes) in object_numbers_and_shard_sizes() {
             cluster.put_object(number, bytes).await;
         }
         cluster.set_heartbeats([3, 9], true).await;
         cluster.full_nodes.lock().unwrap().extend([3, 9]);
         let map = cluster.metadata.refresh_map().await.unwrap();
-        let tolerances = |map: &ClusterMap, rows: &[StripeRow]| {
+        let node_tolerances = |map: &ClusterMap, rows: &[StripeRow]| {
             rows.iter()
                 .map(|row| map.redundancy(row).node_tolerance)
                 .collect::<BTreeSet<_>>()
         };
         assert!(
-            tolerances(&map, &cluster.stripe_rows().await)
+            node_tolerances(&map, &cluster.stripe_rows().await)
                 .iter()
                 .all(|tolerance| *tolerance < Some(4))
         );
@@ -85,26 +85,26 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
                 .node
                 .start_repair(cluster.metadata.clone())
         });
-        let started = Instant::now();
+        let started_at = Instant::now();
         let rows = loop {
             let (map, rows) = (
                 cluster.metadata.refresh_map().await.unwrap(),
                 cluster.stripe_rows().await,
             );
-            if tolerances(&map, &rows) == BTreeSet::from([Some(4)]) {
+            if node_tolerances(&map, &rows) == BTreeSet::from([Some(4)]) {
                 break rows;
             }
             assert!(
-                started.elapsed() < REPAIR_TIMEOUT,
+                started_at.elapsed() < REPAIR_TIMEOUT,
                 "{:?}",
-                tolerances(&map, &rows)
+                node_tolerances(&map, &rows)
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         for row in &rows {
             for shard_override in &row.overrides {
                 let index = shard_override.index;
-                let shard = ShardKey {
+                let key = ShardKey {
                     stripe: row.id,
                     index,
                     digest: row.digests[index.get()],
@@ -113,7 +113,7 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
                 assert_eq!(
                     node.disk(shard_override.disk)
                         .unwrap()
-                        .verify_async(shard)
+                        .verify_async(key)
                         .await,
                     Ok(()),
                     "{shard_override:?}"
@@ -125,10 +125,11 @@ fn shards_with_full_homes_spread_to_unused_nodes() {
     });
 }
 
-/// A down node's shard is stored on a node that already holds another shard. A slot then moves to
-/// that node too, before the first shard has returned home.
+/// While a node is down, its shard is stored on a node that already holds another shard of the
+/// stripe. A placement group slot then moves to that node too, before the displaced shard has
+/// returned to its own disk.
 #[test]
-fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
+fn slot_move_completes_only_after_misplaced_shards_leave_the_new_node() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         cluster.set_heartbeats([3, 3], false).await;
@@ -153,18 +154,19 @@ fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
             from: source_disk,
             to: shard_override.disk,
         };
-        let moves = ClusterCommand::MoveSlots {
+        let move_command = ClusterCommand::MoveSlots {
             epoch: map.epoch,
             moves: vec![slot_move],
         };
         cluster
             .metadata
-            .cluster_command(moves)
+            .cluster_command(move_command)
             .await
             .unwrap()
             .unwrap();
 
-        let (node_number, started) = (map.node_of(shard_override.disk).unwrap().0, Instant::now());
+        let (node_number, started_at) =
+            (map.node_of(shard_override.disk).unwrap().0, Instant::now());
         let first_repair = cluster.nodes[&node_number]
             .node
             .start_repair(cluster.metadata.clone());
@@ -178,7 +180,7 @@ fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
             digest: row.digests[index.get()],
         };
         while store.verify_async(key).await != Ok(()) {
-            assert!(started.elapsed() < REPAIR_TIMEOUT);
+            assert!(started_at.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -186,14 +188,14 @@ fn slot_keeps_sources_until_misplaced_shards_leave_its_new_node() {
         assert_eq!(
             map.placement_group(row.group).unwrap().slot(index).sources,
             [source_disk],
-            "three shards would be on one node"
+            "the slot must keep its source disk, or three shards would be on one node"
         );
         assert_eq!(map.redundancy(&row).node_tolerance, Some(3));
 
         let other_nodes = cluster
             .nodes
             .iter()
-            .filter(|(other, _)| **other != node_number);
+            .filter(|(number, _)| **number != node_number);
         let other_repairs: Vec<_> = other_nodes
             .map(|(_, running_node)| running_node.node.start_repair(cluster.metadata.clone()))
             .collect();

@@ -1,5 +1,5 @@
-//! Nodes serve metadata backups while there is no metadata service, and reject all other peers in
-//! that mode.
+//! In backups-only mode, a node serves metadata backups without a metadata service, and rejects all
+//! other peers.
 
 use super::*;
 use std::io::Read;
@@ -28,7 +28,10 @@ async fn store_stripe(
     let mut outputs: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
     let (data, outputs) = (
         data.as_slice().try_into().unwrap(),
-        outputs.as_mut_slice().try_into().expect("four"),
+        outputs
+            .as_mut_slice()
+            .try_into()
+            .expect("expected four parity shards"),
     );
     tenfour_erasure::best().encode(data, outputs, None).unwrap();
     for (index, payload) in ShardIndex::all()
@@ -36,8 +39,8 @@ async fn store_stripe(
         .filter(|(index, _)| shape.stores(*index))
         .skip(lost_shards)
     {
-        let (sums, payload_bytes) = (block_sums(payload), shard_bytes as u32);
-        let digest = shard_digest(stripe, index, payload_bytes, &sums);
+        let (block_crcs, payload_bytes) = (block_sums(payload), shard_bytes as u32);
+        let digest = shard_digest(stripe, index, payload_bytes, &block_crcs);
         let header = ShardHeader {
             stripe,
             index,
@@ -46,13 +49,13 @@ async fn store_stripe(
             disk: DISK_ID,
             digest,
         };
-        let start = header_bytes(shard_bytes);
-        let fill = |buffer: &mut Buffer| {
-            assert!(header.write(&sums, crc64, &mut buffer[..start]));
-            buffer[start..start + shard_bytes].copy_from_slice(payload);
-            start + shard_bytes
+        let payload_offset = header_bytes(shard_bytes);
+        let fill_buffer = |buffer: &mut Buffer| {
+            assert!(header.write(&block_crcs, crc64, &mut buffer[..payload_offset]));
+            buffer[payload_offset..payload_offset + shard_bytes].copy_from_slice(payload);
+            payload_offset + shard_bytes
         };
-        client.write(0, fill).await;
+        client.write(0, fill_buffer).await;
         assert_eq!(client.next_stored().await.unwrap(), (0, Ok(())));
     }
 }

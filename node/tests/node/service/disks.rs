@@ -36,10 +36,10 @@ fn poisoned_disk_returns_error_and_is_reported() {
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned_disks = node.watch_poisoned_disks();
         assert!(poisoned_disks.borrow_and_update().is_empty());
-        // Wait for zeroing to finish, so that the flush that fails is the record's.
+        // Wait for zeroing to finish, so that the injected failure hits the record's flush.
         crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults {
-            fail_flush_after: Some(0),
+            flushes_before_failure: Some(0),
             ..Faults::default()
         });
         assert_eq!(client.store(2, 4096).await, Err(ShardError::DiskOut));
@@ -121,7 +121,7 @@ fn slow_disk_does_not_block_other_disks() {
         let open_disk = move |disk_config: &DiskConfig| {
             Ok(shared_disks
                 .iter()
-                .find(|(id, _)| *id == disk_config.id)
+                .find(|(disk_id, _)| *disk_id == disk_config.id)
                 .unwrap()
                 .1
                 .clone())
@@ -190,7 +190,7 @@ fn storage_thread_panic_does_not_hang_peer() {
             "the connection must be closed"
         );
         node.watch_poisoned_disks()
-            .wait_for(|poisoned| *poisoned == [DISK_ID])
+            .wait_for(|poisoned_disks| *poisoned_disks == [DISK_ID])
             .await
             .unwrap();
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
@@ -243,13 +243,13 @@ fn failed_disk_does_not_block_others() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&dir, provider);
         let good_disk = config.disks[0].clone();
-        let disk_config = |id, name: &str, create| {
+        let make_disk_config = |id, name: &str, may_create| {
             let dir = dir.path().join(name);
             std::fs::create_dir_all(&dir).unwrap();
             DiskConfig {
                 id: DiskId(id),
                 dir,
-                may_create: create,
+                may_create,
                 ..good_disk.clone()
             }
         };
@@ -257,22 +257,22 @@ fn failed_disk_does_not_block_others() {
         // disk id.
         config.disks = vec![
             good_disk.clone(),
-            disk_config(20, "wiped", true),
-            disk_config(21, "taken", true),
+            make_disk_config(20, "wiped", true),
+            make_disk_config(21, "taken", true),
         ];
         Node::start(config.clone()).await.unwrap().shutdown().await;
         std::fs::remove_dir_all(dir.path().join("wiped")).unwrap();
         let missing_disk = DiskConfig {
             dir: dir.path().join("gone"),
-            ..disk_config(23, "unused", false)
+            ..make_disk_config(23, "unused", false)
         };
         let [wiped_disk, misplaced_disk] =
-            [(20, "wiped"), (21, "empty")].map(|(id, name)| disk_config(id, name, false));
+            [(20, "wiped"), (21, "empty")].map(|(id, name)| make_disk_config(id, name, false));
         config.disks = vec![
             good_disk.clone(),
             wiped_disk,
             misplaced_disk,
-            disk_config(22, "taken", false),
+            make_disk_config(22, "taken", false),
             missing_disk,
         ];
         config.missing_disk_timeout = Duration::ZERO;
@@ -383,7 +383,7 @@ fn slow_opening_disk_does_not_block_others() {
             }
             RealDisk::open(&disk_config.dir)
         }));
-        let (hello, started) = (
+        let (hello, started_at) = (
             Hello {
                 cluster: CLUSTER,
                 node: NODE,
@@ -394,7 +394,7 @@ fn slow_opening_disk_does_not_block_others() {
         let mut client = loop {
             match Client::connect_to(&endpoint, Provider::Shm, &hello).await {
                 Ok(client) => break client,
-                Err(error) => assert!(started.elapsed() < Duration::from_secs(60), "{error}"),
+                Err(error) => assert!(started_at.elapsed() < Duration::from_secs(60), "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
@@ -406,7 +406,7 @@ fn slow_opening_disk_does_not_block_others() {
         assert_eq!(
             result,
             Err(ShardError::Overloaded),
-            "a disk that is still opening returns a retryable error"
+            "a disk that is still opening should return a retryable error"
         );
         let offline_disks = node.offline_disks();
         assert_eq!(
@@ -503,7 +503,7 @@ fn late_mounted_disk_is_not_lost() {
         std::fs::create_dir(&mount_point).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
         assert_eq!(node.unopened_disks().len(), 1);
-        // A mount hides the existing directory.
+        // Simulate the mount, which hides the empty directory.
         std::fs::remove_dir_all(&mount_point).unwrap();
         std::fs::rename(&stash_dir, &mount_point).unwrap();
         node.watch_open_disks()
@@ -534,7 +534,8 @@ fn locked_disk_is_served_once_released() {
             ..config.disks[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        // Hold the lock, like a killed process that is stuck on another disk.
+        // Hold the disk's lock, as would a killed node process that cannot exit because another
+        // disk hangs.
         let superblock = std::fs::File::open(locked_dir.join(SUPERBLOCK)).unwrap();
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
@@ -545,7 +546,7 @@ fn locked_disk_is_served_once_released() {
             }
         };
         assert!(reason.contains("another process"), "{reason}");
-        // Long enough for the node to retry.
+        // Sleep long enough for the node to retry opening the disk.
         tokio::time::sleep(Duration::from_secs(12)).await;
         assert_eq!(
             node.unopened_disks().len(),
@@ -585,7 +586,7 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
             .iter_mut()
             .for_each(|disk_config| disk_config.may_create = false);
         let is_read_only = Arc::new(AtomicBool::new(true));
-        let start = |config: NodeConfig| {
+        let start_node = |config: NodeConfig| {
             let is_read_only = Arc::clone(&is_read_only);
             Node::start_with_disks(config, move |disk_config| {
                 match disk_config.id == READ_ONLY_DISK && is_read_only.load(Ordering::Relaxed) {
@@ -594,7 +595,7 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
                 }
             })
         };
-        let node = start(config.clone()).await.unwrap();
+        let node = start_node(config.clone()).await.unwrap();
         assert_eq!(
             (
                 node.unopened_disks().len(),
@@ -612,11 +613,12 @@ fn read_only_disk_is_lost_unless_fixed_in_time() {
 
         is_read_only.store(true, Ordering::Relaxed);
         config.missing_disk_timeout = Duration::ZERO;
-        let node = start(config).await.unwrap();
+        let node = start_node(config).await.unwrap();
         let mut poisoned_disks = node.watch_poisoned_disks();
-        let wait_for_loss = poisoned_disks.wait_for(|lost_disks| *lost_disks == [READ_ONLY_DISK]);
+        let lost_disk_future =
+            poisoned_disks.wait_for(|lost_disks| *lost_disks == [READ_ONLY_DISK]);
         assert!(
-            tokio::time::timeout(Duration::from_secs(30), wait_for_loss)
+            tokio::time::timeout(Duration::from_secs(30), lost_disk_future)
                 .await
                 .is_ok(),
             "the disk was not marked lost, so its shards would never be rebuilt"

@@ -52,10 +52,10 @@ fn config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
 
 impl Cluster {
     async fn start(provider: Provider) -> Self {
-        Self::start_with(provider, 40 << 20).await
+        Self::start_with_staging_bytes(provider, 40 << 20).await
     }
 
-    async fn start_with(provider: Provider, staging_bytes: usize) -> Self {
+    async fn start_with_staging_bytes(provider: Provider, staging_bytes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = NodeConfig {
             staging_bytes,
@@ -144,7 +144,7 @@ impl Client {
     async fn next_message(&self) -> Option<FromNode> {
         let received = tokio::time::timeout(Duration::from_secs(10), self.connection.recv())
             .await
-            .expect("timed out");
+            .expect("timed out waiting for a message from the node");
         match received {
             Ok(Received::Message(message)) => Some(FromNode::from_bytes(&message).unwrap()),
             Ok(other) => panic!("a node never writes with immediate data: {other:?}"),
@@ -186,28 +186,30 @@ impl Client {
             FromNode::Stored {
                 slot,
                 result,
-                next_grant: next,
+                next_grant,
             } => {
-                let old_grant = std::mem::replace(&mut self.slots[usize::from(slot)], next);
-                assert_ne!(old_grant.key, next.key, "a grant is never used twice");
+                let old_grant = std::mem::replace(&mut self.slots[usize::from(slot)], next_grant);
+                assert_ne!(old_grant.key, next_grant.key, "a grant is never used twice");
                 Some((slot, result))
             }
             other => panic!("expected Stored, found {other:?}"),
         }
     }
 
-    async fn store(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
-        self.store_on_disk(number, bytes, DISK_ID).await
+    async fn store(&mut self, number: u64, shard_bytes: usize) -> Result<(), ShardError> {
+        self.store_on_disk(number, shard_bytes, DISK_ID).await
     }
 
     async fn store_on_disk(
         &mut self,
         number: u64,
-        bytes: usize,
+        shard_bytes: usize,
         disk_id: DiskId,
     ) -> Result<(), ShardError> {
-        self.write(0, |buffer| write_record(buffer, number, bytes, disk_id).1)
-            .await;
+        self.write(0, |buffer| {
+            write_record(buffer, number, shard_bytes, disk_id).1
+        })
+        .await;
         let (slot, result) = self.next_stored().await.unwrap();
         assert_eq!(slot, 0);
         result
@@ -219,14 +221,14 @@ impl Client {
         offset: u32,
         bytes: u32,
     ) -> Result<(Vec<u8>, ShardTable), ShardError> {
-        let request = self.next_request_id();
+        let request_id = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes as usize).await.unwrap();
         let grant = self
             .connection
             .grant_write(buffer, 0..bytes as usize, GRANT_TTL)
             .unwrap();
         self.send(&ToNode::Fetch {
-            request,
+            request: request_id,
             shard,
             offset,
             bytes,
@@ -235,10 +237,10 @@ impl Client {
         .await;
         match self.next_message().await.unwrap() {
             FromNode::Fetched {
-                request: echoed_request,
+                request: echoed_request_id,
                 result,
             } => {
-                assert_eq!(echoed_request, request);
+                assert_eq!(echoed_request_id, request_id);
                 let sealed_grant = grant.seal().await;
                 result.map(|table| (sealed_grant.to_vec(), table))
             }
@@ -251,18 +253,18 @@ impl Client {
         &mut self,
         epoch: u64,
         shard: ShardRef,
-        bytes: usize,
+        shard_bytes: usize,
     ) -> Result<(), ShardError> {
-        let request = self.next_request_id();
-        let buffer = self.domain.pool().lease(bytes).await.unwrap();
+        let request_id = self.next_request_id();
+        let buffer = self.domain.pool().lease(shard_bytes).await.unwrap();
         let grant = self
             .connection
-            .grant_write(buffer, 0..bytes, GRANT_TTL)
+            .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, destination) = (Epoch(epoch), bytes as u32, grant.remote());
+        let (epoch, bytes, destination) = (Epoch(epoch), shard_bytes as u32, grant.remote());
         self.send(&ToNode::FetchAtEpoch {
             epoch,
-            request,
+            request: request_id,
             shard,
             offset: 0,
             bytes,
@@ -279,18 +281,18 @@ impl Client {
     async fn fetch_unverified(
         &mut self,
         shard: ShardRef,
-        bytes: usize,
+        shard_bytes: usize,
     ) -> Result<(Vec<u8>, ShardTable), ShardError> {
-        let request = self.next_request_id();
-        let buffer = self.domain.pool().lease(bytes).await.unwrap();
+        let request_id = self.next_request_id();
+        let buffer = self.domain.pool().lease(shard_bytes).await.unwrap();
         let grant = self
             .connection
-            .grant_write(buffer, 0..bytes, GRANT_TTL)
+            .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
             .unwrap();
-        let (epoch, bytes, destination) = (self.epoch, bytes as u32, grant.remote());
+        let (epoch, bytes, destination) = (self.epoch, shard_bytes as u32, grant.remote());
         self.send(&ToNode::FetchUnverified {
             epoch,
-            request,
+            request: request_id,
             shard,
             offset: 0,
             bytes,
@@ -306,11 +308,15 @@ impl Client {
         }
     }
 
-    async fn fetch_and_verify(&mut self, number: u64, bytes: usize) -> Result<(), ShardError> {
+    async fn fetch_and_verify(
+        &mut self,
+        number: u64,
+        shard_bytes: usize,
+    ) -> Result<(), ShardError> {
         let (data, table) = self
-            .fetch(shard_ref(number, bytes), 0, bytes as u32)
+            .fetch(shard_ref(number, shard_bytes), 0, shard_bytes as u32)
             .await?;
-        assert!(data == payload(number, bytes));
+        assert!(data == payload(number, shard_bytes));
         assert_eq!(
             table.block_sums,
             tenfour_erasure::block_sums(&data).to_vec()
@@ -319,18 +325,18 @@ impl Client {
     }
 }
 
-fn shard_ref(number: u64, bytes: usize) -> ShardRef {
+fn shard_ref(number: u64, shard_bytes: usize) -> ShardRef {
     let ShardHeader {
         stripe,
         index,
-        disk: target,
+        disk,
         digest,
         ..
-    } = header_for(number, &payload(number, bytes), DISK_ID);
+    } = header_for(number, &payload(number, shard_bytes), DISK_ID);
     ShardRef {
         stripe,
         index,
-        disk: target,
+        disk,
         digest,
     }
 }
@@ -345,7 +351,7 @@ fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
         runtime.block_on(async {
             tokio::time::timeout(Duration::from_secs(15), test(provider))
                 .await
-                .expect("timed out");
+                .expect("the test timed out");
         });
     }
 }

@@ -10,10 +10,10 @@ use tenfour_placement::{
 use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
-/// Returns a map in which this node has the test disk, which holds all slots of the only group
-/// except the first, held by `first_slot_disk`.
+/// Returns a map with one node, one disk and one placement group. The group's first slot is on
+/// `first_slot_disk`, and all others are on the test disk.
 fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> Arc<ClusterMap> {
-    let slot = |index| Slot {
+    let make_slot = |index| Slot {
         disk: if index == 0 { first_slot_disk } else { DISK_ID },
         sources: Vec::new(),
     };
@@ -32,58 +32,77 @@ fn map_at_epoch(epoch: u64, first_slot_disk: DiskId, node_state: NodeState) -> A
         nodes: [(NODE, node_info)].into(),
         disks: [(DISK_ID, disk)].into(),
         groups: vec![PlacementGroup {
-            slots: std::array::from_fn(slot),
+            slots: std::array::from_fn(make_slot),
         }],
         node_losses: 0,
     })
 }
 
 #[test]
-fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
+fn stale_epoch_is_rejected_after_slot_move_and_node_marked_out_serves_nothing() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
         let node = cluster.node();
-        let bytes = SHARD_BYTES_MIN;
+        let shard_bytes = SHARD_BYTES_MIN;
         // The test records carry epoch 1.
         node.set_map(&map_at_epoch(1, DISK_ID, NodeState::Up));
-        assert_eq!(client.store(1, bytes).await, Ok(()));
+        assert_eq!(client.store(1, shard_bytes).await, Ok(()));
         node.set_map(&map_at_epoch(2, DISK_ID, NodeState::Up));
-        assert_eq!(client.store(2, bytes).await, Ok(()), "nothing has moved");
-        node.set_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
-        assert_eq!(client.store(3, bytes).await, Err(ShardError::StaleEpoch));
         assert_eq!(
-            client.fetch_at_epoch(2, shard_ref(2, bytes), bytes).await,
+            client.store(2, shard_bytes).await,
             Ok(()),
-            "a present shard is served at any epoch"
+            "an old epoch should be accepted while no slot has moved"
         );
+        node.set_map(&map_at_epoch(3, DiskId(99), NodeState::Up));
         assert_eq!(
-            client.fetch_at_epoch(2, shard_ref(3, bytes), bytes).await,
+            client.store(3, shard_bytes).await,
             Err(ShardError::StaleEpoch)
         );
         assert_eq!(
-            client.fetch_at_epoch(3, shard_ref(3, bytes), bytes).await,
+            client
+                .fetch_at_epoch(2, shard_ref(2, shard_bytes), shard_bytes)
+                .await,
+            Ok(()),
+            "a stored shard should be served at any epoch"
+        );
+        assert_eq!(
+            client
+                .fetch_at_epoch(2, shard_ref(3, shard_bytes), shard_bytes)
+                .await,
+            Err(ShardError::StaleEpoch)
+        );
+        assert_eq!(
+            client
+                .fetch_at_epoch(3, shard_ref(3, shard_bytes), shard_bytes)
+                .await,
             Err(ShardError::NotFound)
         );
         let unknown_disk_shard = ShardRef {
             disk: DiskId(98),
-            ..shard_ref(2, bytes)
+            ..shard_ref(2, shard_bytes)
         };
         assert_eq!(
-            client.fetch_at_epoch(2, unknown_disk_shard, bytes).await,
+            client
+                .fetch_at_epoch(2, unknown_disk_shard, shard_bytes)
+                .await,
             Err(ShardError::StaleEpoch)
         );
         assert_eq!(
-            client.fetch_at_epoch(3, unknown_disk_shard, bytes).await,
+            client
+                .fetch_at_epoch(3, unknown_disk_shard, shard_bytes)
+                .await,
             Err(ShardError::UnknownDisk)
         );
         node.set_map(&map_at_epoch(4, DiskId(99), NodeState::Out));
         assert_eq!(
-            client.fetch_at_epoch(4, shard_ref(2, bytes), bytes).await,
+            client
+                .fetch_at_epoch(4, shard_ref(2, shard_bytes), shard_bytes)
+                .await,
             Err(ShardError::DiskOut)
         );
         assert_eq!(
-            client.fetch_and_verify(2, bytes).await,
+            client.fetch_and_verify(2, shard_bytes).await,
             Err(ShardError::DiskOut)
         );
     });
@@ -187,8 +206,8 @@ fn peers_of_another_cluster_or_for_another_node_are_rejected() {
 fn disconnected_clients_leak_no_slots() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
-        // Each client takes 16 slots out of 30 MiB of staging memory, so the next would get fewer
-        // if any leaked.
+        // Each client takes 16 slots out of 30 MiB of staging memory, so the next client would get
+        // fewer if any slots leaked.
         for round in 0..12_u64 {
             let client = loop {
                 let hello = Hello {
@@ -217,17 +236,17 @@ fn disconnected_clients_leak_no_slots() {
 }
 
 #[test]
-fn twenty_gateways_are_admitted_and_the_first_get_full_slots() {
+fn twenty_gateways_can_connect_and_early_ones_get_all_their_slots() {
     run(async |provider| {
-        let cluster = Cluster::start_with(provider, 96 << 20).await;
+        let cluster = Cluster::start_with_staging_bytes(provider, 96 << 20).await;
         let mut clients = Vec::new();
         for _ in 0..20 {
             clients.push(cluster.client(provider).await);
         }
-        let slot_count: Vec<usize> = clients.iter().map(|client| client.slots.len()).collect();
+        let slot_counts: Vec<usize> = clients.iter().map(|client| client.slots.len()).collect();
         assert!(
-            slot_count.starts_with(&[16, 16, 16]) && slot_count.iter().all(|slots| *slots > 0),
-            "{slot_count:?}"
+            slot_counts.starts_with(&[16, 16, 16]) && slot_counts.iter().all(|slots| *slots > 0),
+            "{slot_counts:?}"
         );
         for (number, client) in (0..).zip(&mut clients) {
             assert_eq!(client.store(number, 4096).await, Ok(()));

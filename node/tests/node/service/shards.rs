@@ -87,14 +87,14 @@ fn concurrent_stores_share_flushes() {
                     })
                     .await;
             }
-            let mut slots = Vec::new();
+            let mut acknowledged_slots = Vec::new();
             for _ in 0..16 {
                 let (slot, result) = client.next_stored().await.unwrap();
                 assert_eq!(result, Ok(()));
-                slots.push(slot);
+                acknowledged_slots.push(slot);
             }
-            slots.sort_unstable();
-            assert_eq!(slots, (0..16).collect::<Vec<_>>());
+            acknowledged_slots.sort_unstable();
+            assert_eq!(acknowledged_slots, (0..16).collect::<Vec<_>>());
         }
         let [status] = &cluster.node().disk_statuses()[..] else {
             panic!("expected exactly one disk")
@@ -117,21 +117,21 @@ fn concurrent_fetches_all_complete() {
             assert_eq!(client.store(number, SHARD_BYTES_MAX).await, Ok(()));
         }
         // More fetches than the node can buffer at once.
-        let bytes = SHARD_BYTES_MAX;
+        let shard_bytes = SHARD_BYTES_MAX;
         let mut grants = Vec::new();
-        for request in 0..40_u32 {
-            let buffer = client.domain.pool().lease(bytes).await.unwrap();
+        for request_id in 0..40_u32 {
+            let buffer = client.domain.pool().lease(shard_bytes).await.unwrap();
             let grant = client
                 .connection
-                .grant_write(buffer, 0..bytes, GRANT_TTL)
+                .grant_write(buffer, 0..shard_bytes, GRANT_TTL)
                 .unwrap();
-            let shard = shard_ref(u64::from(request % 4), bytes);
+            let shard = shard_ref(u64::from(request_id % 4), shard_bytes);
             client
                 .send(&ToNode::Fetch {
-                    request,
+                    request: request_id,
                     shard,
                     offset: 0,
-                    bytes: bytes as u32,
+                    bytes: shard_bytes as u32,
                     destination: grant.remote(),
                 })
                 .await;
@@ -143,7 +143,7 @@ fn concurrent_fetches_all_complete() {
             };
             assert!(result.is_ok());
             let sealed_grant = grants[request as usize].take().unwrap().seal().await;
-            assert!(sealed_grant[..] == payload(u64::from(request % 4), bytes)[..]);
+            assert!(sealed_grant[..] == payload(u64::from(request % 4), shard_bytes)[..]);
         }
     });
 }
@@ -157,7 +157,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             client.store_on_disk(1, 4096, DiskId(99)).await,
             Err(ShardError::UnknownDisk)
         );
-        let flip_at = |offset: usize| {
+        let record_with_flipped_bit = |offset: usize| {
             move |buffer: &mut Buffer| {
                 let (_, length) = write_record(buffer, 1, 4096, DISK_ID);
                 buffer[offset] ^= 1;
@@ -169,7 +169,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             (130, ShardError::ChecksumMismatch),
             (2000, ShardError::ChecksumMismatch),
         ] {
-            client.write(0, flip_at(offset)).await;
+            client.write(0, record_with_flipped_bit(offset)).await;
             assert_eq!(client.next_stored().await, Some((0, Err(expected))));
         }
         for length in [0, 1, 127, 500] {
@@ -226,12 +226,12 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
                 .unwrap_err(),
             ShardError::Malformed
         );
-        let other_digest = ShardRef {
+        let wrong_digest_shard = ShardRef {
             digest: tenfour_types::Digest([0; 16]),
             ..shard_ref(1, 4096)
         };
         assert_eq!(
-            client.fetch(other_digest, 0, 4096).await.unwrap_err(),
+            client.fetch(wrong_digest_shard, 0, 4096).await.unwrap_err(),
             ShardError::NotFound
         );
         let request = client.next_request_id();
@@ -263,14 +263,14 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
                 results: Vec::new()
             })
         );
-        // Repair is not running on this node, so it does not reconstruct for others.
+        // Repair is not running on this node, so the node rejects requests to reconstruct a shard.
         let (row, index) = (Box::new(lost_stripe()), ShardIndex::new(2).unwrap());
         let buffer = client.domain.pool().lease(4096).await.unwrap();
         let grant = client
             .connection
             .grant_write(buffer, 0..SHARD_BYTES_MIN, GRANT_TTL)
             .unwrap();
-        let rejection = |error| {
+        let error_response = |error| {
             Some(FromNode::Fetched {
                 request,
                 result: Err(error),
@@ -287,7 +287,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             .await;
         assert_eq!(
             client.next_message().await,
-            rejection(ShardError::Overloaded)
+            error_response(ShardError::Overloaded)
         );
         let destination = destination.subrange(0, 64).unwrap();
         client
@@ -300,7 +300,7 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
             .await;
         assert_eq!(
             client.next_message().await,
-            rejection(ShardError::Malformed)
+            error_response(ShardError::Malformed)
         );
         client.send(&ToNode::Status { request }).await;
         assert_eq!(
@@ -316,37 +316,41 @@ fn invalid_request_returns_error_and_slot_stays_usable() {
 #[test]
 fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
     run(async |provider| {
-        let (bytes, cluster) = (40_000, Cluster::start(provider).await);
+        let (shard_bytes, cluster) = (40_000, Cluster::start(provider).await);
         let disk_store = cluster.node().disk(DISK_ID).unwrap();
         let mut client = cluster.client(provider).await;
         for number in [1, 2] {
-            assert_eq!(client.store(number, bytes).await, Ok(()));
+            assert_eq!(client.store(number, shard_bytes).await, Ok(()));
         }
         let expected = (
-            payload(1, bytes),
-            tenfour_erasure::block_sums(&payload(1, bytes)).to_vec(),
+            payload(1, shard_bytes),
+            tenfour_erasure::block_sums(&payload(1, shard_bytes)).to_vec(),
         );
         let (data, table) = client
-            .fetch_unverified(shard_ref(1, bytes), bytes)
+            .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await
             .unwrap();
         assert!((data, table.block_sums) == expected);
 
-        let file = cluster.config.disks[0].dir.join(file_name(0));
-        let file = File::options().read(true).write(true).open(file).unwrap();
-        let flip = |offset: usize| {
+        let segment_path = cluster.config.disks[0].dir.join(file_name(0));
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .open(segment_path)
+            .unwrap();
+        let flip_bit = |offset: usize| {
             let (mut byte, offset) = ([0], u64::from(FIRST_RECORD_OFFSET) + offset as u64);
             file.read_exact_at(&mut byte, offset).unwrap();
             file.write_all_at(&[byte[0] ^ 8], offset).unwrap();
         };
-        flip(header_bytes(bytes) + 20_000);
+        flip_bit(header_bytes(shard_bytes) + 20_000);
         let (data, table) = client
-            .fetch_unverified(shard_ref(1, bytes), bytes)
+            .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
             .await
             .unwrap();
         assert!(data != expected.0 && table.block_sums == expected.1);
         assert_eq!(disk_store.damaged_keys(), []);
-        let (request, shards) = (client.next_request_id(), vec![shard_ref(1, bytes)]);
+        let (request, shards) = (client.next_request_id(), vec![shard_ref(1, shard_bytes)]);
         client.send(&ToNode::Verify { request, shards }).await;
         let results = vec![Err(ShardError::Damaged)];
         assert_eq!(
@@ -355,20 +359,20 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
         );
         assert_eq!(
             disk_store.damaged_keys(),
-            [ShardKey::from(&shard_ref(1, bytes))]
+            [ShardKey::from(&shard_ref(1, shard_bytes))]
         );
         assert_eq!(
             client
-                .fetch_unverified(shard_ref(1, bytes), bytes)
+                .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
                 .await
                 .unwrap_err(),
             ShardError::Damaged
         );
         // Store the shard again, as repair would.
-        assert_eq!(client.store(1, bytes).await, Ok(()));
+        assert_eq!(client.store(1, shard_bytes).await, Ok(()));
         assert!(
             client
-                .fetch_unverified(shard_ref(1, bytes), bytes)
+                .fetch_unverified(shard_ref(1, shard_bytes), shard_bytes)
                 .await
                 .unwrap()
                 .0
@@ -377,17 +381,17 @@ fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
         assert_eq!(disk_store.damaged_keys(), []);
 
         // The node still verifies the header and block table.
-        flip(record_bytes(bytes) + TABLE_OFFSET + 3);
+        flip_bit(record_bytes(shard_bytes) + TABLE_OFFSET + 3);
         assert_eq!(
             client
-                .fetch_unverified(shard_ref(2, bytes), bytes)
+                .fetch_unverified(shard_ref(2, shard_bytes), shard_bytes)
                 .await
                 .unwrap_err(),
             ShardError::Damaged
         );
         assert_eq!(
             disk_store.damaged_keys(),
-            [ShardKey::from(&shard_ref(2, bytes))]
+            [ShardKey::from(&shard_ref(2, shard_bytes))]
         );
     });
 }

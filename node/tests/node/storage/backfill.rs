@@ -1,5 +1,5 @@
-//! A disk keeps serving while its index is rebuilt: it accepts stores, returns the shards indexed
-//! so far, and never reports an unindexed shard as missing.
+//! A disk keeps serving requests while its index is rebuilt: it accepts writes, returns the shards
+//! indexed so far, and never reports an unindexed shard as missing.
 
 use super::{SEGMENT_BYTES, SMALL_BYTES};
 use crate::damaged::{retry_until_rebuilt, retry_while_busy};
@@ -13,7 +13,8 @@ use tenfour_node::store::{DiskSettings, file_name};
 use tenfour_types::Level;
 use tenfour_types::shard_service::ShardError;
 
-/// Slows down reads, so that the rebuild is still running during the test.
+/// Returns faults that slow down reads, so that the rebuild is still running when the test checks
+/// it.
 fn slow_reads() -> Faults {
     Faults {
         read_delay: Duration::from_millis(60),
@@ -22,10 +23,14 @@ fn slow_reads() -> Faults {
 }
 
 fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
-    let responses: Vec<_> = numbers
+    let result_receivers: Vec<_> = numbers
         .map(|number| start_store(disk_store, number, SMALL_BYTES))
         .collect();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
+    assert!(
+        result_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
 }
 
 fn delete_shards(
@@ -45,10 +50,10 @@ fn assert_contents(
     numbers: std::ops::Range<u64>,
 ) {
     let present_numbers = numbers.clone().filter(|number| is_present(*number));
-    let mut expected: Vec<_> = present_numbers
+    let mut expected_keys: Vec<_> = present_numbers
         .map(|number| key(number, SMALL_BYTES))
         .collect();
-    expected.sort_unstable();
+    expected_keys.sort_unstable();
     for number in numbers {
         let expected_result = if is_present(number) {
             Ok(())
@@ -69,22 +74,22 @@ fn assert_contents(
             .iter()
             .map(|copy| copy.key)
             .collect::<Vec<_>>(),
-        expected
+        expected_keys
     );
-    assert_eq!(disk_store.status().shards, expected.len() as u64);
+    assert_eq!(disk_store.status().shards, expected_keys.len() as u64);
     assert!(disk_store.status().healthy);
 }
 
 #[test]
 fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
-    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
     assert_eq!(delete_shards(&disk_store, (0..1000).step_by(3)), Ok(()));
     drop(disk_store);
     fixture.cut_power(0, None);
     fixture.disk.set_faults(slow_reads());
-    let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
+    let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     assert!(disk_store.rebuild_progress().is_some() && !disk_store.status().healthy);
     let overloaded_result = Err(ShardError::Overloaded);
     // The most recently written shards are indexed last.
@@ -119,7 +124,7 @@ fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
     assert_eq!(
         delete_shards(&disk_store, [1000].into_iter()),
         overloaded_result,
-        "an unindexed copy could reappear after the delete"
+        "a delete should be rejected during the rebuild, since an unindexed copy could reappear"
     );
     assert!(
         disk_store.copies(None, 10).is_err()
@@ -136,7 +141,7 @@ fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
     assert_contents(&disk_store, is_present, 0..1001);
     assert_eq!(delete_shards(&disk_store, [997].into_iter()), Ok(()));
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_contents(
         &disk_store,
         |number| is_present(number) && number != 997,
@@ -144,14 +149,17 @@ fn rebuilding_disk_accepts_stores_and_never_reports_not_found() {
     );
 }
 
-/// Waits until `segments` segments have been read, and returns the total number to read.
-fn wait_for_segments(disk_store: &TestStore, segments: u64) -> u64 {
+/// Waits until the rebuild has scanned `segment_count` segments, and returns the total number to
+/// scan.
+fn wait_for_segments(disk_store: &TestStore, segment_count: u64) -> u64 {
     loop {
         let progress = disk_store
             .rebuild_progress()
             .expect("the rebuild should still be running");
         match progress.segments() {
-            (segments_read, total_segments) if total_segments > 0 && segments_read >= segments => {
+            (segments_read, total_segments)
+                if total_segments > 0 && segments_read >= segment_count =>
+            {
                 return total_segments;
             }
             _ => std::thread::sleep(Duration::from_millis(5)),
@@ -161,27 +169,27 @@ fn wait_for_segments(disk_store: &TestStore, segments: u64) -> u64 {
 
 #[test]
 fn rebuild_resumes_after_restart() {
-    for level in [Level(2), Level::NEWEST] {
-        let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
-        let disk_store = create(fixture.disk.clone(), config).unwrap();
+    for feature_level in [Level(2), Level::NEWEST] {
+        let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
+        let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
         store_shards(&disk_store, 0..1500);
         assert_eq!(delete_shards(&disk_store, (0..1500).step_by(3)), Ok(()));
         drop(disk_store);
         fixture.cut_power(0, None);
         fixture.disk.set_faults(slow_reads());
-        let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
-        disk_store.set_feature_level(level);
+        let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
+        disk_store.set_feature_level(feature_level);
         let total_segments = wait_for_segments(&disk_store, 5);
         store_shards(&disk_store, 1500..1510);
         drop(disk_store);
         let index_dir = fixture.index_dir();
         fixture.cut_power(0, Some(&index_dir));
         fixture.disk.set_faults(slow_reads());
-        let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
+        let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
         assert_eq!(
             fetch(&disk_store, 1501, SMALL_BYTES),
             Ok(()),
-            "shards stored during the rebuild are available immediately"
+            "shards stored during the rebuild should be available immediately"
         );
         assert_eq!(
             fetch(&disk_store, 1499, SMALL_BYTES),
@@ -190,14 +198,14 @@ fn rebuild_resumes_after_restart() {
         let remaining_segments = wait_for_segments(&disk_store, 0);
         assert!(
             remaining_segments + 5 <= total_segments,
-            "{remaining_segments} of {total_segments}"
+            "the rebuild should resume, but {remaining_segments} of {total_segments} segments remain"
         );
         fixture.disk.set_faults(Faults::default());
         let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
         assert_contents(&disk_store, is_present, 0..1510);
         drop(disk_store);
         assert_contents(
-            &open(fixture.disk.clone(), config).unwrap(),
+            &open(fixture.disk.clone(), disk_settings).unwrap(),
             is_present,
             0..1510,
         );
@@ -206,45 +214,46 @@ fn rebuild_resumes_after_restart() {
 
 #[test]
 fn foreground_replay_finishes_interrupted_rebuild() {
-    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 100));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..1000);
     assert_eq!(delete_shards(&disk_store, 0..300), Ok(()));
     drop(disk_store);
     fixture.cut_power(0, None);
     fixture.disk.set_faults(slow_reads());
-    let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
+    let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     wait_for_segments(&disk_store, 3);
     store_shards(&disk_store, 1000..1200);
     drop(disk_store);
     fixture.disk.set_faults(Faults::default());
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(disk_store.status().shards, 900);
     assert_contents(&disk_store, |number| number >= 300, 0..1200);
 }
 
 #[test]
 fn unindexed_segment_is_not_reused() {
-    let (mut fixture, config): (_, DiskSettings) = (Fixture::new(), settings(SEGMENT_BYTES, 12));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let (mut fixture, disk_settings): (_, DiskSettings) =
+        (Fixture::new(), settings(SEGMENT_BYTES, 12));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..400);
     drop(disk_store);
     fixture.cut_power(0, None);
     fixture.disk.set_faults(slow_reads());
-    let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
-    // More shards than fit on the disk.
-    let responses: Vec<_> = (1000..2000)
+    let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
+    // Write more shards than fit on the disk.
+    let result_receivers: Vec<_> = (1000..2000)
         .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
     let stored_numbers: Vec<u64> = (1000..)
-        .zip(&responses)
+        .zip(&result_receivers)
         .filter(|(_, response)| wait(response) == Ok(()))
         .map(|(number, _)| number)
         .collect();
     fixture.disk.set_faults(Faults::default());
     assert!(
         !stored_numbers.is_empty() && stored_numbers.len() < 1000,
-        "{} fit",
+        "{} shards fit on the disk",
         stored_numbers.len()
     );
     for number in (0..400).chain(stored_numbers) {
@@ -260,34 +269,34 @@ fn unindexed_segment_is_not_reused() {
 fn space_is_reserved_for_rebuilding_a_lost_index() {
     // The index may take up to 1/64 of the segments' space.
     let (segment_bytes, spare_segments) = (64 << 10, 3);
-    let (mut fixture, config) = (Fixture::new(), settings(segment_bytes, 1000));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let (mut fixture, disk_settings) = (Fixture::new(), settings(segment_bytes, 1000));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..2800);
     drop(disk_store);
     fixture.cut_power(0, None);
     let file_names = fixture.disk.file_names();
-    let used_segments = (0..)
+    let used_segment_count = (0..)
         .take_while(|number| file_names.contains(&file_name(*number)))
         .count() as u64;
-    assert!(used_segments >= 200, "{used_segments} segments");
+    assert!(used_segment_count >= 200, "{used_segment_count} segments");
     let used_bytes = (1 << 50) - fixture.disk.free_bytes().unwrap();
-    let space_bytes = Some(used_bytes + 20 * u64::from(segment_bytes));
+    let capacity_bytes = Some(used_bytes + 20 * u64::from(segment_bytes));
     fixture.disk.set_faults(Faults {
         read_delay: Duration::from_millis(10),
-        capacity_bytes: space_bytes,
+        capacity_bytes,
         ..Faults::default()
     });
-    let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
-    let free_segments = disk_store.status().capacity_bytes / u64::from(segment_bytes)
+    let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
+    let free_segment_count = disk_store.status().capacity_bytes / u64::from(segment_bytes)
         + spare_segments
-        - used_segments;
+        - used_segment_count;
     assert!(
         disk_store.rebuild_progress().is_some(),
         "the rebuild should still be running"
     );
     assert!(
-        (12..=16).contains(&free_segments),
-        "space for {free_segments} more segments"
+        (12..=16).contains(&free_segment_count),
+        "space for {free_segment_count} more segments"
     );
     fixture.disk.set_faults(Faults::default());
     assert_contents(&disk_store, |_| true, 0..2800);
@@ -295,13 +304,13 @@ fn space_is_reserved_for_rebuilding_a_lost_index() {
 
 #[test]
 fn shard_stored_again_during_rebuild_is_deduplicated() {
-    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 40));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 40));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     store_shards(&disk_store, 0..300);
     drop(disk_store);
     fixture.cut_power(0, None);
     fixture.disk.set_faults(slow_reads());
-    let disk_store = open_with_backfill(fixture.disk.clone(), config, 0).unwrap();
+    let disk_store = open_with_backfill(fixture.disk.clone(), disk_settings, 0).unwrap();
     store_shards(&disk_store, 250..300);
     fixture.disk.set_faults(Faults::default());
     assert_contents(&disk_store, |_| true, 0..300);
@@ -312,7 +321,7 @@ fn shard_stored_again_during_rebuild_is_deduplicated() {
     );
     drop(disk_store);
     assert_contents(
-        &open(fixture.disk.clone(), config).unwrap(),
+        &open(fixture.disk.clone(), disk_settings).unwrap(),
         |number| number < 250,
         0..300,
     );

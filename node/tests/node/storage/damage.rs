@@ -15,8 +15,8 @@ use tenfour_types::shard_service::ShardError;
 
 #[test]
 fn flipped_bit_damages_only_its_record() {
-    let bytes = 40_000 / 64 * 64;
-    let length = record_bytes(bytes);
+    let shard_bytes = 40_000 / 64 * 64;
+    let record_len = record_bytes(shard_bytes);
     let offsets = [
         0, 9, 17, 25, 57, 64, 65, 90, 110, 120, 128, 140, 300, 5000, 30_000,
     ];
@@ -25,9 +25,9 @@ fn flipped_bit_damages_only_its_record() {
             let mut fixture = Fixture::new();
             let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
             for number in 0..3 {
-                assert_eq!(store(&disk_store, number, bytes), Ok(()));
+                assert_eq!(store(&disk_store, number, shard_bytes), Ok(()));
             }
-            let byte_offset = FIRST_RECORD_OFFSET as usize + length + offset;
+            let byte_offset = FIRST_RECORD_OFFSET as usize + record_len + offset;
             fixture
                 .disk
                 .corrupt(&file_name(0), |contents| contents[byte_offset] ^= 4);
@@ -44,23 +44,26 @@ fn flipped_bit_damages_only_its_record() {
                 (disk_store, ShardError::Damaged)
             };
             assert_eq!(
-                fetch(&disk_store, 1, bytes),
+                fetch(&disk_store, 1, shard_bytes),
                 Err(expected_error),
                 "offset {offset}"
             );
             assert_eq!(
-                verify(&disk_store, 1, bytes),
+                verify(&disk_store, 1, shard_bytes),
                 Err(expected_error),
                 "offset {offset}"
             );
             assert_eq!(
-                (fetch(&disk_store, 0, bytes), fetch(&disk_store, 2, bytes)),
+                (
+                    fetch(&disk_store, 0, shard_bytes),
+                    fetch(&disk_store, 2, shard_bytes)
+                ),
                 (Ok(()), Ok(())),
                 "offset {offset}"
             );
             // A repaired copy must be written, not deduplicated against the damaged one.
-            assert_eq!(store(&disk_store, 1, bytes), Ok(()));
-            assert_eq!(fetch(&disk_store, 1, bytes), Ok(()));
+            assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
+            assert_eq!(fetch(&disk_store, 1, shard_bytes), Ok(()));
             assert_eq!(disk_store.status().shards, 3);
         }
     }
@@ -68,48 +71,48 @@ fn flipped_bit_damages_only_its_record() {
 
 #[test]
 fn record_erased_as_torn_is_reported_to_repair() {
-    let (mut fixture, bytes) = (Fixture::new(), 40_000 / 64 * 64);
+    let (mut fixture, shard_bytes) = (Fixture::new(), 40_000 / 64 * 64);
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    (0..3).for_each(|number| assert_eq!(store(&disk_store, number, bytes), Ok(())));
-    let payload_offset = FIRST_RECORD_OFFSET as usize + record_bytes(bytes) + 30_000;
+    (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
+    let payload_offset = FIRST_RECORD_OFFSET as usize + record_bytes(shard_bytes) + 30_000;
     fixture
         .disk
         .corrupt(&file_name(0), |contents| contents[payload_offset] ^= 4);
     drop(disk_store);
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(disk_store.damaged_keys(), [key(1, bytes)]);
-    assert_eq!(store(&disk_store, 1, bytes), Ok(()));
+    assert_eq!(disk_store.damaged_keys(), [key(1, shard_bytes)]);
+    assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     assert_eq!(disk_store.damaged_keys(), []);
 }
 
 #[test]
 fn torn_copy_never_replaces_earlier_intact_copy() {
-    let (mut fixture, bytes) = (Fixture::new(), 40_000 / 64 * 64);
+    let (mut fixture, shard_bytes) = (Fixture::new(), 40_000 / 64 * 64);
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 8)).unwrap();
-    assert_eq!(store(&disk_store, 1, bytes), Ok(()));
+    assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     // Write a second copy, as a move or repair would, followed by an intact record.
-    disk_store.mark_missing(key(1, bytes));
+    disk_store.mark_missing(key(1, shard_bytes));
     assert_eq!(
         (
-            store(&disk_store, 1, bytes),
+            store(&disk_store, 1, shard_bytes),
             store(&disk_store, 2, SMALL_BYTES)
         ),
         (Ok(()), Ok(()))
     );
     drop(disk_store);
-    let torn_offset = FIRST_RECORD_OFFSET as usize + record_bytes(bytes) + 4096;
+    let torn_offset = FIRST_RECORD_OFFSET as usize + record_bytes(shard_bytes) + 4096;
     fixture.disk.corrupt(&file_name(0), |contents| {
         contents[torn_offset..torn_offset + 4096].fill(0);
     });
-    // In the second pass, the torn copy is in a segment whose payloads are no longer verified at
-    // startup.
+    // Restart twice. The second time, the torn copy is no longer in the last segment, so startup
+    // does not verify its payload.
     for _ in 0..2 {
         fixture.cut_power(0, None);
         let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 8)).unwrap();
         assert_eq!(
             (
-                fetch(&disk_store, 1, bytes),
+                fetch(&disk_store, 1, shard_bytes),
                 fetch(&disk_store, 2, SMALL_BYTES)
             ),
             (Ok(()), Ok(()))
@@ -119,34 +122,35 @@ fn torn_copy_never_replaces_earlier_intact_copy() {
 }
 
 #[test]
-fn unreadable_data_at_start_is_not_erased_or_overwritten() {
-    let bytes = 40_000 / 64 * 64;
-    let length = record_bytes(bytes);
-    // In the payload of the second record, and in the header of the last one.
-    for (bad_offset, affected_shard, expected_damaged) in [
-        (length + 8192, 1, vec![key(1, bytes)]),
-        (2 * length, 2, vec![]),
+fn data_unreadable_during_startup_is_not_erased_or_overwritten() {
+    let shard_bytes = 40_000 / 64 * 64;
+    let record_len = record_bytes(shard_bytes);
+    // In the first case, the unreadable block is in the second record's payload. In the second
+    // case, it is in the last record's header.
+    for (bad_offset, affected_shard, expected_damaged_keys) in [
+        (record_len + 8192, 1, vec![key(1, shard_bytes)]),
+        (2 * record_len, 2, vec![]),
     ] {
         let mut fixture = Fixture::new();
         let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-        (0..3).for_each(|number| assert_eq!(store(&disk_store, number, bytes), Ok(())));
+        (0..3).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
         drop(disk_store);
         fixture.cut_power(0, None);
-        let unreadable_at = Some(u64::from(FIRST_RECORD_OFFSET) + bad_offset as u64);
+        let unreadable_offset = Some(u64::from(FIRST_RECORD_OFFSET) + bad_offset as u64);
         fixture.disk.set_faults(Faults {
-            unreadable_offset: unreadable_at,
+            unreadable_offset,
             ..Faults::default()
         });
         let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-        assert_eq!(disk_store.damaged_keys(), expected_damaged);
-        assert!(fetch(&disk_store, affected_shard, bytes).is_err());
-        assert_eq!(store(&disk_store, 3, bytes), Ok(()));
+        assert_eq!(disk_store.damaged_keys(), expected_damaged_keys);
+        assert!(fetch(&disk_store, affected_shard, shard_bytes).is_err());
+        assert_eq!(store(&disk_store, 3, shard_bytes), Ok(()));
         drop(disk_store);
         fixture.cut_power(0, None);
         let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
         (0..4).for_each(|number| {
             assert_eq!(
-                fetch(&disk_store, number, bytes),
+                fetch(&disk_store, number, shard_bytes),
                 Ok(()),
                 "shard {number}, after shard {affected_shard} was unreadable"
             );
@@ -156,20 +160,33 @@ fn unreadable_data_at_start_is_not_erased_or_overwritten() {
 
 #[test]
 fn only_requested_blocks_are_verified() {
-    let bytes = 100_032;
+    let shard_bytes = 100_032;
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
-    assert_eq!(store(&disk_store, 1, bytes), Ok(()));
+    assert_eq!(store(&disk_store, 1, shard_bytes), Ok(()));
     fixture.disk.corrupt(&file_name(0), |contents| {
         contents[FIRST_RECORD_OFFSET as usize + 50_000] ^= 1;
     });
-    let block = CRC_BLOCK_BYTES as u32;
-    assert!(fetch_range(&disk_store, key(1, bytes), 0, block).is_ok());
+    let block_bytes = CRC_BLOCK_BYTES as u32;
+    assert!(fetch_range(&disk_store, key(1, shard_bytes), 0, block_bytes).is_ok());
     assert_eq!(
-        fetch_range(&disk_store, key(1, bytes), 3 * block, block),
+        fetch_range(
+            &disk_store,
+            key(1, shard_bytes),
+            3 * block_bytes,
+            block_bytes
+        ),
         Err(ShardError::Damaged)
     );
-    assert!(fetch_range(&disk_store, key(1, bytes), 4 * block, block).is_ok());
+    assert!(
+        fetch_range(
+            &disk_store,
+            key(1, shard_bytes),
+            4 * block_bytes,
+            block_bytes
+        )
+        .is_ok()
+    );
 }
 
 #[test]
@@ -178,18 +195,22 @@ fn stale_and_misdirected_records_are_recognised() {
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Ok(()));
-    // A lost write: the disk acknowledges it, but the space still holds zeroes.
+    // Simulate a lost write: the disk acknowledges the write, but the space still holds zeroes.
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
-        lose_write_after: Some(0),
+        writes_before_lost_write: Some(0),
         ..Faults::default()
     });
     assert_eq!(store(&disk_store, 3, SMALL_BYTES), Ok(()));
     assert_eq!(fetch(&disk_store, 3, SMALL_BYTES), Err(ShardError::Damaged));
-    // An intact record in the wrong place.
-    let (first_record, length) = (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
+    // Simulate a misdirected write: an intact record ends up in the wrong place.
+    let (first_record_offset, record_len) =
+        (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
     fixture.disk.corrupt(&file_name(0), |contents| {
-        contents.copy_within(first_record..first_record + length, first_record + length);
+        contents.copy_within(
+            first_record_offset..first_record_offset + record_len,
+            first_record_offset + record_len,
+        );
     });
     assert_eq!(fetch(&disk_store, 2, SMALL_BYTES), Err(ShardError::Damaged));
     assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -201,12 +222,16 @@ fn misdirected_block_damages_only_the_record_it_hit() {
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    // Copy the ninth record's header over the third. Its sequence number is higher than those of
-    // the records that follow.
-    let (first_record, length) = (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
-    let (source, destination) = (first_record + 8 * length, first_record + 2 * length);
+    // Copy the ninth record's header over the third record's. The copied header has a higher
+    // sequence number than the records that follow it.
+    let (first_record_offset, record_len) =
+        (FIRST_RECORD_OFFSET as usize, record_bytes(SMALL_BYTES));
+    let (source_offset, destination_offset) = (
+        first_record_offset + 8 * record_len,
+        first_record_offset + 2 * record_len,
+    );
     fixture.disk.corrupt(&file_name(0), |contents| {
-        contents.copy_within(source..source + 4096, destination);
+        contents.copy_within(source_offset..source_offset + 4096, destination_offset);
     });
     fixture.cut_power(0, None);
     let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
@@ -235,8 +260,8 @@ fn read_error_fails_only_that_read() {
 #[test]
 fn damaged_segment_header_affects_no_other_segment() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 8);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 8);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..150 {
         assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
     }
@@ -245,7 +270,7 @@ fn damaged_segment_header_affects_no_other_segment() {
         .disk
         .corrupt(&file_name(0), |contents| contents[..4096].fill(0));
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         (0..150).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())),
         "the second header copy must be used"
@@ -255,7 +280,7 @@ fn damaged_segment_header_affects_no_other_segment() {
         .disk
         .corrupt(&file_name(0), |contents| contents[..8192].fill(0));
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     let lost_count = (0..150)
         .filter(|number| fetch(&disk_store, *number, SMALL_BYTES) != Ok(()))
         .count();
@@ -277,8 +302,8 @@ fn damaged_segment_header_affects_no_other_segment() {
 
 #[test]
 fn lost_active_segment_affects_no_others_across_reopens() {
-    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     let records_per_segment =
         u64::from(SEGMENT_BYTES - FIRST_RECORD_OFFSET) / record_bytes(SMALL_BYTES) as u64;
     (0..records_per_segment + 5)
@@ -288,13 +313,13 @@ fn lost_active_segment_affects_no_others_across_reopens() {
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(disk_store);
-    let checkpointed_index = fixture.dir.path().join("checkpoint");
-    copy_dir(&fixture.index_dir(), &checkpointed_index);
+    let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
+    copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
     fixture
         .disk
         .corrupt(&file_name(1), |contents| contents[..8192].fill(0));
     for open_count in 0..3 {
-        let disk_store = open(fixture.disk.clone(), config).unwrap();
+        let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
         assert_eq!(
             disk_store.status().shards,
             records_per_segment,
@@ -305,12 +330,12 @@ fn lost_active_segment_affects_no_others_across_reopens() {
                 .all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(()))
         );
     }
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(store(&disk_store, 1000, SMALL_BYTES), Ok(()));
     drop(disk_store);
     // Simulate a crash before the next checkpoint.
-    fixture.cut_power(0, Some(&checkpointed_index));
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    fixture.cut_power(0, Some(&checkpointed_index_dir));
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!((0..records_per_segment).chain([1000]).all(|number| fetch(
         &disk_store,
         number,
@@ -319,30 +344,30 @@ fn lost_active_segment_affects_no_others_across_reopens() {
 }
 
 #[test]
-fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
-    let (fixture, bytes, config) = (
+fn one_unreadable_header_quarantines_its_segment_but_many_prevent_opening() {
+    let (fixture, shard_bytes, disk_settings) = (
         Fixture::new(),
         40_000 / 64 * 64,
         settings(SEGMENT_BYTES, 40),
     );
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
-    (0..60).for_each(|number| assert_eq!(store(&disk_store, number, bytes), Ok(())));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    (0..60).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
     drop(disk_store);
-    let open_with_failing_reads = |failing_segments, failing_reads| {
+    let open_with_failing_reads = |failing_segment_count, failing_read_count| {
         fixture.disk.set_faults(Faults {
-            fail_segment_reads: (failing_segments, failing_reads),
+            fail_segment_reads: (failing_segment_count, failing_read_count),
             ..Faults::default()
         });
-        let result = open(fixture.disk.clone(), config);
+        let result = open(fixture.disk.clone(), disk_settings);
         fixture.disk.set_faults(Faults::default());
         result
     };
-    let count_lost = |disk_store: &TestStore| {
+    let count_lost_shards = |disk_store: &TestStore| {
         (0..60)
-            .filter(|number| fetch(disk_store, *number, bytes) != Ok(()))
+            .filter(|number| fetch(disk_store, *number, shard_bytes) != Ok(()))
             .count()
     };
-    let count_quarantined = || {
+    let count_quarantined_segments = || {
         fixture
             .disk
             .file_names()
@@ -350,43 +375,44 @@ fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
             .filter(|name| name.starts_with("damaged-"))
             .count()
     };
-    for failing_segments in [9, u32::MAX] {
-        let error = open_with_failing_reads(failing_segments, u32::MAX)
+    for failing_segment_count in [9, u32::MAX] {
+        let error = open_with_failing_reads(failing_segment_count, u32::MAX)
             .err()
             .unwrap();
         assert!(
-            error.is_loss(),
+            error.is_data_loss(),
             "the error must count as a disk loss: {error}"
         );
     }
     // Fail one read of each header copy.
     let disk_store = open_with_failing_reads(1, 2).unwrap();
     assert_eq!(
-        (count_lost(&disk_store), count_quarantined()),
+        (count_lost_shards(&disk_store), count_quarantined_segments()),
         (0, 0),
         "a transient fault must lose nothing"
     );
     drop(disk_store);
-    let records_per_segment = (SEGMENT_BYTES - FIRST_RECORD_OFFSET) as usize / record_bytes(bytes);
+    let records_per_segment =
+        (SEGMENT_BYTES - FIRST_RECORD_OFFSET) as usize / record_bytes(shard_bytes);
     let disk_store = open_with_failing_reads(1, u32::MAX).unwrap();
     assert_eq!(
-        (count_lost(&disk_store), count_quarantined()),
+        (count_lost_shards(&disk_store), count_quarantined_segments()),
         (records_per_segment, 1)
     );
-    // A new segment reuses the number, and fails in the same way.
-    (60..120).for_each(|number| assert_eq!(store(&disk_store, number, bytes), Ok(())));
+    // A new segment reuses the quarantined segment's number, and then fails in the same way.
+    (60..120).for_each(|number| assert_eq!(store(&disk_store, number, shard_bytes), Ok(())));
     drop(disk_store);
     assert!(fixture.disk.file_names().contains(&file_name(0)));
     drop(open_with_failing_reads(1, u32::MAX).unwrap());
     assert_eq!(
-        count_quarantined(),
+        count_quarantined_segments(),
         2,
         "the first quarantined segment must not be overwritten"
     );
 }
 
 #[test]
-fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
+fn one_unreadable_copy_is_queued_for_repair_but_many_poison_the_disk() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
@@ -404,7 +430,7 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
         "a few unreadable copies must not poison the disk"
     );
 
-    // A successful read clears the mark, and so does storing the shard again.
+    // A successful read clears a shard's damage mark, and so does storing the shard again.
     fixture.disk.set_faults(Faults::default());
     assert_eq!(verify(&disk_store, 0, SMALL_BYTES), Ok(()));
     assert_eq!(disk_store.damaged_keys(), [key(1, SMALL_BYTES)]);
@@ -431,7 +457,7 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
 }
 
 #[test]
-fn missing_and_unreferenced_shards_are_marked() {
+fn damage_list_includes_missing_shards_and_excludes_unreferenced_ones() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -470,7 +496,7 @@ fn missing_and_unreferenced_shards_are_marked() {
 }
 
 #[test]
-fn no_copy_is_trusted_when_damage_list_overflows() {
+fn stores_are_not_deduplicated_when_damage_list_overflows() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -500,10 +526,10 @@ fn no_copy_is_trusted_when_damage_list_overflows() {
 }
 
 #[test]
-fn lost_segments_copies_are_listed_until_tombstoned() {
+fn copies_in_lost_segment_are_listed_until_tombstoned() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 8);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 8);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     for number in 0..60 {
         assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
     }
@@ -513,7 +539,7 @@ fn lost_segments_copies_are_listed_until_tombstoned() {
         .corrupt(&file_name(0), |contents| contents[..8192].fill(0));
     let index_dir = fixture.index_dir();
     fixture.cut_power(0, Some(&index_dir));
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(disk_store.copies(None, 100).unwrap().copies.len(), 60);
     assert_eq!(
         disk_store.find_missing(vec![key(0, SMALL_BYTES)]),

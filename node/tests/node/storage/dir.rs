@@ -34,11 +34,11 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
                     .unwrap();
             }
             _ => {
-                let copy = dir.path().join("copy");
-                std::fs::create_dir(&copy).unwrap();
-                std::fs::copy(disk_dir.join(SUPERBLOCK), copy.join(SUPERBLOCK)).unwrap();
+                let copy_dir_path = dir.path().join("copy");
+                std::fs::create_dir(&copy_dir_path).unwrap();
+                std::fs::copy(disk_dir.join(SUPERBLOCK), copy_dir_path.join(SUPERBLOCK)).unwrap();
                 remove_dir(&disk_dir);
-                std::fs::rename(copy, &disk_dir).unwrap();
+                std::fs::rename(copy_dir_path, &disk_dir).unwrap();
             }
         }
         assert_eq!(
@@ -53,36 +53,42 @@ fn removed_moved_or_replaced_real_directory_is_detected() {
 #[test]
 fn foreign_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = || RealDisk::open(dir.path()).unwrap();
-    let config = settings(8 << 20, 4);
-    assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
-    let disk_store = create(disk(), config).unwrap();
-    assert!(matches!(open(disk(), config), Err(OpenError::InUse)));
+    let open_disk = || RealDisk::open(dir.path()).unwrap();
+    let disk_settings = settings(8 << 20, 4);
+    assert!(matches!(
+        open(open_disk(), disk_settings),
+        Err(OpenError::Missing)
+    ));
+    let disk_store = create(open_disk(), disk_settings).unwrap();
+    assert!(matches!(
+        open(open_disk(), disk_settings),
+        Err(OpenError::InUse)
+    ));
     drop(disk_store);
     assert!(matches!(
-        create(disk(), config),
+        create(open_disk(), disk_settings),
         Err(OpenError::Exists { disk: DISK_ID })
     ));
     let other_settings = DiskSettings {
         cluster: ClusterId([1; 16]),
-        ..config
+        ..disk_settings
     };
     assert!(matches!(
-        open(disk(), other_settings),
+        open(open_disk(), other_settings),
         Err(OpenError::WrongCluster { found: CLUSTER, .. })
     ));
     for other_settings in [
         DiskSettings {
             disk_id: DiskId(1),
-            ..config
+            ..disk_settings
         },
         DiskSettings {
             node: NodeId(1),
-            ..config
+            ..disk_settings
         },
     ] {
         assert!(matches!(
-            open(disk(), other_settings),
+            open(open_disk(), other_settings),
             Err(OpenError::WrongDisk {
                 found: (NODE, DISK_ID),
                 ..
@@ -91,18 +97,24 @@ fn foreign_directory_is_rejected() {
     }
     let superblock_path = dir.path().join(SUPERBLOCK);
     let intact_bytes = std::fs::read(&superblock_path).unwrap();
-    let mut one_copy_damaged = intact_bytes.clone();
-    one_copy_damaged[..4096].fill(0xff);
-    std::fs::write(&superblock_path, &one_copy_damaged).unwrap();
-    drop(open(disk(), config).unwrap());
+    let mut bytes_with_one_bad_copy = intact_bytes.clone();
+    bytes_with_one_bad_copy[..4096].fill(0xff);
+    std::fs::write(&superblock_path, &bytes_with_one_bad_copy).unwrap();
+    drop(open(open_disk(), disk_settings).unwrap());
     std::fs::write(&superblock_path, vec![0; intact_bytes.len()]).unwrap();
     assert!(matches!(
-        open(disk(), config),
+        open(open_disk(), disk_settings),
         Err(OpenError::SuperblockDamaged)
     ));
     std::fs::remove_file(&superblock_path).unwrap();
-    assert!(matches!(open(disk(), config), Err(OpenError::Missing)));
-    assert!(matches!(create(disk(), config), Err(OpenError::NotEmpty)));
+    assert!(matches!(
+        open(open_disk(), disk_settings),
+        Err(OpenError::Missing)
+    ));
+    assert!(matches!(
+        create(open_disk(), disk_settings),
+        Err(OpenError::NotEmpty)
+    ));
 }
 
 #[test]
@@ -131,7 +143,7 @@ fn unreadable_superblock_is_not_treated_as_damaged_or_replaced() {
 fn interrupted_creation_can_be_retried() {
     let mut fixture = Fixture::new();
     fixture.disk.set_faults(Faults {
-        fail_flush_after: Some(0),
+        flushes_before_failure: Some(0),
         ..Faults::default()
     });
     assert!(create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).is_err());

@@ -20,33 +20,37 @@ fn group_flush_precedes_every_acknowledgement() {
     let disk_store = create(fixture.disk.clone(), settings(4 << 20, 4)).unwrap();
     assert_eq!(store(&disk_store, 0, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
-    let flushes_before = disk_store.status().flushes;
+    let initial_flush_count = disk_store.status().flushes;
     for number in 1..=20 {
-        let (_, flushes) = fixture.disk.write_and_flush_counts();
+        let (_, previous_flush_count) = fixture.disk.write_and_flush_counts();
         assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(()));
         assert!(
-            fixture.disk.write_and_flush_counts().1 > flushes,
-            "acknowledged without a flush"
+            fixture.disk.write_and_flush_counts().1 > previous_flush_count,
+            "a store was acknowledged without a flush"
         );
     }
     assert_eq!(
-        disk_store.status().flushes - flushes_before,
+        disk_store.status().flushes - initial_flush_count,
         20,
-        "sequential stores take one flush each"
+        "sequential stores should take one flush each"
     );
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(20),
         ..Faults::default()
     });
-    let flushes_before = disk_store.status().flushes;
-    let responses: Vec<_> = (100..200)
+    let initial_flush_count = disk_store.status().flushes;
+    let result_receivers: Vec<_> = (100..200)
         .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
-    let flushes = disk_store.status().flushes - flushes_before;
     assert!(
-        (1..=10).contains(&flushes),
-        "100 stores at once took {flushes} flushes"
+        result_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
+    let flush_count = disk_store.status().flushes - initial_flush_count;
+    assert!(
+        (1..=10).contains(&flush_count),
+        "100 stores at once took {flush_count} flushes"
     );
 }
 
@@ -93,27 +97,27 @@ fn large_records_are_written_once_and_survive_power_cuts() {
 fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     let mut fixture = Fixture::new();
     let poison_calls = Arc::new(AtomicU32::new(0));
-    let counter = Arc::clone(&poison_calls);
+    let callback_poison_calls = Arc::clone(&poison_calls);
     let on_poison = Arc::new(move |disk_id| {
         assert_eq!(disk_id, DISK_ID);
-        counter.fetch_add(1, Ordering::SeqCst);
+        callback_poison_calls.fetch_add(1, Ordering::SeqCst);
     });
     let disk_store =
         DiskStore::create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4), on_poison).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
-        fail_flush_after: Some(0),
+        flushes_before_failure: Some(0),
         ..Faults::default()
     });
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
     // The device's next flush would succeed, but the store must not retry.
-    let (writes, flushes) = fixture.disk.write_and_flush_counts();
+    let (write_count, flush_count) = fixture.disk.write_and_flush_counts();
     assert_eq!(store(&disk_store, 3, SMALL_BYTES), Err(ShardError::DiskOut));
     assert_eq!(
         fetch(&disk_store, 1, SMALL_BYTES),
         Ok(()),
-        "existing shards stay readable: they are checksummed, and may be the last good copies"
+        "existing shards should stay readable: they are checksummed, and may be the last good copies"
     );
     assert_eq!(
         fetch(&disk_store, 2, SMALL_BYTES),
@@ -133,8 +137,8 @@ fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
     drop(disk_store);
     assert_eq!(
         fixture.disk.write_and_flush_counts(),
-        (writes, flushes),
-        "a poisoned target touched the disk"
+        (write_count, flush_count),
+        "the store wrote to or flushed a poisoned disk"
     );
     assert_eq!(poison_calls.load(Ordering::SeqCst), 1);
     fixture.cut_power(0, None);
@@ -156,12 +160,12 @@ fn failed_or_torn_write_poisons_and_leaves_no_partial_shard() {
         let faults = Faults::default();
         fixture.disk.set_faults(if is_torn {
             Faults {
-                tear_write_after: Some(0),
+                writes_before_torn_write: Some(0),
                 ..faults
             }
         } else {
             Faults {
-                fail_writes_after: Some(0),
+                writes_before_failure: Some(0),
                 ..faults
             }
         });
@@ -198,15 +202,15 @@ fn recovery_flushes_unflushed_records() {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
     });
-    let (writes, _) = fixture.disk.write_and_flush_counts();
-    let response = start_store(&disk_store, 2, SMALL_BYTES);
-    while fixture.disk.write_and_flush_counts().0 == writes {
+    let (initial_write_count, _) = fixture.disk.write_and_flush_counts();
+    let result_receiver = start_store(&disk_store, 2, SMALL_BYTES);
+    while fixture.disk.write_and_flush_counts().0 == initial_write_count {
         std::thread::sleep(Duration::from_millis(1));
     }
     let disk_after_crash = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
-    assert_eq!(wait(&response), Ok(()));
+    assert_eq!(wait(&result_receiver), Ok(()));
     let power_cut_fixture = Fixture {
         disk: disk_after_crash.after_power_cut(0, &fixture.dir.path().join("index-lost")),
         ..Fixture::new()
@@ -215,10 +219,11 @@ fn recovery_flushes_unflushed_records() {
     assert_eq!(
         fetch(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::NotFound),
-        "the record was flushed before the process died"
+        "the test requires that the record was not yet flushed when the process died"
     );
     fixture.disk = disk_after_crash;
-    // Long enough that no flush of zeroed-ahead space completes before the power cut.
+    // Delay flushes. Otherwise the flush that follows zeroing ahead could make the record durable
+    // before the power cut.
     fixture.disk.set_faults(Faults {
         flush_delay: Duration::from_millis(300),
         ..Faults::default()
@@ -240,9 +245,9 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
     for operation in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
         let fixture = Fixture::new();
         let poison_calls = Arc::new(AtomicU32::new(0));
-        let counter = Arc::clone(&poison_calls);
+        let callback_poison_calls = Arc::clone(&poison_calls);
         let on_poison = Arc::new(move |_| {
-            counter.fetch_add(1, Ordering::SeqCst);
+            callback_poison_calls.fetch_add(1, Ordering::SeqCst);
         });
         let disk_store =
             DiskStore::create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4), on_poison).unwrap();
@@ -252,19 +257,20 @@ fn storage_thread_panic_poisons_disk_and_fails_waiters() {
             panic_on: Some(operation),
             ..Faults::default()
         });
-        // The current job is dropped with its thread; every other job gets a response.
-        let responses: Vec<_> = (1..200)
+        // The job in progress is dropped with the panicking thread. Every other job must get a
+        // response.
+        let result_receivers: Vec<_> = (1..200)
             .map(|number| match operation {
                 DiskOp::Read => start_verify(&disk_store, 0, SMALL_BYTES),
                 DiskOp::Create | DiskOp::Write => start_store(&disk_store, number, SMALL_BYTES),
             })
             .collect();
-        let responses: Vec<_> = responses
+        let results: Vec<_> = result_receivers
             .iter()
             .map(|response| response.recv_timeout(Duration::from_secs(10)))
             .collect();
         assert!(
-            responses
+            results
                 .iter()
                 .all(|response| *response != Err(RecvTimeoutError::Timeout)),
             "{operation:?}"
@@ -301,12 +307,12 @@ fn recovery_rewrites_records_whose_flush_failed() {
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     fixture.wait_until_idle();
     fixture.disk.set_faults(Faults {
-        fail_flush_after: Some(0),
+        flushes_before_failure: Some(0),
         ..Faults::default()
     });
     assert_eq!(store(&disk_store, 2, SMALL_BYTES), Err(ShardError::DiskOut));
-    // The process dies before reporting the poisoned disk. The record is readable, but the next
-    // flush would succeed without writing it.
+    // Crash the process before it reports the poisoned disk. The record is still readable from the
+    // page cache, but a plain flush would succeed without writing it.
     fixture.disk = fixture
         .disk
         .after_process_crash(&fixture.dir.path().join("index-died"));
@@ -331,17 +337,17 @@ fn fetches_do_not_wait_for_verifies() {
         read_delay: Duration::from_millis(5),
         ..Faults::default()
     });
-    let verify_responses: Vec<_> = (0..100)
+    let verify_receivers: Vec<_> = (0..100)
         .map(|_| start_verify(&disk_store, 1, SMALL_BYTES))
         .collect();
     assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
-    let verified_first = verify_responses
+    let early_verification_count = verify_receivers
         .iter()
         .filter(|response| response.try_recv().is_ok())
         .count();
     assert!(
-        verified_first < 30,
-        "{verified_first} copies were verified first"
+        early_verification_count < 30,
+        "{early_verification_count} verifications completed before the fetch"
     );
     fixture.disk.set_faults(Faults::default());
 }

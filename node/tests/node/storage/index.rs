@@ -18,8 +18,8 @@ fn list_all_copies(disk_store: &TestStore, limit: usize) -> Vec<tenfour_node::st
         let page = disk_store.copies(cursor, limit).unwrap();
         keys.extend(page.copies.iter().map(|copy| copy.key));
         match page.next {
-            Some(next) => assert!(
-                Some(next) > cursor.replace(next),
+            Some(next_cursor) => assert!(
+                Some(next_cursor) > cursor.replace(next_cursor),
                 "the page cursor must advance"
             ),
             None => return keys,
@@ -30,8 +30,8 @@ fn list_all_copies(disk_store: &TestStore, limit: usize) -> Vec<tenfour_node::st
 #[test]
 fn shard_deleted_and_stored_again_survives_rebuild() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 4);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 4);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(
         delete(
@@ -47,7 +47,7 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
     drop(disk_store);
     fixture.cut_power(0, None);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(fetch(&disk_store, 1, SMALL_BYTES), Ok(()));
     assert_eq!(disk_store.status().shards, 1);
 }
@@ -55,17 +55,21 @@ fn shard_deleted_and_stored_again_survives_rebuild() {
 #[test]
 fn index_directory_can_be_deleted_safely() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = || RealDisk::open(dir.path()).unwrap();
-    let config = settings(8 << 20, 8);
-    let disk_store = create(disk(), config).unwrap();
-    let responses: Vec<_> = (0..3000)
+    let open_disk = || RealDisk::open(dir.path()).unwrap();
+    let disk_settings = settings(8 << 20, 8);
+    let disk_store = create(open_disk(), disk_settings).unwrap();
+    let result_receivers: Vec<_> = (0..3000)
         .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
+    assert!(
+        result_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
     let status = disk_store.status();
     drop(disk_store);
     for case in ["deleted", "garbled", "kept"] {
-        let index_dir = disk().index_dir();
+        let index_dir = open_disk().index_dir();
         match case {
             "deleted" => std::fs::remove_dir_all(&index_dir).unwrap(),
             "garbled" => {
@@ -78,7 +82,7 @@ fn index_directory_can_be_deleted_safely() {
             }
             _ => {}
         }
-        let disk_store = open(disk(), config).unwrap();
+        let disk_store = open(open_disk(), disk_settings).unwrap();
         assert_eq!(
             (disk_store.status().shards, disk_store.status().used_bytes),
             (status.shards, status.used_bytes),
@@ -94,16 +98,20 @@ fn index_directory_can_be_deleted_safely() {
 }
 
 #[test]
-fn listing_merges_memory_and_disk_and_omits_tombstoned() {
+fn listing_merges_new_and_checkpointed_rows_and_omits_deleted_copies() {
     let fixture = Fixture::new();
-    let config = settings(4 << 20, 8);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(4 << 20, 8);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     let store_shards = |disk_store: &TestStore, numbers: &[u64]| {
-        let responses: Vec<_> = numbers
+        let result_receivers: Vec<_> = numbers
             .iter()
             .map(|number| start_store(disk_store, *number, SMALL_BYTES))
             .collect();
-        assert!(responses.iter().all(|response| wait(response) == Ok(())));
+        assert!(
+            result_receivers
+                .iter()
+                .all(|response| wait(response) == Ok(()))
+        );
     };
     let mut present_shards: std::collections::BTreeSet<u64> = (0..300).step_by(3).collect();
     store_shards(
@@ -112,7 +120,7 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
     );
     // A clean close checkpoints the index; later changes are only in memory.
     drop(disk_store);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     let (added_shards, deleted_shards): (Vec<u64>, Vec<u64>) =
         ((1..400).step_by(7).collect(), (0..90).collect());
     store_shards(&disk_store, &added_shards);
@@ -128,14 +136,14 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
         Ok(())
     );
     present_shards.retain(|number| *number >= 90);
-    let expected: Vec<_> = present_shards
+    let expected_keys: Vec<_> = present_shards
         .iter()
         .map(|number| key(*number, SMALL_BYTES))
         .collect();
     for limit in [1, 7, 64, 1000] {
         assert_eq!(
             list_all_copies(&disk_store, limit),
-            expected,
+            expected_keys,
             "page size {limit}"
         );
     }
@@ -152,13 +160,13 @@ fn listing_merges_memory_and_disk_and_omits_tombstoned() {
 #[test]
 fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 4);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 4);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     (0..40).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    let old_index = fixture.dir.path().join("old");
-    copy_dir(&fixture.index_dir(), &old_index);
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let old_index_dir = fixture.dir.path().join("old");
+    copy_dir(&fixture.index_dir(), &old_index_dir);
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(
         delete(
             &disk_store,
@@ -166,8 +174,8 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
         ),
         Ok(())
     );
-    // Churn until the segments of the first shards, and those with their tombstones, have been
-    // recycled.
+    // Keep writing and deleting until the segments with the first shards, and those with their
+    // tombstones, have been recycled.
     for round in 1..8 {
         let numbers = round * 100..round * 100 + 40;
         numbers
@@ -185,8 +193,8 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
     present_shards
         .clone()
         .for_each(|number| assert_eq!(store_when_space_is_free(&disk_store, number), Ok(())));
-    fixture.cut_power(0, Some(&old_index));
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    fixture.cut_power(0, Some(&old_index_dir));
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert!(
         present_shards
             .clone()
@@ -197,7 +205,7 @@ fn stale_index_does_not_corrupt_counts_of_reused_segment() {
 
 /// Simulates a disk on which the index cannot write anything.
 #[test]
-#[ignore = "started by the next one"]
+#[ignore = "run as a subprocess by index_out_of_space_does_not_poison_disk"]
 fn index_out_of_space_subprocess() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
@@ -251,15 +259,15 @@ fn index_out_of_space_does_not_poison_disk() {
 
 /// Runs with the file descriptor limit exhausted.
 #[test]
-#[ignore = "started by the next one"]
+#[ignore = "run as a subprocess by descriptor_exhaustion_does_not_poison_disk"]
 fn descriptor_exhaustion_subprocess() {
     let dir = tempfile::tempdir().unwrap();
-    let disk = || RealDisk::open(dir.path()).unwrap();
-    let config = settings(SEGMENT_BYTES, 64);
-    let disk_store = create(disk(), config).unwrap();
+    let open_disk = || RealDisk::open(dir.path()).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 64);
+    let disk_store = create(open_disk(), disk_settings).unwrap();
     (0..100).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    let disk_store = open(disk(), config).unwrap();
+    let disk_store = open(open_disk(), disk_settings).unwrap();
     let original_limit = getrlimit(Resource::Nofile);
     setrlimit(
         Resource::Nofile,
@@ -279,21 +287,25 @@ fn descriptor_exhaustion_subprocess() {
             Err(ShardError::Overloaded)
         );
     }
-    // More shards than fit into the segments that are already open.
-    let responses: Vec<_> = (100..300)
+    // Write more shards than fit into the segments that are already open.
+    let result_receivers: Vec<_> = (100..300)
         .map(|number| start_store(&disk_store, number, SMALL_BYTES))
         .collect();
-    // The last store cannot complete. The wait also gives a faulty implementation time to poison
-    // the disk.
+    // The last write cannot complete without a new segment. The wait also gives a faulty
+    // implementation time to poison the disk.
     assert!(
-        responses
+        result_receivers
             .last()
             .unwrap()
             .recv_timeout(Duration::from_secs(2))
             .is_err()
     );
     setrlimit(Resource::Nofile, original_limit).unwrap();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
+    assert!(
+        result_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
     assert!((0..300).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     println!("\npoisoned: {:?}", disk_store.poison_reason());
 }
@@ -309,7 +321,7 @@ fn descriptor_exhaustion_does_not_poison_disk() {
 
 /// Runs while the process temporarily can neither write nor reopen the index.
 #[test]
-#[ignore = "started by the next one"]
+#[ignore = "run as a subprocess by closed_index_returns_retryable_error"]
 fn closed_index_subprocess() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 64)).unwrap();
@@ -330,9 +342,9 @@ fn closed_index_subprocess() {
         },
     )
     .unwrap();
-    // Enough to trigger a checkpoint. On a busy machine, that closes the index before the last
-    // store.
-    let is_stored = |number: &u64| {
+    // Write enough shards to trigger a checkpoint, which fails and closes the index. On a busy
+    // machine, that can happen before the last write.
+    let try_store = |number: &u64| {
         let result = store_when_space_is_free(&disk_store, *number);
         assert!(
             matches!(result, Ok(()) | Err(ShardError::Overloaded)),
@@ -340,7 +352,7 @@ fn closed_index_subprocess() {
         );
         result.is_ok()
     };
-    let stored_count = (0..1200).take_while(is_stored).count() as u64;
+    let stored_count = (0..1200).take_while(try_store).count() as u64;
     let wait_for_error = |expected_error| {
         while fetch(&disk_store, 9999, SMALL_BYTES) != Err(expected_error) {
             assert!(!disk_store.is_poisoned());

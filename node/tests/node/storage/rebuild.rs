@@ -12,36 +12,40 @@ use tenfour_node::store::DiskSettings;
 use tenfour_types::shard_service::ShardError;
 
 const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 40);
-/// Stores shards and deletes some, across several checkpoints. Returns the present and the deleted
-/// ones.
-fn populate(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
+/// Stores shards and deletes some, across several checkpoints. Returns the numbers of the remaining
+/// shards and of the deleted shards.
+fn populate_disk(fixture: &mut Fixture) -> (Vec<u64>, Vec<u64>) {
     let disk_store = create(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
     let (mut present_shards, mut deleted_shards) = (Vec::new(), Vec::new());
     let mut disk_store = Some(disk_store);
-    for batch in 0..3 {
+    for batch_index in 0..3 {
         let open_store = disk_store
             .take()
             .unwrap_or_else(|| open(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
-        let numbers = batch * 100..(batch + 1) * 100;
-        let responses: Vec<_> = numbers
+        let numbers = batch_index * 100..(batch_index + 1) * 100;
+        let result_receivers: Vec<_> = numbers
             .clone()
             .map(|number| start_store(&open_store, number, SMALL_BYTES))
             .collect();
-        assert!(responses.iter().all(|response| wait(response) == Ok(())));
-        let (to_keep, to_delete): (Vec<u64>, Vec<u64>) =
+        assert!(
+            result_receivers
+                .iter()
+                .all(|response| wait(response) == Ok(()))
+        );
+        let (shards_to_keep, shards_to_delete): (Vec<u64>, Vec<u64>) =
             numbers.partition(|number| number % 3 != 0);
         assert_eq!(
             delete(
                 &open_store,
-                to_delete
+                shards_to_delete
                     .iter()
                     .map(|number| key(*number, SMALL_BYTES))
                     .collect()
             ),
             Ok(())
         );
-        present_shards.extend(to_keep);
-        deleted_shards.extend(to_delete);
+        present_shards.extend(shards_to_keep);
+        deleted_shards.extend(shards_to_delete);
         drop(open_store);
         flush_memtables(&fixture.index_dir(), &["rows", "meta"]).unwrap();
     }
@@ -86,24 +90,24 @@ fn assert_contents(
 #[test]
 fn index_damaged_anywhere_is_rebuilt() {
     let mut fixture = Fixture::new();
-    let (present_shards, deleted_shards) = populate(&mut fixture);
-    let intact_index = fixture.index_dir();
-    for path in list_files(&intact_index) {
-        let relative_path = path.strip_prefix(&intact_index).unwrap().to_owned();
-        let length = path.metadata().unwrap().len();
+    let (present_shards, deleted_shards) = populate_disk(&mut fixture);
+    let intact_index_dir = fixture.index_dir();
+    for path in list_files(&intact_index_dir) {
+        let relative_path = path.strip_prefix(&intact_index_dir).unwrap().to_owned();
+        let file_bytes = path.metadata().unwrap().len();
         // Also corrupt a table's section count, from which fjall sizes an allocation.
         let section_count_offset = std::fs::read(&path)
             .unwrap()
             .windows(4)
             .rposition(|window| window == b"TOC!");
         let section_count_offset = section_count_offset.map(|offset| offset as u64 + 4);
-        let offsets = [0, length / 2, length.saturating_sub(16)]
+        let offsets = [0, file_bytes / 2, file_bytes.saturating_sub(16)]
             .into_iter()
             .chain(section_count_offset);
-        for offset in offsets.filter(|offset| *offset < length) {
-            let label = format!("{} at {offset} of {length}", relative_path.display());
+        for offset in offsets.filter(|offset| *offset < file_bytes) {
+            let label = format!("{} at {offset} of {file_bytes}", relative_path.display());
             println!("{label}");
-            fixture.cut_power(0, Some(&intact_index));
+            fixture.cut_power(0, Some(&intact_index_dir));
             flip_bytes(&fixture.index_dir().join(&relative_path), offset);
             let disk_store = open(fixture.disk.clone(), DISK_SETTINGS())
                 .unwrap_or_else(|error| panic!("{label}: {error}"));
@@ -121,15 +125,16 @@ fn index_damaged_anywhere_is_rebuilt() {
 #[test]
 fn index_damaged_at_runtime_recovers_automatically() {
     let mut fixture = Fixture::new();
-    let (mut present_shards, deleted_shards) = populate(&mut fixture);
+    let (mut present_shards, deleted_shards) = populate_disk(&mut fixture);
     let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    // State that exists only in memory: a shard marked missing, and rows that are not checkpointed.
+    // Create state that exists only in memory: a shard marked as missing, and a row that is not
+    // checkpointed.
     disk_store.mark_missing(key(5000, SMALL_BYTES));
     assert_eq!(store(&disk_store, 2000, SMALL_BYTES), Ok(()));
     present_shards.push(2000);
     for path in list_files(&fixture.index_dir().join("keyspaces")) {
-        let length = path.metadata().unwrap().len();
-        (0..length)
+        let file_bytes = path.metadata().unwrap().len();
+        (0..file_bytes)
             .step_by(64)
             .for_each(|offset| flip_bytes(&path, offset));
     }
@@ -138,7 +143,7 @@ fn index_damaged_at_runtime_recovers_automatically() {
         results
             .into_iter()
             .any(|response| response == Err(ShardError::Overloaded)),
-        "the damage was not detected"
+        "the index damage was not detected"
     );
     assert_contents(&disk_store, &present_shards, &deleted_shards, "rebuilt");
     assert_eq!(disk_store.damaged_keys(), [key(5000, SMALL_BYTES)]);
@@ -161,31 +166,31 @@ fn index_damaged_at_runtime_recovers_automatically() {
 }
 
 #[test]
-fn journal_damage_affecting_only_counts_loses_no_shard() {
-    let (mut fixture, config) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+fn journal_damage_affecting_only_segment_summaries_loses_no_shard() {
+    let (mut fixture, disk_settings) = (Fixture::new(), settings(SEGMENT_BYTES, 8));
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     (0..20).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
     flush_memtables(&fixture.index_dir(), &["rows", "meta"]).unwrap();
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     (20..60).for_each(|number| assert_eq!(store(&disk_store, number, SMALL_BYTES), Ok(())));
     drop(disk_store);
-    // Leave the rows in a table and their counts only in the journal, as happens when only one
-    // keyspace is flushed.
+    // Flush only the `rows` keyspace, so that the rows are in a table file while the segment
+    // summaries are only in the journal.
     flush_memtables(&fixture.index_dir(), &["rows"]).unwrap();
     let index_dir = fixture.index_dir();
-    let journal = list_files(&index_dir)
+    let journal_path = list_files(&index_dir)
         .into_iter()
         .find(|path| path.extension().is_some_and(|extension| extension == "jnl"));
-    let journal = journal.expect("a journal");
-    let journal_bytes = journal.metadata().unwrap().len();
+    let journal_path = journal_path.expect("the index must have a journal file");
+    let journal_bytes = journal_path.metadata().unwrap().len();
     (0..journal_bytes.min(64))
         .step_by(16)
-        .for_each(|offset| flip_bytes(&journal, offset));
+        .for_each(|offset| flip_bytes(&journal_path, offset));
     fixture.cut_power(0, Some(&index_dir));
-    let disk_store = open(fixture.disk.clone(), config).unwrap();
+    let disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
     assert_eq!(disk_store.status().shards, 60);
-    // A segment wrongly counted as dead would now be recycled.
+    // Fill the disk, so that any segment wrongly counted as empty is recycled.
     let stored_count = (100..400)
         .take_while(|number| store_when_space_is_free(&disk_store, *number) == Ok(()))
         .count();

@@ -18,7 +18,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
     for is_buffered in [false, true] {
         let dir = dir.path().join(format!("plain-{is_buffered}"));
         std::fs::create_dir(&dir).unwrap();
-        let disk = || {
+        let open_disk = || {
             if is_buffered {
                 RealDisk::open_buffered(&dir)
             } else {
@@ -35,41 +35,45 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
             100_032,
             SHARD_BYTES_MAX,
         ];
-        let disk_store = create(disk(), settings).unwrap();
+        let disk_store = create(open_disk(), settings).unwrap();
         let check_all_shards = |disk_store: &_| {
-            for (number, bytes) in sizes.into_iter().enumerate() {
+            for (number, shard_bytes) in sizes.into_iter().enumerate() {
                 let number = number as u64;
-                assert_eq!(fetch(disk_store, number, bytes), Ok(()));
-                assert_eq!(verify(disk_store, number, bytes), Ok(()));
-                let full_payload = payload(number, bytes);
-                for start in (0..bytes).step_by(CRC_BLOCK_BYTES) {
-                    let end = (start + 2 * CRC_BLOCK_BYTES).min(bytes);
+                assert_eq!(fetch(disk_store, number, shard_bytes), Ok(()));
+                assert_eq!(verify(disk_store, number, shard_bytes), Ok(()));
+                let full_payload = payload(number, shard_bytes);
+                for start in (0..shard_bytes).step_by(CRC_BLOCK_BYTES) {
+                    let end = (start + 2 * CRC_BLOCK_BYTES).min(shard_bytes);
                     let range_data = fetch_range(
                         disk_store,
-                        key(number, bytes),
+                        key(number, shard_bytes),
                         start as u32,
                         (end - start) as u32,
                     )
                     .unwrap();
                     assert!(
                         range_data == full_payload[start..end],
-                        "{bytes} bytes from {start}"
+                        "{shard_bytes} bytes from {start}"
                     );
                 }
             }
         };
-        let responses: Vec<_> = sizes
+        let result_receivers: Vec<_> = sizes
             .iter()
             .enumerate()
             .map(|(number, bytes)| start_store(&disk_store, number as u64, *bytes))
             .collect();
-        assert!(responses.iter().all(|response| wait(response) == Ok(())));
+        assert!(
+            result_receivers
+                .iter()
+                .all(|response| wait(response) == Ok(()))
+        );
         check_all_shards(&disk_store);
         assert_eq!(disk_store.status().shards, sizes.len() as u64);
         let used_bytes: usize = sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
         assert_eq!(disk_store.status().used_bytes, used_bytes as u64);
         drop(disk_store);
-        let disk_store = open(disk(), settings).unwrap();
+        let disk_store = open(open_disk(), settings).unwrap();
         check_all_shards(&disk_store);
         assert_eq!(
             (disk_store.status().shards, disk_store.status().used_bytes),
@@ -83,8 +87,8 @@ fn unverifiable_range_is_rejected_as_malformed() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, 40_000 / 64 * 64), Ok(()));
-    let bytes = 40_000 / 64 * 64;
-    let key = key(1, bytes);
+    let shard_bytes = 40_000 / 64 * 64;
+    let key = key(1, shard_bytes);
     for (offset, length) in [
         (0, 0),
         (1, 64),
@@ -97,10 +101,10 @@ fn unverifiable_range_is_rejected_as_malformed() {
         assert_eq!(
             fetch_range(&disk_store, key, offset, length),
             Err(ShardError::Malformed),
-            "{offset} {length}"
+            "offset {offset}, length {length}"
         );
     }
-    assert!(fetch_range(&disk_store, key, 32 << 10, bytes as u32 - (32 << 10)).is_ok());
+    assert!(fetch_range(&disk_store, key, 32 << 10, shard_bytes as u32 - (32 << 10)).is_ok());
     assert_eq!(
         fetch(&disk_store, 2, SMALL_BYTES),
         Err(ShardError::NotFound)
@@ -112,11 +116,15 @@ fn duplicate_store_writes_no_second_copy() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
-    let responses: Vec<_> = (0..10)
+    let result_receivers: Vec<_> = (0..10)
         .map(|_| start_store(&disk_store, 1, SMALL_BYTES))
         .chain((0..10).map(|_| start_store(&disk_store, 2, SMALL_BYTES)))
         .collect();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
+    assert!(
+        result_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
     assert_eq!(disk_store.status().shards, 2);
     assert_eq!(
         disk_store.status().used_bytes,
@@ -145,11 +153,11 @@ fn record_for_another_disk_is_rejected() {
 fn rejected_records_return_specific_errors() {
     let (valid_record, _) = record(1, SMALL_BYTES);
     let memory = valid_record.into_memory();
-    let verify_modified = |change: &dyn Fn(&mut [u8]), bytes: usize| {
+    let verify_modified = |modify: &dyn Fn(&mut [u8]), received_bytes: usize| {
         let mut copy = tenfour_node::disk::AlignedBuffer::zeroed(memory.len());
         copy.copy_from_slice(&memory);
-        change(&mut copy);
-        tenfour_node::store::VerifiedRecord::verify(copy, bytes)
+        modify(&mut copy);
+        tenfour_node::store::VerifiedRecord::verify(copy, received_bytes)
             .map(drop)
             .map_err(|(_, error)| error)
     };

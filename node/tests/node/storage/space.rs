@@ -13,15 +13,19 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// Stores the shards concurrently.
-fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, bytes: usize) {
-    let responses: Vec<_> = numbers
-        .map(|number| start_store(disk_store, number, bytes))
+fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shard_bytes: usize) {
+    let result_receivers: Vec<_> = numbers
+        .map(|number| start_store(disk_store, number, shard_bytes))
         .collect();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
+    assert!(
+        result_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
 }
 
-/// Deletes one shard, using a tombstone record of its own. Retries until there is space for it,
-/// which takes seconds, or up to a minute on a busy machine.
+/// Deletes one shard with a tombstone record of its own. Retries until there is space for the
+/// tombstone, which takes seconds, or up to a minute on a busy machine.
 fn delete_one(disk_store: &TestStore, number: u64) {
     let mut result = Err(ShardError::DiskFull);
     for _ in 0..600 {
@@ -34,7 +38,7 @@ fn delete_one(disk_store: &TestStore, number: u64) {
     assert_eq!(result, Ok(()), "{number}");
 }
 
-/// Stores shards until the disk is full, and returns their number.
+/// Stores shards until the disk is full, and returns how many were stored.
 fn fill_disk(disk_store: &TestStore) -> u64 {
     let stored_count = (0..)
         .find(|number| store(disk_store, *number, SMALL_BYTES) != Ok(()))
@@ -46,11 +50,11 @@ fn fill_disk(disk_store: &TestStore) -> u64 {
     stored_count
 }
 
-fn delete_all(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, bytes: usize) {
+fn delete_all(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, shard_bytes: usize) {
     assert_eq!(
         delete(
             disk_store,
-            numbers.map(|number| key(number, bytes)).collect()
+            numbers.map(|number| key(number, shard_bytes)).collect()
         ),
         Ok(())
     );
@@ -60,18 +64,18 @@ fn delete_all(disk_store: &TestStore, numbers: impl Iterator<Item = u64>, bytes:
 fn wait_for_compaction(disk_store: &TestStore) -> u64 {
     let mut moved_bytes = disk_store.moved_bytes();
     for _ in 0..30 {
-        // Twice the compactor's poll interval.
+        // Sleep for twice the compactor's poll interval.
         std::thread::sleep(Duration::from_millis(1000));
         if std::mem::replace(&mut moved_bytes, disk_store.moved_bytes()) == disk_store.moved_bytes()
         {
             return moved_bytes;
         }
     }
-    panic!("compaction does not finish: {moved_bytes} bytes moved so far");
+    panic!("compaction did not finish: {moved_bytes} bytes moved so far");
 }
 
 #[test]
-fn full_disk_rejects_before_enospc_and_serves_reads() {
+fn full_disk_rejects_stores_before_enospc_and_serves_reads() {
     let fixture = Fixture::new();
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 3)).unwrap();
     let mut stored_count = 0;
@@ -79,7 +83,7 @@ fn full_disk_rejects_before_enospc_and_serves_reads() {
         stored_count += 1;
         assert!(stored_count < 1000);
     }
-    // Three segments, minus the tombstone reserve.
+    // The shards must fill three segments, except for the tombstone reserve.
     assert_eq!(
         stored_count,
         u64::from(3 * (SEGMENT_BYTES - FIRST_RECORD_OFFSET) - SEGMENT_BYTES / 16)
@@ -94,7 +98,7 @@ fn full_disk_rejects_before_enospc_and_serves_reads() {
     let expected_range = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
     assert!(
         expected_range.contains(&status.used_bytes),
-        "the status must show the target as full: {status:?}"
+        "the status must show the disk as full: {status:?}"
     );
     assert!((0..stored_count).all(|number| fetch(&disk_store, number, SMALL_BYTES) == Ok(())));
     // Deleting still works on a full disk.
@@ -137,28 +141,30 @@ fn scattered_deletions_free_a_full_disk() {
 
 #[test]
 fn spare_segments_stay_reserved_after_restart() {
-    for segments in [8, 16] {
+    for segment_count in [8, 16] {
         let fixture = Fixture::new();
-        let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, segments)).unwrap();
+        let disk_store =
+            create(fixture.disk.clone(), settings(SEGMENT_BYTES, segment_count)).unwrap();
         let stored_count = fill_disk(&disk_store);
-        // More tombstones than fit into the rest of the last segment.
+        // Write more tombstones than fit into the rest of the last segment.
         (0..8).for_each(|number| delete_one(&disk_store, number));
         assert_eq!(
             store(&disk_store, stored_count, SMALL_BYTES),
             Err(ShardError::DiskFull)
         );
         drop(disk_store);
-        let disk_store = open(fixture.disk.clone(), settings(SEGMENT_BYTES, segments)).unwrap();
+        let disk_store =
+            open(fixture.disk.clone(), settings(SEGMENT_BYTES, segment_count)).unwrap();
         assert_eq!(
             store(&disk_store, stored_count, SMALL_BYTES),
             Err(ShardError::DiskFull),
-            "{segments} segments"
+            "{segment_count} segments"
         );
     }
 }
 
 #[test]
-fn new_disk_zeroes_little_ahead() {
+fn new_disk_prezeroes_only_a_few_mib() {
     let dir = tempfile::tempdir().unwrap();
     let disk_store = create(RealDisk::open(dir.path()).unwrap(), settings(32 << 20, 4)).unwrap();
     assert_eq!(store(&disk_store, 1, SMALL_BYTES), Ok(()));
@@ -166,11 +172,14 @@ fn new_disk_zeroes_little_ahead() {
     let files = std::fs::read_dir(dir.path())
         .unwrap()
         .map(|file| file.unwrap().metadata().unwrap());
-    let bytes: u64 = files
+    let total_file_bytes: u64 = files
         .filter(std::fs::Metadata::is_file)
         .map(|file| file.len())
         .sum();
-    assert!(bytes < 8 << 20, "zeroed ahead: {bytes} bytes");
+    assert!(
+        total_file_bytes < 8 << 20,
+        "a new disk zeroed too much space ahead: {total_file_bytes} bytes"
+    );
     store_shards(&disk_store, 2..40, SHARD_BYTES_MAX);
     assert_eq!(fetch(&disk_store, 39, SHARD_BYTES_MAX), Ok(()));
 }
@@ -178,9 +187,9 @@ fn new_disk_zeroes_little_ahead() {
 #[test]
 fn disk_out_of_space_is_reported_full_and_stays_healthy() {
     let fixture = Fixture::new();
-    let space_bytes = Some(u64::from(SEGMENT_BYTES) * 6 + 10_000);
+    let capacity_bytes = Some(u64::from(SEGMENT_BYTES) * 6 + 10_000);
     fixture.disk.set_faults(Faults {
-        capacity_bytes: space_bytes,
+        capacity_bytes,
         ..Faults::default()
     });
     let disk_store = create(fixture.disk.clone(), settings(SEGMENT_BYTES, 100)).unwrap();
@@ -196,9 +205,9 @@ fn disk_out_of_space_is_reported_full_and_stays_healthy() {
 #[test]
 fn deleted_shards_stay_deleted_and_segments_are_reused() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 3);
-    let mut disk_store = create(fixture.disk.clone(), config).unwrap();
-    // Ten times the capacity, which requires recycling.
+    let disk_settings = settings(SEGMENT_BYTES, 3);
+    let mut disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
+    // Write ten times the disk's capacity, so that segments must be reused.
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
         for number in numbers.clone() {
@@ -231,9 +240,9 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
         if round % 5 == 4 {
             drop(disk_store);
             // Lose the index every second time.
-            let index = fixture.index_dir();
-            fixture.cut_power(round, (round % 2 == 0).then_some(index.as_path()));
-            disk_store = open(fixture.disk.clone(), config).unwrap();
+            let index_dir = fixture.index_dir();
+            fixture.cut_power(round, (round % 2 == 0).then_some(index_dir.as_path()));
+            disk_store = open(fixture.disk.clone(), disk_settings).unwrap();
             assert_eq!(disk_store.status().shards, 0);
             assert!(
                 (0..(round + 1) * 50)
@@ -247,8 +256,8 @@ fn deleted_shards_stay_deleted_and_segments_are_reused() {
 #[test]
 fn sparse_segments_are_compacted_without_loss() {
     let mut fixture = Fixture::new();
-    let config = settings(SEGMENT_BYTES, 16);
-    let disk_store = create(fixture.disk.clone(), config).unwrap();
+    let disk_settings = settings(SEGMENT_BYTES, 16);
+    let disk_store = create(fixture.disk.clone(), disk_settings).unwrap();
     let is_live = |number: &u64| number % 4 == 1;
     store_shards(&disk_store, 0..800, SMALL_BYTES);
     delete_all(
@@ -256,7 +265,8 @@ fn sparse_segments_are_compacted_without_loss() {
         (0..800).filter(|number| !is_live(number)),
         SMALL_BYTES,
     );
-    // Thirteen of sixteen segments are in use and none is fully dead; these shards need ten more.
+    // Thirteen of the sixteen segments are in use, and each has live records. The new shards need
+    // ten segments, so they fit only after compaction.
     for number in 1000..1600 {
         assert_eq!(
             store_when_space_is_free(&disk_store, number),
@@ -289,7 +299,7 @@ fn sparse_segments_are_compacted_without_loss() {
     check_all_shards(&disk_store);
     drop(disk_store);
     fixture.cut_power(0, None);
-    check_all_shards(&open(fixture.disk.clone(), config).unwrap());
+    check_all_shards(&open(fixture.disk.clone(), disk_settings).unwrap());
 }
 
 #[test]
@@ -334,8 +344,8 @@ fn compaction_survives_power_cut() {
         let disk_store = create(fixture.disk.clone(), config).unwrap();
         store_shards(&disk_store, 0..500, SMALL_BYTES);
         drop(disk_store);
-        let old_index = fixture.dir.path().join("old-index");
-        copy_dir(&fixture.index_dir(), &old_index);
+        let old_index_dir = fixture.dir.path().join("old-index");
+        copy_dir(&fixture.index_dir(), &old_index_dir);
         let disk_store = open(fixture.disk.clone(), config).unwrap();
         delete_all(
             &disk_store,
@@ -353,9 +363,9 @@ fn compaction_survives_power_cut() {
             }
             std::thread::sleep(Duration::from_millis(2));
         }
-        assert!(disk_store.moved_bytes() > 0, "nothing moved");
+        assert!(disk_store.moved_bytes() > 0, "compaction moved nothing");
         // The index is either lost or older than the deletions.
-        fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index.as_path()));
+        fixture.cut_power(seed, (seed % 2 == 0).then_some(old_index_dir.as_path()));
         drop(disk_store);
         let disk_store = open(fixture.disk.clone(), config).unwrap();
         for number in 0..500 {

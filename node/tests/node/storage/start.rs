@@ -1,5 +1,5 @@
-//! Tests which segment headers are read at startup: all of them, or only those newer than the last
-//! checkpoint. No needed header may be skipped.
+//! Tests which segment headers are read at startup: either all headers, or only those newer than
+//! the last checkpoint. No needed header may be skipped.
 
 use super::SMALL_BYTES;
 use crate::damaged::list_files;
@@ -20,12 +20,13 @@ use tenfour_types::Level;
 use tenfour_types::record::{Stamp, record_bytes};
 use tenfour_types::shard_service::ShardError;
 
-/// The feature level of release d270f17, which reads all headers at every start.
-const RELEASED_LEVEL: Level = Level(2);
+/// The feature level of the older release (commit d270f17), which reads all headers at every
+/// startup.
+const OLD_RELEASE_LEVEL: Level = Level(2);
 const SEGMENT_BYTES: u32 = 64 << 10;
 /// Two shards of this size fill a segment.
 const SHARD_BYTES: usize = 20_032;
-/// Number of segments that a node reads before it serves a disk.
+/// Maximum number of segments that a node scans before it starts serving a disk.
 const FOREGROUND_SEGMENTS: usize = 64;
 /// File name of the generation journal.
 const JOURNAL_FILE: &str = "lives";
@@ -33,75 +34,82 @@ const JOURNAL_FILE: &str = "lives";
 const DISK_SETTINGS: fn() -> DiskSettings = || settings(SEGMENT_BYTES, 1000);
 
 /// Creates a disk and reopens it, which trims the index's journal file to its contents.
-fn create_at_level(fixture: &Fixture, level: Level) -> TestStore {
+fn create_at_level(fixture: &Fixture, feature_level: Level) -> TestStore {
     drop(create(fixture.disk.clone(), DISK_SETTINGS()).unwrap());
-    open_at_level(fixture, level).0
+    open_at_level(fixture, feature_level).0
 }
 
 /// Opens the disk and sets its feature level. Also returns the number of reads that opening took.
-fn open_at_level(fixture: &Fixture, level: Level) -> (TestStore, u64) {
+fn open_at_level(fixture: &Fixture, feature_level: Level) -> (TestStore, u64) {
     let reads_before = fixture.disk.read_count();
     let disk_store = open(fixture.disk.clone(), DISK_SETTINGS()).unwrap();
-    let reads = fixture.disk.read_count() - reads_before;
-    disk_store.set_feature_level(level);
-    (disk_store, reads)
+    let read_count = fixture.disk.read_count() - reads_before;
+    disk_store.set_feature_level(feature_level);
+    (disk_store, read_count)
 }
 
-fn store_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
-    let responses: Vec<_> = numbers
+fn store_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
+    let response_receivers: Vec<_> = shard_numbers
         .map(|number| start_store(disk_store, number, SHARD_BYTES))
         .collect();
-    assert!(responses.iter().all(|response| wait(response) == Ok(())));
+    assert!(
+        response_receivers
+            .iter()
+            .all(|response| wait(response) == Ok(()))
+    );
 }
 
-fn delete_shards(disk_store: &TestStore, numbers: impl Iterator<Item = u64>) {
+fn delete_shards(disk_store: &TestStore, shard_numbers: impl Iterator<Item = u64>) {
     assert_eq!(
         delete(
             disk_store,
-            numbers.map(|number| key(number, SHARD_BYTES)).collect()
+            shard_numbers
+                .map(|number| key(number, SHARD_BYTES))
+                .collect()
         ),
         Ok(())
     );
 }
 
-/// Damages the header of the first segment, which holds shards 0 and 1. A startup that reads this
-/// header loses them.
+/// Damages the header of the first segment, which holds shards 0 and 1. If startup reads this
+/// header instead of taking it from the checkpoint, both shards are lost.
 fn damage_first_header(fixture: &Fixture) {
     fixture
         .disk
         .corrupt(&file_name(0), |contents| contents[..8192].fill(0xff));
 }
 
-fn has_shards(disk_store: &TestStore, numbers: impl IntoIterator<Item = u64>) -> bool {
-    numbers
+fn has_shards(disk_store: &TestStore, shard_numbers: impl IntoIterator<Item = u64>) -> bool {
+    shard_numbers
         .into_iter()
         .all(|number| fetch(disk_store, number, SHARD_BYTES) == Ok(()))
 }
 
 #[test]
-fn start_reads_are_independent_of_segment_count_at_newest_level() {
-    let reads_at_startup = |level, shards: u64| {
+fn startup_read_count_is_independent_of_segment_count_at_newest_level() {
+    let reads_at_startup = |level, shard_count: u64| {
         let fixture = Fixture::new();
         let disk_store = create_at_level(&fixture, level);
-        store_shards(&disk_store, 0..shards);
+        store_shards(&disk_store, 0..shard_count);
         drop(disk_store);
         let (disk_store, reads) = open_at_level(&fixture, level);
         assert!(
-            has_shards(&disk_store, (0..shards).step_by(7)) && disk_store.status().shards == shards
+            has_shards(&disk_store, (0..shard_count).step_by(7))
+                && disk_store.status().shards == shard_count
         );
         reads
     };
-    let [reads_with_few, reads_with_many] =
+    let [reads_with_few_segments, reads_with_many_segments] =
         [40, 600].map(|shards| reads_at_startup(Level::NEWEST, shards));
     assert!(
-        reads_with_many < 30 && reads_with_many <= reads_with_few + 10,
-        "{reads_with_few} reads for 20 segments, {reads_with_many} for 300"
+        reads_with_many_segments < 30 && reads_with_many_segments <= reads_with_few_segments + 10,
+        "{reads_with_few_segments} reads for 20 segments, {reads_with_many_segments} for 300"
     );
-    let [reads_with_few, reads_with_many] =
-        [40, 600].map(|shards| reads_at_startup(RELEASED_LEVEL, shards));
+    let [reads_with_few_segments, reads_with_many_segments] =
+        [40, 600].map(|shards| reads_at_startup(OLD_RELEASE_LEVEL, shards));
     assert!(
-        reads_with_many >= reads_with_few + 2 * 250,
-        "{reads_with_few} reads for 20 segments, {reads_with_many} for 300"
+        reads_with_many_segments >= reads_with_few_segments + 2 * 250,
+        "{reads_with_few_segments} reads for 20 segments, {reads_with_many_segments} for 300"
     );
 }
 
@@ -113,13 +121,13 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
         store_shards(&disk_store, 0..22);
         delete_shards(&disk_store, 2..22);
         drop(disk_store);
-        let checkpointed_index = fixture.dir.path().join("checkpoint");
-        copy_dir(&fixture.index_dir(), &checkpointed_index);
+        let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
+        copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
         damage_first_header(&fixture);
         let (disk_store, _) = open_at_level(&fixture, Level::NEWEST);
         fixture.wait_until_idle();
         fixture.disk.set_faults(Faults {
-            fail_writes_after: Some(writes_before_failure),
+            writes_before_failure: Some(writes_before_failure),
             ..Faults::default()
         });
         // These shards are written to recycled segments.
@@ -135,7 +143,7 @@ fn no_segment_generation_is_missed_at_any_crash_point() {
                 disk: fixture.disk.clone(),
                 ..Fixture::new()
             };
-            restarted_fixture.cut_power(seed, Some(&checkpointed_index));
+            restarted_fixture.cut_power(seed, Some(&checkpointed_index_dir));
             let (disk_store, _) = open_at_level(&restarted_fixture, Level::NEWEST);
             assert!(
                 has_shards(&disk_store, (0..2).chain(100..100 + stored_count)),
@@ -168,7 +176,7 @@ fn open_index_journal(index_dir: &Path) -> File {
         .find(|path| path.extension().is_some_and(|extension| extension == "jnl"));
     File::options()
         .write(true)
-        .open(journal_path.expect("a journal"))
+        .open(journal_path.expect("the index must have a journal file"))
         .unwrap()
 }
 
@@ -216,31 +224,31 @@ fn partial_checkpoint_is_ignored() {
 }
 
 /// Reads the checkpoint and the segment summaries from the index's `meta` keyspace.
-fn read_checkpoint(index_dir: &Path, segments: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
+fn read_checkpoint(index_dir: &Path, segment_count: u32) -> (Vec<u8>, Vec<Option<Vec<u8>>>) {
     let database = Database::builder(index_dir).open().unwrap();
-    let meta = database
+    let meta_keyspace = database
         .keyspace("meta", KeyspaceCreateOptions::default)
         .unwrap();
-    let get = |key: &[u8]| meta.get(key).unwrap().map(|value| value.to_vec());
-    let summaries =
-        (0..segments).map(|number| get(&[&b"segment"[..], &number.to_be_bytes()].concat()));
-    (get(b"checkpoint").unwrap(), summaries.collect())
+    let read_value = |key: &[u8]| meta_keyspace.get(key).unwrap().map(|value| value.to_vec());
+    let summaries = (0..segment_count)
+        .map(|number| read_value(&[&b"segment"[..], &number.to_be_bytes()].concat()));
+    (read_value(b"checkpoint").unwrap(), summaries.collect())
 }
 
 #[test]
-fn index_stays_compatible_with_release_until_level_is_raised() {
+fn index_stays_compatible_with_old_release_until_feature_level_is_raised() {
     let fixture = Fixture::new();
-    let disk_store = create_at_level(&fixture, RELEASED_LEVEL);
+    let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..60);
     drop(disk_store);
-    let (disk_store, _) = open_at_level(&fixture, RELEASED_LEVEL);
+    let (disk_store, _) = open_at_level(&fixture, OLD_RELEASE_LEVEL);
     delete_shards(&disk_store, 20..30);
     store_shards(&disk_store, 60..64);
     // Let the next segment be prepared, so that the checkpoint includes it.
     fixture.wait_until_idle();
     drop(disk_store);
-    // The release expects a version 1 summary of each segment, with the order number of the
-    // segment's generation.
+    // The old release expects a version 1 summary of each segment. The summary holds the `order`
+    // field of the segment's header.
     let (checkpoint, summaries) = read_checkpoint(&fixture.index_dir(), 30);
     assert_eq!(checkpoint[0], 1);
     for (number, summary) in (0..).zip(summaries) {
@@ -264,16 +272,16 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
             .iter()
             .any(|name| name == JOURNAL_FILE)
     );
-    // Simulate the release's checkpoint, which is shorter and stored in only one keyspace.
+    // Simulate the old release's checkpoint, which is shorter and stored in only one keyspace.
     {
         let database = Database::builder(fixture.index_dir()).open().unwrap();
-        let keyspace = |name| {
+        let open_keyspace = |name| {
             database
                 .keyspace(name, KeyspaceCreateOptions::default)
                 .unwrap()
         };
-        keyspace("rows").remove("checkpoint").unwrap();
-        keyspace("meta")
+        open_keyspace("rows").remove("checkpoint").unwrap();
+        open_keyspace("meta")
             .insert("checkpoint", &checkpoint[..29])
             .unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
@@ -289,7 +297,7 @@ fn index_stays_compatible_with_release_until_level_is_raised() {
     assert_eq!(
         read_checkpoint(&fixture.index_dir(), 0).0[0],
         2,
-        "the checkpoint must have version 2, which makes the release rebuild the index"
+        "the checkpoint must have version 2, which makes the old release rebuild the index"
     );
     let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
     assert!(
@@ -314,8 +322,8 @@ fn all_headers_are_read_without_intact_generation_journal() {
         fixture
             .disk
             .corrupt(JOURNAL_FILE, |contents| old_journal.clone_from(contents));
-        let checkpointed_index = fixture.dir.path().join("checkpoint");
-        copy_dir(&fixture.index_dir(), &checkpointed_index);
+        let checkpointed_index_dir = fixture.dir.path().join("checkpoint");
+        copy_dir(&fixture.index_dir(), &checkpointed_index_dir);
         let (disk_store, reads) = open_at_level(&fixture, Level::NEWEST);
         assert!(reads < 30, "{reads} reads");
         store_shards(&disk_store, 40..80);
@@ -325,7 +333,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
             ..Fixture::new()
         };
         let index_dir = if case == "overtaken" {
-            checkpointed_index
+            checkpointed_index_dir
         } else {
             fixture.index_dir()
         };
@@ -336,7 +344,7 @@ fn all_headers_are_read_without_intact_generation_journal() {
                 "missing" => contents.clear(),
                 "damaged" => contents.iter_mut().for_each(|byte| *byte ^= 0xff),
                 "older than the checkpoint" => *contents = old_journal,
-                // As if so many generations had started since that the ring buffer has wrapped.
+                // Simulate a journal whose ring has wrapped around since the checkpoint.
                 _ => contents
                     .chunks_mut(64 << 10)
                     .for_each(|copy| copy[..30 * 64].fill(0)),
@@ -385,7 +393,7 @@ fn damaged_checkpointed_header_is_rewritten() {
 #[test]
 fn full_disk_is_served_without_generation_journal() {
     let fixture = Fixture::new();
-    let disk_store = create_at_level(&fixture, RELEASED_LEVEL);
+    let disk_store = create_at_level(&fixture, OLD_RELEASE_LEVEL);
     store_shards(&disk_store, 0..20);
     fixture.wait_until_idle();
     // Leave just enough space for checkpoints.
@@ -398,9 +406,9 @@ fn full_disk_is_served_without_generation_journal() {
         }
         used_bytes
     };
-    let space_bytes = Some(used_bytes + u64::from(SEGMENT_BYTES));
+    let capacity_bytes = Some(used_bytes + u64::from(SEGMENT_BYTES));
     fixture.disk.set_faults(Faults {
-        capacity_bytes: space_bytes,
+        capacity_bytes,
         ..Faults::default()
     });
     disk_store.set_feature_level(Level::NEWEST);
@@ -427,8 +435,8 @@ fn full_disk_is_served_without_generation_journal() {
     );
 }
 
-/// Creates `count` segments with one shard each, as if written in order.
-fn make_segments(dir: &Path, count: u32) {
+/// Writes `count` segment files with one shard each, as if the store had filled them in sequence.
+fn write_segment_files(dir: &Path, count: u32) {
     let superblock = read_superblock_in(dir).unwrap().unwrap();
     for number in 0..count {
         let order = u64::from(number) + 1;
@@ -462,19 +470,19 @@ fn make_segments(dir: &Path, count: u32) {
 #[ignore = "benchmark: startup time with 20,000 segments, with and without an index"]
 fn measure_start_time() {
     let dir = tempfile::tempdir().unwrap();
-    let (disk, count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
+    let (open_disk, count) = (|| RealDisk::open(dir.path()).unwrap(), 20_000);
     let config = settings(64 << 20, 2 * u64::from(count));
-    drop(create(disk(), config).unwrap());
-    let lose_index = || std::fs::remove_dir_all(disk().index_dir()).unwrap();
-    lose_index();
-    make_segments(dir.path(), count);
+    drop(create(open_disk(), config).unwrap());
+    let delete_index = || std::fs::remove_dir_all(open_disk().index_dir()).unwrap();
+    delete_index();
+    write_segment_files(dir.path(), count);
     println!(
         "| start with {count} segments | served after | index complete after | closed in \
          |\n|---|---:|---:|---:|"
     );
     let measure_startup = |label: &str, level: Level, foreground_segments: usize| {
         let started = Instant::now();
-        let disk_store = open_with_backfill(disk(), config, foreground_segments).unwrap();
+        let disk_store = open_with_backfill(open_disk(), config, foreground_segments).unwrap();
         let time_to_serve = started.elapsed();
         while disk_store.rebuild_progress().is_some() {
             std::thread::sleep(Duration::from_millis(1));
@@ -482,7 +490,7 @@ fn measure_start_time() {
         let time_to_full_index = started.elapsed();
         disk_store.set_feature_level(level);
         assert_eq!(disk_store.status().shards, u64::from(count), "{label}");
-        // Wait for zeroing ahead to finish.
+        // Wait until the store has finished pre-zeroing segments.
         std::thread::sleep(Duration::from_millis(500));
         let started = Instant::now();
         drop(disk_store);
@@ -491,15 +499,19 @@ fn measure_start_time() {
             started.elapsed()
         );
     };
-    measure_startup("no index, all read first", RELEASED_LEVEL, usize::MAX);
-    lose_index();
+    measure_startup(
+        "no index, full scan before serving",
+        OLD_RELEASE_LEVEL,
+        usize::MAX,
+    );
+    delete_index();
     measure_startup(
         "no index, served meanwhile",
-        RELEASED_LEVEL,
+        OLD_RELEASE_LEVEL,
         FOREGROUND_SEGMENTS,
     );
-    measure_startup("level 2", RELEASED_LEVEL, FOREGROUND_SEGMENTS);
-    // This start reads the index written at the previous level.
+    measure_startup("level 2", OLD_RELEASE_LEVEL, FOREGROUND_SEGMENTS);
+    // This startup still reads the index written at the previous feature level.
     measure_startup(
         "level 3, for the first time",
         Level::NEWEST,

@@ -1,4 +1,5 @@
-//! The three Kafka requests that a producer needs: <https://kafka.apache.org/protocol>.
+//! Encodes the three Kafka requests that a producer needs, and decodes their responses:
+//! <https://kafka.apache.org/protocol>.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use crc_fast::CrcAlgorithm;
@@ -11,10 +12,12 @@ pub(super) const PRODUCE_API_KEY: i16 = 0;
 pub(super) const METADATA_API_KEY: i16 = 3;
 pub(super) const API_VERSIONS_API_KEY: i16 = 18;
 
-/// From version 6 on, a throttling broker responds at once and delays the next request. Before that
-/// it delays the response.
+/// Supported versions of the `Produce` request. From version 6 on, a broker that throttles a client
+/// responds immediately and delays that client's next request. In earlier versions, the broker
+/// delays the response.
 const PRODUCE_VERSIONS: RangeInclusive<i16> = 3..=7;
-/// From version 4 on, a request can decline the automatic creation of its topic.
+/// Supported versions of the `Metadata` request. From version 4, the request can ask the broker not
+/// to create the topic automatically.
 const METADATA_VERSIONS: RangeInclusive<i16> = 1..=4;
 
 /// The request versions to use with a broker.
@@ -27,18 +30,18 @@ pub(super) struct ApiVersions {
 pub(super) struct TopicMetadata {
     /// `HOST:PORT` by broker id.
     pub(super) brokers: BTreeMap<i32, String>,
-    /// The leader's id by partition; -1 for none.
+    /// The broker id of each partition's leader, or -1 if the partition has no leader.
     pub(super) leaders: BTreeMap<i32, i32>,
 }
 
 pub(super) struct ProduceResponse {
     pub(super) error_code: i16,
-    /// How long to wait before the next request. It says nothing about whether the record was
-    /// stored.
+    /// How long to wait before the next request. Throttling does not indicate whether the record
+    /// was stored.
     pub(super) throttle_time: Duration,
 }
 
-/// Prepends the length and the request header.
+/// Builds a request frame by prepending the length and the request header to `body`.
 pub(super) fn frame(api_key: i16, version: i16, correlation_id: i32, body: &[u8]) -> Vec<u8> {
     let mut request = Vec::new();
     request.put_i16(api_key);
@@ -49,8 +52,9 @@ pub(super) fn frame(api_key: i16, version: i16, correlation_id: i32, body: &[u8]
     [&(request.len() as i32).to_be_bytes(), &request[..]].concat()
 }
 
-/// Reads a version 0 response to `ApiVersions`.
-pub(super) fn read_versions(mut body: Bytes) -> io::Result<ApiVersions> {
+/// Decodes a version 0 `ApiVersions` response, and picks the newest versions that both sides
+/// support.
+pub(super) fn decode_api_versions_response(mut body: Bytes) -> io::Result<ApiVersions> {
     check_error_code(body.try_get_i16()?)?;
     let mut supported_versions = BTreeMap::new();
     for _ in 0..body.try_get_i32()? {
@@ -75,7 +79,7 @@ pub(super) fn read_versions(mut body: Bytes) -> io::Result<ApiVersions> {
     })
 }
 
-pub(super) fn metadata_request(version: i16, topic: &str) -> Vec<u8> {
+pub(super) fn encode_metadata_request(version: i16, topic: &str) -> Vec<u8> {
     let mut body = Vec::new();
     body.put_i32(1);
     put_string(&mut body, topic);
@@ -85,7 +89,7 @@ pub(super) fn metadata_request(version: i16, topic: &str) -> Vec<u8> {
     body
 }
 
-pub(super) fn read_metadata(
+pub(super) fn decode_metadata_response(
     version: i16,
     topic: &str,
     mut body: Bytes,
@@ -97,10 +101,10 @@ pub(super) fn read_metadata(
     for _ in 0..body.try_get_i32()? {
         let (id, host, port) = (
             body.try_get_i32()?,
-            get_string(&mut body)?,
+            read_string(&mut body)?,
             body.try_get_i32()?,
         );
-        get_string(&mut body)?; // rack
+        read_string(&mut body)?; // rack
         brokers.insert(
             id,
             if host.contains(':') {
@@ -111,11 +115,11 @@ pub(super) fn read_metadata(
         );
     }
     if version >= 2 {
-        get_string(&mut body)?; // cluster_id
+        read_string(&mut body)?; // cluster_id
     }
     body.try_get_i32()?; // controller_id
     for _ in 0..body.try_get_i32()? {
-        let (error_code, name) = (body.try_get_i16()?, get_string(&mut body)?);
+        let (error_code, name) = (body.try_get_i16()?, read_string(&mut body)?);
         body.try_get_u8()?; // is_internal
         let mut leaders = BTreeMap::new();
         for _ in 0..body.try_get_i32()? {
@@ -128,16 +132,19 @@ pub(super) fn read_metadata(
             }
         }
         if name == topic {
-            check_error_code(error_code)
-                .map_err(|error| io::Error::other(format!("topic {topic:?}: {error}")))?;
+            check_error_code(error_code).map_err(|error| {
+                io::Error::other(format!(
+                    "cannot get the metadata of topic {topic:?}: {error}"
+                ))
+            })?;
             return Ok(TopicMetadata { brokers, leaders });
         }
     }
     Err(io::Error::other(format!("there is no topic {topic:?}")))
 }
 
-/// A request that all in-sync replicas must acknowledge within `timeout`.
-pub(super) fn produce_request(
+/// Encodes a `Produce` request that all in-sync replicas must acknowledge within `timeout`.
+pub(super) fn encode_produce_request(
     topic: &str,
     partition: i32,
     batch: &[u8],
@@ -156,15 +163,18 @@ pub(super) fn produce_request(
     body
 }
 
-pub(super) fn read_produce(version: i16, mut body: Bytes) -> io::Result<ProduceResponse> {
+pub(super) fn decode_produce_response(
+    version: i16,
+    mut body: Bytes,
+) -> io::Result<ProduceResponse> {
     let (topic_count, _name, partition_count) = (
         body.try_get_i32()?,
-        get_string(&mut body)?,
+        read_string(&mut body)?,
         body.try_get_i32()?,
     );
     if (topic_count, partition_count) != (1, 1) {
         return Err(io::Error::other(
-            "the Kafka broker's response is not for exactly one partition",
+            "invalid response from the Kafka broker: expected a result for exactly one partition",
         ));
     }
     let (_partition, error_code) = (body.try_get_i32()?, body.try_get_i16()?);
@@ -179,8 +189,8 @@ pub(super) fn read_produce(version: i16, mut body: Bytes) -> io::Result<ProduceR
     })
 }
 
-/// An uncompressed batch of one record, in format version 2.
-pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u8> {
+/// Encodes an uncompressed batch of one record, in format version 2.
+pub(super) fn encode_record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u8> {
     let mut record = vec![0; 3]; // attributes, timestamp delta, offset delta
     put_varint_bytes(&mut record, key);
     put_varint_bytes(&mut record, value);
@@ -207,7 +217,7 @@ pub(super) fn record_batch(key: &[u8], value: &[u8], timestamp_ms: i64) -> Vec<u
     batch
 }
 
-/// Turns an error code into an error.
+/// Returns an error for any nonzero Kafka error code.
 pub(super) fn check_error_code(code: i16) -> io::Result<()> {
     let name = match code {
         0 => return Ok(()),
@@ -230,8 +240,8 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-/// A null string is read as empty.
-fn get_string(body: &mut Bytes) -> io::Result<String> {
+/// Reads a length-prefixed string. A null string is read as empty.
+fn read_string(body: &mut Bytes) -> io::Result<String> {
     let length = usize::try_from(body.try_get_i16()?).unwrap_or(0);
     if length > body.len() {
         return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,10 +1,10 @@
 //! Grant handles, held by the granting side. Writable memory can be read only after the peer can no
 //! longer modify it.
 
-use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, Memory};
+use super::{ADDRESS_BASE, AccessRight, GrantHandle, GrantKey, GrantTable, GrantedMemory};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
 use crate::wire::payload::EncryptedWrite;
-use crate::{GrantError, NotGranted, Remote};
+use crate::{GrantError, Remote, WriteGrantError};
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Deref, Range};
@@ -35,13 +35,13 @@ impl Grant<Open> {
 
     /// Revokes the grant, waits for any WRITE in progress to finish or be aborted, and returns the
     /// bytes. Usually does not have to wait.
-    pub async fn seal(self) -> Sealed {
+    pub async fn seal(self) -> SealedBuffer {
         let Self {
             mut handle, range, ..
         } = self;
-        let writes = handle.take_encrypted_writes();
+        let encrypted_writes = handle.take_encrypted_writes();
         let mut buffer = match handle.revoke(true) {
-            Ok(Some(Memory::Writable(buffer))) => Some(buffer),
+            Ok(Some(GrantedMemory::Writable(buffer))) => Some(buffer),
             // The engine always returns the buffer, in the `drop` of `IncomingWrite`.
             Err(receiver) => receiver.await.ok(),
             Ok(_) => None,
@@ -50,9 +50,9 @@ impl Grant<Open> {
             .as_mut()
             .and_then(|buffer| buffer.get_mut(range.clone()))
         {
-            decrypt(data, writes).await;
+            decrypt_writes(data, encrypted_writes).await;
         }
-        Sealed { buffer, range }
+        SealedBuffer { buffer, range }
     }
 }
 
@@ -62,16 +62,16 @@ impl fmt::Debug for Grant<Open> {
     }
 }
 
-/// Bytes decrypted before yielding to other tasks.
+/// Number of bytes to decrypt before yielding to other tasks.
 const DECRYPT_YIELD_BYTES: usize = 2 << 20;
 
-async fn decrypt(data: &mut [u8], writes: Vec<EncryptedWrite>) {
+async fn decrypt_writes(data: &mut [u8], writes: Vec<EncryptedWrite>) {
     let mut bytes_since_yield = 0;
     for write in writes {
         bytes_since_yield += write.bytes();
         if !write.open(data) {
             tracing::warn!(
-                "data written by a peer failed authentication: it was modified in transit"
+                "an encrypted RDMA WRITE from a peer failed authentication: the data was modified in transit"
             );
         }
         if bytes_since_yield >= DECRYPT_YIELD_BYTES {
@@ -81,14 +81,14 @@ async fn decrypt(data: &mut [u8], writes: Vec<EncryptedWrite>) {
     }
 }
 
-/// Bytes that a peer wrote and can no longer change.
-pub struct Sealed {
-    /// Always `Some`: only `into_buffer` takes it, consuming `self`.
+/// The bytes of a sealed (revoked) write grant. The peer wrote them, and can no longer change them.
+pub struct SealedBuffer {
+    /// Always `Some` in practice, because the grant table always hands the buffer back.
     buffer: Option<Buffer>,
     range: Range<usize>,
 }
 
-impl Sealed {
+impl SealedBuffer {
     /// Returns the whole underlying buffer for reuse.
     pub fn into_buffer(self) -> Buffer {
         match self.buffer {
@@ -98,7 +98,7 @@ impl Sealed {
     }
 }
 
-impl Deref for Sealed {
+impl Deref for SealedBuffer {
     type Target = [u8];
 
     /// The range that was granted.
@@ -110,7 +110,7 @@ impl Deref for Sealed {
     }
 }
 
-impl fmt::Debug for Sealed {
+impl fmt::Debug for SealedBuffer {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "Sealed({} bytes)", self.len())
     }
@@ -128,8 +128,8 @@ impl ReadGrant {
         self.handle.remote
     }
 
-    /// Rejects new READs. A READ in progress completes with the old bytes, and keeps them alive
-    /// until then.
+    /// Rejects new READs. A READ in progress completes normally, and keeps the memory alive until
+    /// it does.
     pub fn revoke(self) {}
 }
 
@@ -179,7 +179,7 @@ pub(crate) fn grant_device(
     let address = ADDRESS_BASE + region.adopted_memory().offset() as u64 + start;
     let key = allocate_key(address, bytes, access)?;
     let insert_result = table.insert(
-        Memory::OnDevice {
+        GrantedMemory::OnDevice {
             _keepalive: region.keepalive(),
         },
         address,
@@ -191,14 +191,14 @@ pub(crate) fn grant_device(
     Ok(DeviceGrant { handle })
 }
 
-/// Grants a range of a buffer for writing. On failure, the error returns the buffer.
+/// Grants a range of a buffer for writing. On failure, the buffer is handed back inside the error.
 pub(crate) fn grant_write(
     table: &Arc<GrantTable>,
     buffer: Buffer,
     range: Range<usize>,
     ttl: Duration,
     allocate_key: impl FnOnce(u64, u32, AccessRight) -> Result<GrantKey, GrantError>,
-) -> Result<Grant<Open>, NotGranted> {
+) -> Result<Grant<Open>, WriteGrantError> {
     let result = check_range(&range, buffer.len()).and_then(|(start, bytes)| {
         let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
         Ok((
@@ -209,20 +209,20 @@ pub(crate) fn grant_write(
     });
     let (address, bytes, key) = match result {
         Ok(grant_params) => grant_params,
-        Err(error) => return Err(NotGranted { error, buffer }),
+        Err(error) => return Err(WriteGrantError { error, buffer }),
     };
-    match table.insert(Memory::Writable(buffer), address, bytes, ttl, key) {
+    match table.insert(GrantedMemory::Writable(buffer), address, bytes, ttl, key) {
         Ok(handle) => Ok(Grant {
             handle,
             range,
             state: PhantomData,
         }),
-        Err((error, Memory::Writable(buffer))) => Err(NotGranted { error, buffer }),
+        Err((error, GrantedMemory::Writable(buffer))) => Err(WriteGrantError { error, buffer }),
         Err(_) => unreachable!("a failed insert returns its memory"),
     }
 }
 
-/// Grants a range of frozen memory for reading.
+/// Grants a range of immutable memory for reading.
 pub(crate) fn grant_read(
     table: &Arc<GrantTable>,
     source: &Frozen,
@@ -234,16 +234,16 @@ pub(crate) fn grant_read(
     let source = source.slice(range).ok_or(GrantError::OutOfRange)?;
     let address = ADDRESS_BASE + source.pool_offset() as u64;
     let key = allocate_key(address, bytes, AccessRight::Read)?;
-    let insert_result = table.insert(Memory::Readable(source), address, bytes, ttl, key);
+    let insert_result = table.insert(GrantedMemory::Readable(source), address, bytes, ttl, key);
     let handle = insert_result.map_err(|(error, _)| error)?;
     Ok(ReadGrant { handle })
 }
 
-/// Key allocator for providers that check accesses in this process.
+/// Key allocator for providers that check accesses in software (`shm` and `tcp`).
 pub(crate) fn random_key(
     _address: u64,
     _bytes: u32,
-    _right: AccessRight,
+    _access: AccessRight,
 ) -> Result<GrantKey, GrantError> {
     Ok(GrantKey::Random)
 }

@@ -1,4 +1,5 @@
-//! Address handles for dynamically connected (DC) targets, which every work request needs.
+//! Address handles for dynamically connected (DC) targets. Every work request to a DC target needs
+//! such a handle.
 //!
 //! On Ethernet, the address is the target's GID, from which the kernel resolves the link-layer
 //! address. On InfiniBand it is the port's LID, plus the GID if the target is in another subnet.
@@ -34,13 +35,13 @@ unsafe impl Send for AddressHandle {}
 unsafe impl Sync for AddressHandle {}
 
 impl AddressHandle {
-    /// May block on address resolution.
+    /// Creates an address handle. May block on address resolution.
     pub(super) fn create(
         domain: &Arc<ProtectionDomain>,
-        mut address: ibv_ah_attr,
+        mut attributes: ibv_ah_attr,
     ) -> io::Result<Self> {
         // SAFETY: a live domain and a structure of the right type, which is copied.
-        let handle = unsafe { ibv_create_ah(domain.as_ptr(), &raw mut address) };
+        let handle = unsafe { ibv_create_ah(domain.as_ptr(), &raw mut attributes) };
         let handle = NonNull::new(handle).ok_or_else(io::Error::last_os_error)?;
         Ok(Self {
             handle,
@@ -58,17 +59,16 @@ impl Drop for AddressHandle {
         // SAFETY: we created it, and posted requests have their own copy of the address.
         let code = unsafe { ibv_destroy_ah(self.handle.as_ptr()) };
         if code != 0 {
-            tracing::error!(code, "failed to destroy an address handle");
+            tracing::error!(code, "failed to destroy an RDMA address handle");
         }
     }
 }
 
-/// Builds the address attributes for reaching `target` from `port` and the local `gid`. The error
-/// is a one-line reason.
+/// Builds the address attributes for reaching `target` from `port` and `local_gid`.
 pub(super) fn address_attributes(
     target: &DynamicTarget,
     port: &Port,
-    gid: Gid,
+    local_gid: Gid,
 ) -> Result<ibv_ah_attr, &'static str> {
     let target_gid = target.gid.filter(|gid| *gid != [0; 16]);
     if port.is_ethernet && target_gid.is_none() {
@@ -84,12 +84,13 @@ pub(super) fn address_attributes(
     if !port.is_ethernet {
         attributes.dlid = target.lid;
     }
-    let is_same_subnet =
-        |other: &[u8; 16]| !port.is_ethernet && other[..PREFIX_BYTES] == gid.bytes[..PREFIX_BYTES];
+    let is_same_subnet = |other: &[u8; 16]| {
+        !port.is_ethernet && other[..PREFIX_BYTES] == local_gid.bytes[..PREFIX_BYTES]
+    };
     if let Some(target_gid) = target_gid.filter(|target_gid| !is_same_subnet(target_gid)) {
         attributes.is_global = 1;
         attributes.grh.dgid = ibv_gid { raw: target_gid };
-        attributes.grh.sgid_index = gid.index;
+        attributes.grh.sgid_index = local_gid.index;
         attributes.grh.hop_limit = HOP_LIMIT;
     }
     Ok(attributes)
@@ -102,22 +103,25 @@ mod tests {
 
     #[test]
     fn target_is_addressed_by_gid_or_lid() {
-        let port = |is_ethernet| Port::for_tests(is_ethernet, (106, 3));
+        let make_port = |is_ethernet| Port::for_tests(is_ethernet, (106, 3));
         let parse_gid = |address: &str| address.parse::<Ipv6Addr>().unwrap().octets();
         let local_gid = Gid {
             index: 3,
             bytes: parse_gid("fe80::1"),
             is_version_2: true,
         };
-        let target = |gid: Option<&str>, lid| DynamicTarget {
+        let make_target = |gid: Option<&str>, lid| DynamicTarget {
             number: 7,
             key: 9,
             gid: gid.map(parse_gid),
             lid,
         };
-        let attributes =
-            address_attributes(&target(Some("::ffff:10.0.0.7"), 5), &port(true), local_gid)
-                .unwrap();
+        let attributes = address_attributes(
+            &make_target(Some("::ffff:10.0.0.7"), 5),
+            &make_port(true),
+            local_gid,
+        )
+        .unwrap();
         assert_eq!(
             (
                 attributes.is_global,
@@ -138,28 +142,36 @@ mod tests {
         // SAFETY: every member is plain bytes.
         let gid = unsafe { attributes.grh.dgid.raw };
         assert_eq!(gid[10..], [0xff, 0xff, 10, 0, 0, 7]);
-        let attributes =
-            address_attributes(&target(Some("fe80::9"), 5), &port(false), local_gid).unwrap();
+        let attributes = address_attributes(
+            &make_target(Some("fe80::9"), 5),
+            &make_port(false),
+            local_gid,
+        )
+        .unwrap();
         assert_eq!(
             (attributes.is_global, attributes.dlid, attributes.sl),
             (0, 5, 3),
-            "the same subnet"
+            "a target in the same subnet must be addressed by LID only"
         );
         assert_eq!(
-            address_attributes(&target(None, 5), &port(false), local_gid)
+            address_attributes(&make_target(None, 5), &make_port(false), local_gid)
                 .unwrap()
                 .is_global,
             0
         );
-        let attributes =
-            address_attributes(&target(Some("fec0::9"), 5), &port(false), local_gid).unwrap();
+        let attributes = address_attributes(
+            &make_target(Some("fec0::9"), 5),
+            &make_port(false),
+            local_gid,
+        )
+        .unwrap();
         assert_eq!(
             (attributes.is_global, attributes.dlid),
             (1, 5),
-            "another subnet"
+            "a target in another subnet must be addressed by LID and GID"
         );
         let error_for = |gid, lid, is_ethernet| {
-            address_attributes(&target(gid, lid), &port(is_ethernet), local_gid)
+            address_attributes(&make_target(gid, lid), &make_port(is_ethernet), local_gid)
                 .err()
                 .unwrap()
         };

@@ -1,9 +1,9 @@
-//! A DC initiator: an unconnected queue pair. Each work request names a target, to which the device
-//! connects on demand.
+//! A dynamically connected (DC) initiator: a queue pair without a fixed peer. Each work request
+//! names a DC target, to which the device connects on demand.
 //!
-//! It is created once, and leased to one transfer at a time ([`super::initiator_pool`]). A failure
-//! puts it in the error state, after which it is reset. The kernel defines the allowed transitions
-//! (`modify_dci_qp_is_ok` in `mlx5_ib`).
+//! An initiator is created once and leased to one transfer at a time ([`super::initiator_pool`]).
+//! After a failure, the initiator is in the error state and is reset for reuse. The kernel defines
+//! the allowed state transitions (`modify_dci_qp_is_ok` in `mlx5_ib`).
 //!
 //! Invariant: between transfers, nothing can be posted and no data moves.
 
@@ -35,8 +35,7 @@ struct QueuePairState {
 
 // SAFETY: libibverbs is thread-safe.
 unsafe impl Send for QueuePairState {}
-// SAFETY: as above; between `ibv_wr_start` and `ibv_wr_complete` the library holds a lock of the
-// queue pair.
+// SAFETY: as above. The library locks the queue pair from `ibv_wr_start` to `ibv_wr_complete`.
 unsafe impl Sync for QueuePairState {}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,17 +60,17 @@ impl InitiatorQueuePair {
     pub(super) fn create(
         context: Context,
         domain: &ProtectionDomain,
-        queue: &CompletionQueue,
+        completion_queue: &CompletionQueue,
         max_requests: u32,
     ) -> Result<Self, ForeignError> {
-        let library = Mlx5::for_device(context)
+        let mlx5 = Mlx5::for_device(context)
             .map_err(|error| ForeignError::NotSupported(error.to_string()))?;
         let device_max_reads = context
             .attributes()
             .map_err(ForeignError::Device)?
             .max_qp_init_rd_atom;
-        let raw = library
-            .create(context, domain, queue, max_requests)
+        let raw = mlx5
+            .create(context, domain, completion_queue, max_requests)
             .map_err(|error| match error.kind() {
                 // Devices and kernels without DC support return these errors.
                 io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
@@ -83,14 +82,14 @@ impl InitiatorQueuePair {
                 _ => ForeignError::Device(error),
             })?;
         // SAFETY: a live queue pair, whose number never changes.
-        let number = unsafe { (*raw.pair.as_ptr()).qp_num };
-        let handle = RwLock::new(QueuePairState {
+        let qp_number = unsafe { (*raw.pair.as_ptr()).qp_num };
+        let qp_state = RwLock::new(QueuePairState {
             raw,
             phase: Phase::Reset,
         });
         Ok(Self {
-            handle,
-            number,
+            handle: qp_state,
+            number: qp_number,
             max_outstanding_reads: device_max_reads.clamp(1, READS_MAX) as u8,
         })
     }
@@ -101,20 +100,26 @@ impl InitiatorQueuePair {
 
     /// Prepares the queue pair for a transfer.
     pub(super) fn activate(&self, port: &Port) -> io::Result<()> {
-        let mut handle = self.handle.write();
-        match handle.phase {
-            Phase::Reset => self.transition_to_rts(&handle, port)?,
+        let mut qp_state = self.handle.write();
+        match qp_state.phase {
+            Phase::Reset => self.transition_to_rts(&qp_state, port)?,
             Phase::Idle => {}
             Phase::InUse | Phase::Destroyed => return Err(io::ErrorKind::NotConnected.into()),
         }
-        handle.phase = Phase::InUse;
+        qp_state.phase = Phase::InUse;
         Ok(())
     }
 
-    fn transition_to_rts(&self, handle: &QueuePairState, port: &Port) -> io::Result<()> {
-        let modify = |attributes: &mut ibv_qp_attr, fields: mask| {
+    fn transition_to_rts(&self, qp_state: &QueuePairState, port: &Port) -> io::Result<()> {
+        let modify = |attributes: &mut ibv_qp_attr, attribute_mask: mask| {
             // SAFETY: a live queue pair and a structure of the right type.
-            check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), attributes, fields.0 as i32) })
+            check(unsafe {
+                ibv_modify_qp(
+                    qp_state.raw.pair.as_ptr(),
+                    attributes,
+                    attribute_mask.0 as i32,
+                )
+            })
         };
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
@@ -128,28 +133,29 @@ impl InitiatorQueuePair {
         attributes.path_mtu = port.mtu;
         attributes.ah_attr.port_num = port.number;
         attributes.ah_attr.sl = port.qos.1;
-        let fields = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
-        // Older kernels reject a service level here, and use the one in each request's address.
-        modify(&mut attributes, fields | mask::IBV_QP_AV)
-            .or_else(|_| modify(&mut attributes, fields))?;
+        let attribute_mask = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
+        // Older kernels reject a service level in this transition, so retry without it. They use
+        // the service level in each request's address handle.
+        modify(&mut attributes, attribute_mask | mask::IBV_QP_AV)
+            .or_else(|_| modify(&mut attributes, attribute_mask))?;
         attributes.qp_state = state::IBV_QPS_RTS;
         attributes.timeout = ack_timeout();
         attributes.retry_cnt = RETRIES;
         attributes.rnr_retry = RNR_RETRIES;
         attributes.max_rd_atomic = self.max_outstanding_reads;
-        let fields = mask::IBV_QP_STATE
+        let attribute_mask = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
             | mask::IBV_QP_TIMEOUT
             | mask::IBV_QP_RETRY_CNT
             | mask::IBV_QP_RNR_RETRY
             | mask::IBV_QP_MAX_QP_RD_ATOMIC;
-        modify(&mut attributes, fields)
+        modify(&mut attributes, attribute_mask)
     }
 
-    /// Posts one READ or WRITE. The pending operation owns its memory until it completes.
+    /// Posts one READ or WRITE. The caller must keep the request's memory alive until it completes.
     pub(super) fn post(&self, request: &WorkRequest, destination: &Destination) -> io::Result<()> {
-        let handle = self.handle.read();
-        if handle.phase != Phase::InUse {
+        let qp_state = self.handle.read();
+        if qp_state.phase != Phase::InUse {
             return Err(io::ErrorKind::NotConnected.into());
         }
         let (local, address, key, is_read) = match request.work {
@@ -166,10 +172,9 @@ impl InitiatorQueuePair {
             } => (local, address, key, true),
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
-        let qp_ex = handle.raw.qp_ex.as_ptr();
-        // SAFETY: a live queue pair, which is ready to send; the memory is owned by the pending
-        // operation until its completion, or until the queue pair is reset, and the address handle
-        // by the transfer.
+        let qp_ex = qp_state.raw.qp_ex.as_ptr();
+        // SAFETY: the queue pair is live and ready to send. The pending operation owns the memory
+        // until it completes or the queue pair is reset. The transfer owns the address handle.
         check(unsafe {
             ibv_wr_start(qp_ex);
             (*qp_ex).wr_id = request.id;
@@ -181,7 +186,7 @@ impl InitiatorQueuePair {
             }
             ibv_wr_set_sge(qp_ex, local.key, local.address, local.bytes);
             Mlx5QueuePairEx::set_dc_address(
-                handle.raw.mlx5_qp_ex,
+                qp_state.raw.mlx5_qp_ex,
                 destination.address.as_ptr(),
                 destination.dc_target.number,
                 destination.dc_target.key,
@@ -192,39 +197,46 @@ impl InitiatorQueuePair {
 
     /// Ends a transfer that has no outstanding requests.
     pub(super) fn set_idle(&self) {
-        let mut handle = self.handle.write();
-        if handle.phase == Phase::InUse {
-            handle.phase = Phase::Idle;
+        let mut qp_state = self.handle.write();
+        if qp_state.phase == Phase::InUse {
+            qp_state.phase = Phase::Idle;
         }
     }
 
-    /// Ends a failed or cancelled transfer. If this returns true, no more data moves for it.
+    /// Ends a failed or cancelled transfer. Returns true if the device is guaranteed to move no
+    /// more data for the transfer.
     pub(super) fn reset(&self) -> bool {
         {
-            let handle = self.handle.read();
-            if handle.phase == Phase::InUse {
-                // SAFETY: a live queue pair. The error state makes a post in progress finish
-                // sooner.
-                unsafe { enter_error_state(handle.raw.pair) };
+            let qp_state = self.handle.read();
+            if qp_state.phase == Phase::InUse {
+                // SAFETY: a live queue pair.
+                // Enter the error state first, so that a concurrent post finishes sooner.
+                unsafe { enter_error_state(qp_state.raw.pair) };
             }
         }
-        // Hold the lock until the reset is done, so that a concurrent caller cannot return earlier.
-        let mut handle = self.handle.write();
-        if handle.phase != Phase::InUse {
+        // Hold the write lock throughout, so that a concurrent caller cannot return before the
+        // queue pair is reset.
+        let mut qp_state = self.handle.write();
+        if qp_state.phase != Phase::InUse {
             return true;
         }
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RESET;
-        let fields = mask::IBV_QP_STATE.0 as i32;
+        let attribute_mask = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let result =
-            check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut attributes, fields) });
+        let result = check(unsafe {
+            ibv_modify_qp(
+                qp_state.raw.pair.as_ptr(),
+                &raw mut attributes,
+                attribute_mask,
+            )
+        });
         if result.is_ok() {
-            handle.phase = Phase::Reset;
+            qp_state.phase = Phase::Reset;
             return true;
         }
-        destroy(&mut handle)
+        destroy(&mut qp_state)
     }
 
     /// Returns whether the queue pair can be leased again.
@@ -233,20 +245,22 @@ impl InitiatorQueuePair {
     }
 }
 
-fn destroy(handle: &mut QueuePairState) -> bool {
+fn destroy(qp_state: &mut QueuePairState) -> bool {
     // SAFETY: a live queue pair; the phase ensures that it is destroyed only once.
-    let result = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
-    handle.phase = Phase::Destroyed;
+    let result = check(unsafe { ibv_destroy_qp(qp_state.raw.pair.as_ptr()) });
+    qp_state.phase = Phase::Destroyed;
     result
-        .inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair"))
+        .inspect_err(
+            |error| tracing::error!(%error, "failed to destroy an RDMA DC initiator queue pair"),
+        )
         .is_ok()
 }
 
 impl Drop for InitiatorQueuePair {
     fn drop(&mut self) {
-        let handle = self.handle.get_mut();
-        if handle.phase != Phase::Destroyed {
-            destroy(handle);
+        let qp_state = self.handle.get_mut();
+        if qp_state.phase != Phase::Destroyed {
+            destroy(qp_state);
         }
     }
 }

@@ -1,9 +1,12 @@
-//! A domain's pool of DC initiators, which are created on demand up to a limit, and leased to one
-//! transfer at a time. An initiator switches targets only after the previous one has acknowledged
-//! everything, so transfers that shared one would block each other.
+//! A domain's pool of dynamically connected (DC) initiators. Initiators are created on demand, up
+//! to a limit.
 //!
-//! Invariant: an initiator is returned only after the transfer has stopped polling its completions,
-//! so that none is attributed to another transfer.
+//! Each initiator is leased to one transfer at a time. An initiator switches to another DC target
+//! only after the previous target has acknowledged everything, so transfers that shared an
+//! initiator would block each other.
+//!
+//! Invariant: an initiator returns to the pool only after its transfer has stopped polling for
+//! completions, so no completion is attributed to the wrong transfer.
 
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
 use super::super::queue_pair::WorkRequest;
@@ -18,10 +21,10 @@ use std::mem::zeroed;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Maximum number of concurrent transfers; further ones wait. A single gateway user gets at most
-/// half of them.
+/// Maximum number of concurrent transfers; further transfers wait. The gateway limits each user to
+/// half of this number.
 const TRANSFERS_MAX: usize = 512;
-/// Completions per poll.
+/// Maximum number of completions fetched per poll.
 const POLL_BATCH: usize = 8;
 
 pub(super) struct InitiatorPool {
@@ -29,12 +32,13 @@ pub(super) struct InitiatorPool {
     pub(super) permits: Arc<Semaphore>,
 }
 
-/// Field order matters: the queue pair is dropped before its queue, and both before their domain.
+/// Field order matters: the queue pair must be dropped before its completion queue, and both before
+/// their protection domain.
 pub(super) struct Initiator {
     pub(super) queue_pair: InitiatorQueuePair,
     pub(super) queue: CompletionQueue,
     pub(super) _domain: Arc<ProtectionDomain>,
-    /// Identifies the queue in the channel's events.
+    /// Identifies this initiator's completion queue in the events of the completion channel.
     pub(super) number: usize,
 }
 
@@ -59,7 +63,7 @@ impl InitiatorPool {
     /// Leases a free initiator, or creates one, for the transfer that holds `permit`.
     pub(super) fn lease(
         self: &Arc<Self>,
-        create: impl FnOnce() -> Result<Initiator, ForeignError>,
+        create_initiator: impl FnOnce() -> Result<Initiator, ForeignError>,
         port: &Port,
         destination: Destination,
         permit: OwnedSemaphorePermit,
@@ -67,7 +71,7 @@ impl InitiatorPool {
         let free_initiator = self.free_initiators.lock().pop();
         let initiator = match free_initiator {
             Some(initiator) => initiator,
-            None => Arc::new(create()?),
+            None => Arc::new(create_initiator()?),
         };
         initiator.activate(port).map_err(ForeignError::Device)?;
         Ok(InitiatorLease {
@@ -84,8 +88,8 @@ impl Initiator {
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut stale_completions: [ibv_wc; POLL_BATCH] = unsafe { zeroed() };
         while self.queue.poll(&mut stale_completions) > 0 {}
-        // Arm after draining the previous transfer's completions, which would otherwise trigger the
-        // one-shot event before anyone listens.
+        // Arm the queue only after draining it. Otherwise the previous transfer's completions would
+        // trigger the one-shot event before anyone listens for it.
         self.queue.arm()?;
         self.queue_pair.activate(port)
     }

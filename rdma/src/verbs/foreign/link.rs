@@ -1,10 +1,11 @@
 //! Tracks one queue pair's outstanding operations and their completions.
 //!
-//! Every operation is signalled and looked up by id, so threads may post in any order. The first
-//! failure closes the queue pair, as it does in the device, and flushes all outstanding operations.
+//! Every operation is signalled, and its completion is matched by id, so threads may post in any
+//! order. As on the device itself, the first failure closes the queue pair and flushes all
+//! outstanding operations.
 //!
-//! Invariant: an operation's memory is released only by its completion, or after the queue pair was
-//! destroyed or reset.
+//! Invariant: an operation's memory is released only when the operation completes, or after the
+//! queue pair has been destroyed or reset.
 
 use super::super::ffi::{Access, ProtectionDomain, Region};
 use super::super::queue_pair::{LocalBuffer, WorkKind, WorkRequest};
@@ -25,11 +26,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
-/// Marks the work request id of a receive.
+/// The bit that is set in the work request id of a receive.
 const RECEIVE_FLAG: u64 = 1 << 63;
-/// Completions per poll.
+/// Maximum number of completions fetched per poll.
 const POLL_BATCH: usize = 8;
-/// On a software device, larger requests are posted from a blocking thread.
+/// On a software device, requests larger than this are posted from a blocking thread.
 const BLOCKING_POST_BYTES: usize = 64 << 10;
 
 /// The memory that an operation holds until it completes.
@@ -47,8 +48,8 @@ pub(super) enum Waiter {
 impl Waiter {
     fn fail(self, error: OperationError) {
         match self {
-            Self::Buffer(waiter) => drop(waiter.send(Err(error))),
-            Self::Unit(waiter) => drop(waiter.send(Err(error))),
+            Self::Buffer(sender) => drop(sender.send(Err(error))),
+            Self::Unit(sender) => drop(sender.send(Err(error))),
         }
     }
 }
@@ -57,7 +58,8 @@ struct State {
     /// Outstanding operations by work request id.
     pending: HashMap<u64, (OperationMemory, Waiter)>,
     next_id: u64,
-    /// Number of posted receives. Together with unconsumed `arrivals`, at most `RECEIVES_MAX`.
+    /// Number of posted receives. This number plus the length of `arrivals` is at most
+    /// `RECEIVES_MAX`.
     posted_receives: u32,
     arrivals: VecDeque<ReceivedImmediate>,
     is_connected: bool,
@@ -79,7 +81,7 @@ pub(super) struct Link {
 
 impl Link {
     pub(super) fn new(
-        number: usize,
+        link_number: usize,
         shared: Arc<Shared>,
         transport: Transport,
         domain: Arc<ProtectionDomain>,
@@ -94,7 +96,7 @@ impl Link {
             error: None,
         };
         Self {
-            number,
+            number: link_number,
             state: Mutex::new(state),
             permits: Semaphore::new(SENDS_MAX as usize),
             arrival_notify: Notify::new(),
@@ -108,9 +110,9 @@ impl Link {
 
     pub(super) fn local_address(&self) -> QueuePairAddress {
         let port = &self.shared.port;
-        let (number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
+        let (qp_number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
         QueuePairAddress {
-            number,
+            number: qp_number,
             gid,
             psn,
             port: port.number,
@@ -176,12 +178,12 @@ impl Link {
     pub(super) async fn post(
         self: &Arc<Self>,
         memory: OperationMemory,
-        waiter: Waiter,
+        result_sender: Waiter,
         bytes: usize,
         remote: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
-        let (offset, fits) = match &memory {
+        let (offset, is_valid_pool_range) = match &memory {
             OperationMemory::Buffer(buffer) => (
                 buffer.pool_offset(),
                 self.shared.pool.owns(buffer) && bytes <= buffer.len(),
@@ -191,11 +193,12 @@ impl Link {
                 self.shared.pool.owns_frozen(frozen) && bytes <= frozen.len(),
             ),
         };
-        // A link with a private protection domain has no pool registration to post from.
+        // The pool is registered only in the shared protection domain, so a link with a private
+        // domain cannot post operations.
         let is_shared_domain = Arc::ptr_eq(&self.domain, &self.shared.domain);
         let length = u32::try_from(bytes)
             .ok()
-            .filter(|_| fits && is_shared_domain);
+            .filter(|_| is_valid_pool_range && is_shared_domain);
         let length = length.ok_or(OperationError::LocalProtection)?;
         let local = LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
@@ -203,7 +206,7 @@ impl Link {
             key: self.shared.region.local_key(),
         };
         let (address, key) = (remote.address, remote.key);
-        let work = match &memory {
+        let work_kind = match &memory {
             OperationMemory::Buffer(_) => WorkKind::Read {
                 local,
                 address,
@@ -221,38 +224,42 @@ impl Link {
             .await
             .map_err(|_| OperationError::Flushed)?
             .forget();
-        let id = self.add_pending(memory, waiter)?;
+        let id = self.add_pending(memory, result_sender)?;
         let request = WorkRequest {
             id,
             signalled: true,
-            work,
+            work: work_kind,
         };
         if self.shared.is_software && request.bytes() > BLOCKING_POST_BYTES {
             let is_write = matches!(request.work, WorkKind::Write { .. });
-            let mut write_guard = WriteGuard(is_write.then_some(&**self));
+            let mut close_on_cancel = WriteGuard(is_write.then_some(&**self));
             let link = self.clone();
             let post_result = tokio::task::spawn_blocking(move || link.post_now(request)).await;
-            write_guard.0 = None;
+            close_on_cancel.0 = None;
             return post_result.unwrap_or(Err(OperationError::Flushed));
         }
         self.post_now(request)
     }
 
-    fn add_pending(&self, memory: OperationMemory, waiter: Waiter) -> Result<u64, OperationError> {
+    fn add_pending(
+        &self,
+        memory: OperationMemory,
+        result_sender: Waiter,
+    ) -> Result<u64, OperationError> {
         let mut state = self.state.lock();
         if state.error.is_some() || !state.is_connected {
             return Err(OperationError::Flushed);
         }
         let id = state.next_id;
         state.next_id = (id + 1) & !RECEIVE_FLAG;
-        state.pending.insert(id, (memory, waiter));
+        state.pending.insert(id, (memory, result_sender));
         Ok(id)
     }
 
     fn post_now(&self, request: WorkRequest) -> Result<(), OperationError> {
         let id = request.id;
         self.transport.post(request).map_err(|error| {
-            tracing::debug!(%error, "failed to post an operation");
+            tracing::debug!(%error, "failed to post an RDMA READ or WRITE");
             self.fail(Some(id), OperationError::RetryExceeded);
             OperationError::RetryExceeded
         })
@@ -280,8 +287,8 @@ impl Link {
             notified.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                if let Some(arrival) = state.arrivals.pop_front() {
-                    return Ok(arrival);
+                if let Some(immediate) = state.arrivals.pop_front() {
+                    return Ok(immediate);
                 }
                 if let Some(error) = state.error {
                     return Err(error);
@@ -294,9 +301,9 @@ impl Link {
     /// Handles an event of the completion queue.
     pub(super) fn on_completion_event(&self) {
         if let Err(error) = self.transport.queue().arm() {
-            tracing::error!(%error, "failed to arm a completion queue");
+            tracing::error!(%error, "failed to arm an RDMA completion queue");
         }
-        // Drain after arming, since earlier completions raise no event.
+        // Drain the queue after arming it, because completions that arrived earlier raise no event.
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
             let mut completions: [ibv_wc; POLL_BATCH] = unsafe { zeroed() };
@@ -323,11 +330,11 @@ impl Link {
             return self.on_receive(completion);
         }
         let entry = self.state.lock().pending.remove(&completion.wr_id);
-        let Some((memory, waiter)) = entry else {
+        let Some((memory, result_sender)) = entry else {
             return;
         };
         self.permits.add_permits(1);
-        match (memory, waiter) {
+        match (memory, result_sender) {
             (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => {
                 drop(waiter.send(Ok(buffer)));
             }
@@ -357,9 +364,10 @@ impl Link {
     }
 
     /// Closes the queue pair; idempotent. Operation `failed_id` fails with `error`, and the others
-    /// are flushed. No data moves after this returns.
+    /// fail with `Flushed`. If `failed_id` is `None`, all fail with `error`. No data moves after
+    /// this returns.
     pub(super) fn fail(&self, failed_id: Option<u64>, error: OperationError) {
-        let (pending, is_idle) = {
+        let (pending_operations, is_idle) = {
             let mut state = self.state.lock();
             let is_idle = state.error.is_none() && state.pending.is_empty();
             state.error.get_or_insert(error);
@@ -368,12 +376,12 @@ impl Link {
         self.permits.close();
         self.arrival_notify.notify_waiters();
         let is_stopped = self.transport.stop(is_idle);
-        for (id, (memory, waiter)) in pending {
+        for (id, (memory, result_sender)) in pending_operations {
             if !is_stopped {
                 std::mem::forget(memory);
             }
             let is_failed_operation = failed_id.is_none_or(|failed_id| failed_id == id);
-            waiter.fail(if is_failed_operation {
+            result_sender.fail(if is_failed_operation {
                 error
             } else {
                 OperationError::Flushed
@@ -382,8 +390,8 @@ impl Link {
     }
 }
 
-/// Guards a WRITE that another thread is posting. If the caller is cancelled meanwhile, the WRITE
-/// could land at any later time, so dropping the guard closes the queue pair.
+/// Closes the queue pair if the caller is cancelled while another thread is posting its WRITE.
+/// Otherwise that WRITE could reach the peer at any later time.
 struct WriteGuard<'a>(Option<&'a Link>);
 
 impl Drop for WriteGuard<'_> {

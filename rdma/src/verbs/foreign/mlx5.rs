@@ -1,9 +1,9 @@
 //! Bindings to libmlx5 for dynamically connected (DC) queue pairs. The library is loaded on first
-//! use, so that builds and other devices do not need it. For an mlx5 device, libibverbs has already
-//! loaded the same file as its driver.
+//! use, so it is not needed to build, or to run on other devices. For an mlx5 device, libibverbs
+//! has already loaded the same file as its driver.
 //!
-//! The structures are prefixes of those in rdma-core's `mlx5dv.h`; a mask in each says which fields
-//! are valid.
+//! The structures declare only the leading fields of those in rdma-core's `mlx5dv.h`. Each
+//! structure's `comp_mask` says which fields are valid.
 
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -22,8 +22,9 @@ const LIBRARY: &CStr = c"libmlx5.so.1";
 /// `MLX5DV_QP_INIT_ATTR_MASK_QP_CREATE_FLAGS` and `MLX5DV_QP_INIT_ATTR_MASK_DC`.
 const HAS_FLAGS: u64 = 1;
 const HAS_DC: u64 = 1 << 1;
-/// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`. Without it, short READs would arrive inside their
-/// completion, and be copied to the buffer's device address, which is not valid in this process.
+/// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`. Without this flag, the data of a short READ arrives
+/// inside its completion entry. The library would then copy the data to the buffer's device-visible
+/// address, which is not a valid pointer in this process.
 const DISABLE_SCATTER_TO_CQE: u32 = 1 << 3;
 /// `MLX5DV_DCTYPE_DCI`.
 const DC_TYPE_INITIATOR: c_uint = 2;
@@ -46,7 +47,7 @@ struct DcInitAttributes {
 
 type SetAddress = unsafe extern "C" fn(*mut Mlx5QueuePairEx, *mut ibv_ah, u32, u64);
 
-/// The used prefix of `mlx5dv_qp_ex`.
+/// The leading fields of `mlx5dv_qp_ex`, as far as this module uses them.
 #[repr(C)]
 pub(super) struct Mlx5QueuePairEx {
     comp_mask: u64,
@@ -61,14 +62,14 @@ impl Mlx5QueuePairEx {
     /// the address handle must be alive.
     pub(super) unsafe fn set_dc_address(
         this: NonNull<Self>,
-        address: *mut ibv_ah,
-        target: u32,
+        address_handle: *mut ibv_ah,
+        target_number: u32,
         key: u64,
     ) {
         // SAFETY: guaranteed by the caller. `raw_handles` has checked that the function exists.
         unsafe {
-            if let Some(set) = (*this.as_ptr()).set_address {
-                set(this.as_ptr(), address, target, key);
+            if let Some(set_address) = (*this.as_ptr()).set_address {
+                set_address(this.as_ptr(), address_handle, target_number, key);
             }
         }
     }
@@ -89,7 +90,7 @@ pub(super) struct Mlx5 {
     to_mlx5_qp_ex: ToMlx5QueuePairEx,
 }
 
-/// The three handles of one queue pair. The holder must destroy it.
+/// The three handles of one queue pair. The holder must destroy the queue pair.
 pub(super) struct RawQueuePair {
     pub(super) pair: NonNull<ibv_qp>,
     pub(super) qp_ex: NonNull<ibv_qp_ex>,
@@ -108,7 +109,8 @@ pub(super) enum Mlx5Error {
 }
 
 impl Mlx5 {
-    /// Returns the library if it supports the device. The error is a one-line reason.
+    /// Returns the loaded library, or an error if it cannot be loaded or does not support the
+    /// device.
     pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
         static LOADED: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
         let library = LOADED
@@ -134,13 +136,13 @@ impl Mlx5 {
             symbol.ok_or_else(|| Mlx5Error::MissingSymbol(name.to_string_lossy().into_owned()))
         };
         let is_supported = resolve_symbol(c"mlx5dv_is_supported")?;
-        let create_pair = resolve_symbol(c"mlx5dv_create_qp")?;
+        let create_qp = resolve_symbol(c"mlx5dv_create_qp")?;
         let to_mlx5_qp_ex = resolve_symbol(c"mlx5dv_qp_ex_from_ibv_qp_ex")?;
         // SAFETY: functions of these types, as mlx5dv.h declares them.
         Ok(unsafe {
             Self {
                 is_supported: transmute::<NonNull<c_void>, IsSupported>(is_supported),
-                create_pair: transmute::<NonNull<c_void>, CreatePair>(create_pair),
+                create_pair: transmute::<NonNull<c_void>, CreatePair>(create_qp),
                 to_mlx5_qp_ex: transmute::<NonNull<c_void>, ToMlx5QueuePairEx>(to_mlx5_qp_ex),
             }
         })
@@ -152,13 +154,13 @@ impl Mlx5 {
         &self,
         context: Context,
         domain: &ProtectionDomain,
-        queue: &CompletionQueue,
+        completion_queue: &CompletionQueue,
         max_requests: u32,
     ) -> io::Result<RawQueuePair> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
-        attributes.send_cq = queue.as_ptr();
-        attributes.recv_cq = queue.as_ptr();
+        attributes.send_cq = completion_queue.as_ptr();
+        attributes.recv_cq = completion_queue.as_ptr();
         attributes.cap.max_send_wr = max_requests;
         attributes.cap.max_send_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
@@ -177,34 +179,34 @@ impl Mlx5 {
             },
             send_ops_flags: 0,
         };
-        // SAFETY: an open context of a device of this library; the domain and the queue are the
-        // device's, and alive.
-        let pair = unsafe {
+        // SAFETY: the context is open, and this library supports its device. The domain and the
+        // queue are live and belong to that device.
+        let qp = unsafe {
             (self.create_pair)(
                 context.0.as_ptr(),
                 &raw mut attributes,
                 &raw mut mlx5_attributes,
             )
         };
-        let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
+        let qp = NonNull::new(qp).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: the queue pair was just created, and has no other owner.
         unsafe {
-            self.raw_handles(pair).ok_or_else(|| {
-                ibv_destroy_qp(pair.as_ptr());
+            self.raw_handles(qp).ok_or_else(|| {
+                ibv_destroy_qp(qp.as_ptr());
                 io::ErrorKind::Unsupported.into()
             })
         }
     }
 
     /// # Safety
-    /// `pair` must be a live queue pair created by this library.
-    unsafe fn raw_handles(&self, pair: NonNull<ibv_qp>) -> Option<RawQueuePair> {
+    /// `qp` must be a live queue pair created by this library.
+    unsafe fn raw_handles(&self, qp: NonNull<ibv_qp>) -> Option<RawQueuePair> {
         // SAFETY: guaranteed by the caller; both structures live as long as the queue pair.
         unsafe {
-            let qp_ex = NonNull::new(ibv_qp_to_qp_ex(pair.as_ptr()))?;
+            let qp_ex = NonNull::new(ibv_qp_to_qp_ex(qp.as_ptr()))?;
             let mlx5_qp_ex = NonNull::new((self.to_mlx5_qp_ex)(qp_ex.as_ptr()))?;
             (*mlx5_qp_ex.as_ptr()).set_address.map(|_| RawQueuePair {
-                pair,
+                pair: qp,
                 qp_ex,
                 mlx5_qp_ex,
             })
@@ -217,7 +219,7 @@ mod tests {
     use super::*;
     use std::mem::offset_of;
 
-    /// Compares with the C layout of the structures in `mlx5dv.h`.
+    /// The expected sizes and offsets are those of the C structures in `mlx5dv.h`.
     #[test]
     fn struct_layout_matches_libmlx5() {
         assert_eq!(size_of::<Mlx5InitAttributes>(), 40);

@@ -1,11 +1,13 @@
-//! Implementation of `crate::foreign` on an RDMA device.
+//! Implementation of `crate::foreign` (manually connected queue pairs) on an RDMA device.
 //!
-//! A domain consists of one device, one protection domain and one pool, which is registered for
-//! local access only. Each queue pair has its own completion queue, so that none can starve
-//! another. All completion queues signal one completion channel, which a task waits on ([`link`]
-//! handles the completions). [`port`] selects a queue pair's source GID, and [`queue_pair`] moves
-//! the queue pair to the ready-to-send state. On mlx5 devices ([`mlx5`]), dynamically connected
-//! targets are reached through leased queue pairs ([`initiator_pool`]).
+//! A domain consists of one device, one protection domain and one memory pool, which is registered
+//! for local access only. Each queue pair has its own completion queue, so that no queue pair can
+//! starve another. All completion queues signal one completion channel. A task waits on that
+//! channel and passes the events to [`link`].
+//!
+//! [`port`] selects a queue pair's source GID, and [`queue_pair`] moves the queue pair to the
+//! ready-to-send state. On mlx5 devices ([`mlx5`]), dynamically connected (DC) targets are reached
+//! through leased queue pairs ([`initiator_pool`]).
 //!
 //! Invariant: everything that the device can still access stays alive. A queue pair is destroyed
 //! before the memory of its operations, its completion queue and its protection domain. Resources
@@ -135,44 +137,50 @@ impl ForeignDomain {
         self.0.context.attributes().is_err()
     }
 
-    /// Creates an unconnected queue pair. If `peer` is known, the source GID is chosen to match its
-    /// address family. Requires a tokio runtime.
+    /// Creates an unconnected queue pair. If `peer_gid` is given, the source GID is chosen to match
+    /// its address family. Requires a tokio runtime.
     pub fn create_queue_pair(
         &self,
         access: PeerAccess,
-        peer: Option<&[u8; 16]>,
+        peer_gid: Option<&[u8; 16]>,
     ) -> Result<ForeignPair, ForeignError> {
         let shared = &self.0;
         shared
             .ensure_completion_task()
             .map_err(ForeignError::Device)?;
-        let number = shared.next_link_number.fetch_add(1, Ordering::Relaxed);
-        let create = || {
+        let link_number = shared.next_link_number.fetch_add(1, Ordering::Relaxed);
+        let create_link = || {
             let gid = shared
                 .port
-                .gid_for(peer)
+                .gid_for(peer_gid)
                 .ok_or(io::ErrorKind::AddrNotAvailable)?;
             let domain = match access {
                 PeerAccess::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
                 PeerAccess::None | PeerAccess::ReadWrite => shared.domain.clone(),
             };
-            let queue = CompletionQueue::create(
+            let completion_queue = CompletionQueue::create(
                 *shared.context,
                 SENDS_MAX + RECEIVES_MAX,
                 &shared.channel,
-                number,
+                link_number,
                 0,
             )?;
-            queue.arm()?;
-            let pair = ManualQueuePair::create(&domain, &queue, &shared.port, access)?;
-            io::Result::Ok(shared.add_link(number, Transport::Rc(pair, queue), domain, gid))
+            completion_queue.arm()?;
+            let queue_pair =
+                ManualQueuePair::create(&domain, &completion_queue, &shared.port, access)?;
+            io::Result::Ok(shared.add_link(
+                link_number,
+                Transport::Rc(queue_pair, completion_queue),
+                domain,
+                gid,
+            ))
         };
-        create().map_err(ForeignError::Device)
+        create_link().map_err(ForeignError::Device)
     }
 
-    /// Returns a queue pair to `target` for one transfer. It is already connected, allows no remote
-    /// access and carries no immediate data. Waits up to the operation timeout for a free
-    /// initiator.
+    /// Returns a queue pair to `target` for one transfer. The queue pair is already connected,
+    /// allows no remote access and carries no immediate data. Waits up to the operation timeout for
+    /// a free initiator.
     pub async fn connect_dc_target(
         &self,
         target: &DynamicTarget,
@@ -197,10 +205,10 @@ impl ForeignDomain {
             let attributes = address_attributes(&target, &shared.port, gid);
             let attributes =
                 attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
-            let address =
+            let address_handle =
                 AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
             let destination = Destination {
-                address,
+                address: address_handle,
                 dc_target: target,
             };
             let lease = shared.initiators.lease(
@@ -209,8 +217,13 @@ impl ForeignDomain {
                 destination,
                 permit,
             )?;
-            let number = lease.initiator.number;
-            Ok(shared.add_link(number, Transport::Dc(lease), shared.domain.clone(), gid))
+            let link_number = lease.initiator.number;
+            Ok(shared.add_link(
+                link_number,
+                Transport::Dc(lease),
+                shared.domain.clone(),
+                gid,
+            ))
         });
         task.await.map_err(|_| ForeignError::InvalidState)?
     }
@@ -227,8 +240,8 @@ impl fmt::Debug for ForeignDomain {
     }
 }
 
-/// Returns the device that has the configured address or, if none is configured, the first with an
-/// active port.
+/// Returns the device and port that have the configured address. If no address is configured,
+/// returns the first device with an active port.
 fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     let qos = (config.tunables.traffic_class, config.tunables.service_level);
     // Keeps the devices open during the search.
@@ -242,21 +255,21 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
         let message = "no RDMA device on this machine has an active port with an address";
         return Err(io::Error::other(message));
     };
-    let not_found = |reason: &str| {
+    let not_found_error = |reason: &str| {
         io::Error::other(format!(
             "no active RDMA device has the address {address}{reason}"
         ))
     };
     let (context, port_number) =
-        device_port_for(address).map_err(|error| not_found(&format!(" ({error})")))?;
+        device_port_for(address).map_err(|error| not_found_error(&format!(" ({error})")))?;
     let context = devices
         .into_iter()
         .find(|candidate| **candidate == context)
-        .ok_or_else(|| not_found(""))?;
+        .ok_or_else(|| not_found_error(""))?;
     let port = Port::query_if_active(*context, port_number, Some(address), qos)?;
     Ok((
         context,
-        port.ok_or_else(|| not_found(": its port is down"))?,
+        port.ok_or_else(|| not_found_error(": its port is down"))?,
     ))
 }
 
@@ -265,8 +278,8 @@ impl Shared {
     fn ensure_completion_task(self: &Arc<Self>) -> io::Result<()> {
         let mut task = self.completion_task.lock();
         if task.as_ref().is_none_or(JoinHandle::is_finished) {
-            // SAFETY: the descriptor stays open as long as the channel, to which the result holds a
-            // reference.
+            // SAFETY: the descriptor stays open as long as the channel lives, and the `AsyncFd`
+            // holds a reference to the channel.
             let channel = unsafe { AsyncFd::register(ReadableChannel(self.channel.clone()))? };
             *task = Some(tokio::spawn(dispatch_completion_events(
                 Arc::downgrade(self),
@@ -276,34 +289,38 @@ impl Shared {
         Ok(())
     }
 
-    /// Registers a link for the completion events tagged with `number`.
+    /// Creates a link, and routes the completion events tagged with `link_number` to it.
     fn add_link(
         self: &Arc<Self>,
-        number: usize,
+        link_number: usize,
         transport: Transport,
         domain: Arc<ProtectionDomain>,
         gid: Gid,
     ) -> ForeignPair {
-        let link = Arc::new(Link::new(number, self.clone(), transport, domain, gid));
-        self.links.write().insert(number, Arc::downgrade(&link));
+        let link = Arc::new(Link::new(link_number, self.clone(), transport, domain, gid));
+        self.links
+            .write()
+            .insert(link_number, Arc::downgrade(&link));
         ForeignPair(Arc::new(LinkOwner(link)))
     }
 
     fn create_initiator(&self) -> Result<Initiator, ForeignError> {
-        let number = self.next_link_number.fetch_add(1, Ordering::Relaxed);
-        let queue = CompletionQueue::create(*self.context, SENDS_MAX, &self.channel, number, 0);
+        let link_number = self.next_link_number.fetch_add(1, Ordering::Relaxed);
+        let queue =
+            CompletionQueue::create(*self.context, SENDS_MAX, &self.channel, link_number, 0);
         let queue = queue.map_err(ForeignError::Device)?;
-        let pair = InitiatorQueuePair::create(*self.context, &self.domain, &queue, SENDS_MAX)?;
+        let queue_pair =
+            InitiatorQueuePair::create(*self.context, &self.domain, &queue, SENDS_MAX)?;
         Ok(Initiator {
-            queue_pair: pair,
+            queue_pair,
             queue,
             _domain: self.domain.clone(),
-            number,
+            number: link_number,
         })
     }
 
-    fn remove_link(&self, number: usize) {
-        self.links.write().remove(&number);
+    fn remove_link(&self, link_number: usize) {
+        self.links.write().remove(&link_number);
     }
 }
 
@@ -320,14 +337,18 @@ async fn dispatch_completion_events(shared: Weak<Shared>, channel: AsyncFd<Reada
         let Ok(mut ready) = channel.readable().await else {
             return;
         };
-        let Some(number) = channel.get_ref().0.take_event() else {
+        let Some(link_number) = channel.get_ref().0.take_event() else {
             ready.clear_ready();
             continue;
         };
         let Some(shared) = shared.upgrade() else {
             return;
         };
-        let link = shared.links.read().get(&number).and_then(Weak::upgrade);
+        let link = shared
+            .links
+            .read()
+            .get(&link_number)
+            .and_then(Weak::upgrade);
         if let Some(link) = link {
             link.on_completion_event();
         }
@@ -374,11 +395,11 @@ impl ForeignPair {
         bytes: usize,
         remote: RemoteAddress,
     ) -> Result<ForeignCompletion<Buffer>, OperationError> {
-        let (sender, result_rx) = tokio::sync::oneshot::channel();
+        let (result_tx, result_rx) = tokio::sync::oneshot::channel();
         self.link()
             .post(
                 OperationMemory::Buffer(buffer),
-                Waiter::Buffer(sender),
+                Waiter::Buffer(result_tx),
                 bytes,
                 remote,
                 None,
@@ -397,12 +418,12 @@ impl ForeignPair {
         remote: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<ForeignCompletion<()>, OperationError> {
-        let (sender, result_rx) = tokio::sync::oneshot::channel();
+        let (result_tx, result_rx) = tokio::sync::oneshot::channel();
         let bytes = source.len();
         self.link()
             .post(
                 OperationMemory::Frozen(source),
-                Waiter::Unit(sender),
+                Waiter::Unit(result_tx),
                 bytes,
                 remote,
                 immediate,
@@ -424,8 +445,8 @@ impl ForeignPair {
         self.link().next_arrival().await
     }
 
-    /// Lets the peer write to exactly this buffer until the result is revoked or dropped. The queue
-    /// pair must allow remote writes.
+    /// Lets the peer write to exactly this buffer until the returned `ExposedMemory` is revoked or
+    /// dropped. The queue pair must allow remote writes.
     pub fn expose_for_write(&self, memory: Buffer) -> Result<ExposedMemory<Buffer>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns(&memory) {
@@ -434,8 +455,8 @@ impl ForeignPair {
         self.expose(memory, offset, bytes, Access::RemoteWrite)
     }
 
-    /// Lets the peer read exactly this buffer until the result is revoked or dropped. The queue
-    /// pair must allow remote reads and writes.
+    /// Lets the peer read exactly this buffer until the returned `ExposedMemory` is revoked or
+    /// dropped. The queue pair must allow remote reads and writes.
     pub fn expose_for_read(&self, memory: Frozen) -> Result<ExposedMemory<Frozen>, ForeignError> {
         let (offset, bytes) = (memory.pool_offset(), memory.len());
         if !self.link().pool().owns_frozen(&memory) {
@@ -500,8 +521,9 @@ impl<M> ExposedMemory<M> {
         self.remote_address
     }
 
-    /// Revokes the peer's access and returns the memory. Returns `None` if the device fails to
-    /// deregister it, in which case the connection is closed and the memory leaked.
+    /// Revokes the peer's access and returns the memory. If the device fails to deregister the
+    /// memory, closes the connection and retries once. If that also fails, leaks the memory and
+    /// returns `None`.
     pub fn revoke(mut self) -> Option<M> {
         if self.deregister() {
             self.memory.take()
@@ -517,12 +539,12 @@ impl<M> ExposedMemory<M> {
         let Err((region, error)) = region.deregister() else {
             return true;
         };
-        tracing::warn!(%error, "exposed memory is still in use; destroying its queue pair");
+        tracing::warn!(%error, "failed to deregister memory exposed to an RDMA client; closing the client's queue pair and retrying");
         self.pair.close();
         match region.deregister() {
             Ok(()) => true,
             Err((region, error)) => {
-                tracing::error!(%error, "leaking memory: the device failed to deregister it");
+                tracing::error!(%error, "the RDMA device failed to deregister memory exposed to a client; leaking the memory");
                 std::mem::forget((region, self.memory.take()));
                 false
             }
@@ -549,8 +571,9 @@ pub struct ForeignCompletion<T> {
 }
 
 impl<T> ForeignCompletion<T> {
-    /// Waits for the operation's completion, which is returned only once. A timeout closes the
-    /// queue pair. After an error, the operation transfers no more data.
+    /// Waits for the operation to complete. The result is returned only once; later calls fail with
+    /// `Flushed`. A timeout closes the queue pair. After an error, the operation transfers no more
+    /// data.
     pub async fn wait(&mut self) -> Result<T, OperationError> {
         if self.result_rx.is_terminated() {
             return Err(OperationError::Flushed);

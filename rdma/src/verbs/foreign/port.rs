@@ -1,9 +1,9 @@
 //! Device ports, and selection of a queue pair's source GID.
 //!
 //! RoCE requires both ends to use the same address family and RoCE version, but the peer's GID
-//! reveals only the family. IPv4 and global IPv6 addresses use RoCE v2, like all known clients.
-//! Link-local addresses use the port's first link-local GID, preferring RoCE v1, since that is the
-//! GID at index 0, which hipObject's test clients use.
+//! reveals only the family. For IPv4 and global IPv6 peers, we select RoCE v2, which all known
+//! clients use. For link-local peers, we select the port's first link-local GID, preferring RoCE
+//! v1. That is the GID at index 0, which the test clients of AMD's hipObject library use.
 
 use super::super::context::Context;
 use super::super::device::SYSFS;
@@ -46,23 +46,24 @@ pub(super) struct Gid {
 impl Port {
     /// Returns the device's first active port.
     pub(super) fn first_active(context: Context, qos: (u8, u8)) -> io::Result<Option<Self>> {
-        for number in 1..=context.attributes()?.phys_port_cnt {
-            if let Some(port) = Self::query_if_active(context, number, None, qos)? {
+        for port_number in 1..=context.attributes()?.phys_port_cnt {
+            if let Some(port) = Self::query_if_active(context, port_number, None, qos)? {
                 return Ok(Some(port));
             }
         }
         Ok(None)
     }
 
-    /// Returns port `number` if it is active. On Ethernet, `address` is one of its GIDs.
+    /// Returns the port if it is active. `address` selects the preferred source GID; on Ethernet,
+    /// the address matches one of the port's GIDs.
     pub(super) fn query_if_active(
         context: Context,
-        number: u8,
+        port_number: u8,
         address: Option<IpAddr>,
         qos: (u8, u8),
     ) -> io::Result<Option<Self>> {
-        let attributes = query_port(context, number)?;
-        let gids = gid_table(context, number, attributes.gid_tbl_len);
+        let attributes = query_port(context, port_number)?;
+        let gids = gid_table(context, port_number, attributes.gid_tbl_len);
         let is_active = attributes.state == ibv_port_state::IBV_PORT_ACTIVE && !gids.is_empty();
         let (lid, mtu) = (
             attributes.lid,
@@ -73,7 +74,7 @@ impl Port {
             address.map(address_to_gid),
         );
         Ok(is_active.then_some(Self {
-            number,
+            number: port_number,
             lid,
             is_ethernet,
             mtu,
@@ -97,12 +98,12 @@ impl Port {
         }
     }
 
-    /// Selects the source GID for `peer`, which is `None` if the peer is not known yet.
-    pub(super) fn gid_for(&self, peer: Option<&[u8; 16]>) -> Option<Gid> {
+    /// Selects the source GID for `peer_gid`, which is `None` if the peer is not known yet.
+    pub(super) fn gid_for(&self, peer_gid: Option<&[u8; 16]>) -> Option<Gid> {
         choose_gid(
             &self.gids,
             self.preferred_gid.as_ref(),
-            peer.filter(|gid| **gid != [0; 16]),
+            peer_gid.filter(|gid| **gid != [0; 16]),
         )
     }
 }
@@ -110,17 +111,17 @@ impl Port {
 fn choose_gid(
     gids: &[Gid],
     preferred_gid: Option<&[u8; 16]>,
-    peer: Option<&[u8; 16]>,
+    peer_gid: Option<&[u8; 16]>,
 ) -> Option<Gid> {
     let find_first =
         |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
-    let gid_in_family = |gid: &[u8; 16]| {
-        let (family, prefer_version_2) = (
+    let find_in_same_family = |gid: &[u8; 16]| {
+        let (family, prefer_roce_v2) = (
             Family::from_gid(gid),
             Family::from_gid(gid) != Family::LinkLocal,
         );
         let exact_match = find_first(&|gid| {
-            Family::from_gid(&gid.bytes) == family && gid.is_version_2 == prefer_version_2
+            Family::from_gid(&gid.bytes) == family && gid.is_version_2 == prefer_roce_v2
         });
         exact_match.or_else(|| find_first(&|gid| Family::from_gid(&gid.bytes) == family))
     };
@@ -129,13 +130,13 @@ fn choose_gid(
             let exact_match = find_first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
             exact_match.or_else(|| find_first(&|gid| gid.bytes == *preferred_gid))
         });
-        preferred_gid.or_else(|| gid_in_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
+        preferred_gid.or_else(|| find_in_same_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
-    let selected_gid = match peer.map(Family::from_gid) {
+    let selected_gid = match peer_gid.map(Family::from_gid) {
         None => default_gid(),
         Some(family) => default_gid()
             .filter(|gid| Family::from_gid(&gid.bytes) == family)
-            .or_else(|| peer.and_then(gid_in_family)),
+            .or_else(|| peer_gid.and_then(find_in_same_family)),
     };
     selected_gid
         .or_else(default_gid)
@@ -154,7 +155,7 @@ impl Family {
     fn from_gid(gid: &[u8; 16]) -> Self {
         match gid {
             [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, ..] => Self::Ipv4,
-            [0xfe, second, ..] if second & 0xc0 == 0x80 => Self::LinkLocal,
+            [0xfe, second_byte, ..] if second_byte & 0xc0 == 0x80 => Self::LinkLocal,
             _ => Self::Global,
         }
     }
@@ -167,34 +168,43 @@ fn address_to_gid(address: IpAddr) -> [u8; 16] {
     }
 }
 
-fn query_port(context: Context, port: u8) -> io::Result<ibv_port_attr> {
+fn query_port(context: Context, port_number: u8) -> io::Result<ibv_port_attr> {
     // SAFETY: a plain struct of integers.
     let mut attributes = unsafe { zeroed::<ibv_port_attr>() };
     // SAFETY: an open context. The function fills in only a prefix of the struct (its legacy
     // layout); the C header calls it the same way.
-    check(unsafe { ibv_query_port(context.0.as_ptr(), port, (&raw mut attributes).cast()) })?;
+    check(unsafe {
+        ibv_query_port(
+            context.0.as_ptr(),
+            port_number,
+            (&raw mut attributes).cast(),
+        )
+    })?;
     Ok(attributes)
 }
 
-fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
-    let dir = Path::new(SYSFS)
+fn gid_table(context: Context, port_number: u8, entry_count: i32) -> Vec<Gid> {
+    let gid_types_dir = Path::new(SYSFS)
         .join(context.name())
-        .join(format!("ports/{port}/gid_attrs/types"));
+        .join(format!("ports/{port_number}/gid_attrs/types"));
     let mut gids = Vec::new();
-    for index in 0..entries.min(GIDS_MAX) {
+    for index in 0..entry_count.min(GIDS_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
         // SAFETY: an open context, and space for one GID.
-        if check(unsafe { ibv_query_gid(context.0.as_ptr(), port, index, &raw mut gid) }).is_err() {
+        if check(unsafe { ibv_query_gid(context.0.as_ptr(), port_number, index, &raw mut gid) })
+            .is_err()
+        {
             continue;
         }
         // SAFETY: every member is plain bytes.
         let bytes = unsafe { gid.raw };
-        // Unused entries read as zeros, and are skipped below.
+        // GID indexes must fit in a byte. Unused entries read as zeros, and are skipped below.
         let Ok(index) = u8::try_from(index) else {
             break;
         };
         if bytes.iter().any(|byte| *byte != 0) {
-            let gid_type = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();
+            let gid_type =
+                std::fs::read_to_string(gid_types_dir.join(index.to_string())).unwrap_or_default();
             gids.push(Gid {
                 index,
                 bytes,
@@ -209,11 +219,11 @@ fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
 mod tests {
     use super::*;
 
-    fn gid(index: u8, address: &str, is_version_2: bool) -> Gid {
+    fn gid(index: u8, address: &str, is_roce_v2: bool) -> Gid {
         Gid {
             index,
             bytes: address_to_gid(address.parse().unwrap()),
-            is_version_2,
+            is_version_2: is_roce_v2,
         }
     }
 
@@ -227,10 +237,11 @@ mod tests {
             gid(4, "10.0.0.2", true),
             gid(5, "2001:db8::1", true),
         ];
-        let chosen_index = |preferred_gid: Option<&str>, peer: Option<&str>| {
+        let chosen_index = |preferred_gid: Option<&str>, peer_address: Option<&str>| {
             let parse_gid = |text: &str| address_to_gid(text.parse().unwrap());
-            let (preferred_gid, peer) = (preferred_gid.map(parse_gid), peer.map(parse_gid));
-            choose_gid(&gids, preferred_gid.as_ref(), peer.as_ref())
+            let (preferred_gid, peer_gid) =
+                (preferred_gid.map(parse_gid), peer_address.map(parse_gid));
+            choose_gid(&gids, preferred_gid.as_ref(), peer_gid.as_ref())
                 .unwrap()
                 .index
         };
@@ -244,7 +255,7 @@ mod tests {
         assert_eq!(
             chosen_index(Some("192.168.1.1"), None),
             3,
-            "an address that no GID has, as on InfiniBand"
+            "an address that matches no GID (as on InfiniBand) must select the default GID"
         );
         assert_eq!(choose_gid(&gids[..1], None, None).unwrap().index, 0);
         assert_eq!(choose_gid(&[], None, None), None);

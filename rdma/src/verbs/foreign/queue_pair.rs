@@ -3,10 +3,10 @@
 //!
 //! Its parameters match those of the publicly available S3-over-RDMA clients, which allow a
 //! `max_rd_atomic` of at most 1 in each direction. As in those clients, each end uses its port's
-//! active MTU as the path MTU. Retry counts are finite: Soft-RoCE treats 7 as infinite.
+//! active MTU as the path MTU. Retry counts stay below 7, which Soft-RoCE treats as infinite.
 //!
-//! Invariant: the queue pair is destroyed once, while no thread is posting to it (`RwLock`), and
-//! before its completion queue and protection domain.
+//! Invariant: the queue pair is destroyed exactly once, before its completion queue and protection
+//! domain. An `RwLock` ensures that no thread is posting to it at that time.
 
 use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
@@ -48,27 +48,27 @@ impl ManualQueuePair {
     /// Creates a queue pair in the INIT state, in which receives can be posted.
     pub(super) fn create(
         domain: &ProtectionDomain,
-        queue: &CompletionQueue,
+        completion_queue: &CompletionQueue,
         port: &Port,
         remote_access: PeerAccess,
     ) -> io::Result<Self> {
         // SAFETY: a plain struct of integers and pointers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_init_attr>() };
-        attributes.send_cq = queue.as_ptr();
-        attributes.recv_cq = queue.as_ptr();
+        attributes.send_cq = completion_queue.as_ptr();
+        attributes.recv_cq = completion_queue.as_ptr();
         attributes.cap.max_send_wr = SENDS_MAX;
         attributes.cap.max_recv_wr = RECEIVES_MAX;
         attributes.cap.max_send_sge = 1;
         attributes.cap.max_recv_sge = 1;
         attributes.qp_type = ibv_qp_type::IBV_QPT_RC;
         // SAFETY: the domain and the completion queue are live, and belong to the same device.
-        let pair = unsafe { ibv_create_qp(domain.as_ptr(), &raw mut attributes) };
-        let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
+        let qp = unsafe { ibv_create_qp(domain.as_ptr(), &raw mut attributes) };
+        let qp = NonNull::new(qp).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: a live queue pair, whose number never changes.
-        let number = unsafe { (*pair.as_ptr()).qp_num };
-        let this = Self {
-            handle: RwLock::new(Some(Handle(pair))),
-            number,
+        let qp_number = unsafe { (*qp.as_ptr()).qp_num };
+        let queue_pair = Self {
+            handle: RwLock::new(Some(Handle(qp))),
+            number: qp_number,
         };
         // SAFETY: a plain struct of integers, for which all zeros is valid.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
@@ -81,12 +81,12 @@ impl ManualQueuePair {
                 access::IBV_ACCESS_REMOTE_WRITE.0 | access::IBV_ACCESS_REMOTE_READ.0
             }
         };
-        let fields = mask::IBV_QP_STATE
+        let attribute_mask = mask::IBV_QP_STATE
             | mask::IBV_QP_PKEY_INDEX
             | mask::IBV_QP_PORT
             | mask::IBV_QP_ACCESS_FLAGS;
-        this.modify(&mut attributes, fields)?;
-        Ok(this)
+        queue_pair.modify(&mut attributes, attribute_mask)?;
+        Ok(queue_pair)
     }
 
     pub(super) fn number(&self) -> u32 {
@@ -97,7 +97,7 @@ impl ManualQueuePair {
     pub(super) fn connect(
         &self,
         port: &Port,
-        gid: Gid,
+        local_gid: Gid,
         psn: u32,
         peer: &QueuePairAddress,
     ) -> io::Result<()> {
@@ -115,21 +115,21 @@ impl ManualQueuePair {
         (attributes.ah_attr.grh.traffic_class, attributes.ah_attr.sl) = port.qos;
         attributes.ah_attr.grh.dgid = ibv_gid {
             raw: if peer.gid == [0; 16] {
-                gid.bytes
+                local_gid.bytes
             } else {
                 peer.gid
             },
         };
-        attributes.ah_attr.grh.sgid_index = gid.index;
+        attributes.ah_attr.grh.sgid_index = local_gid.index;
         attributes.ah_attr.grh.hop_limit = HOP_LIMIT;
-        let fields = mask::IBV_QP_STATE
+        let attribute_mask = mask::IBV_QP_STATE
             | mask::IBV_QP_AV
             | mask::IBV_QP_PATH_MTU
             | mask::IBV_QP_DEST_QPN
             | mask::IBV_QP_RQ_PSN
             | mask::IBV_QP_MAX_DEST_RD_ATOMIC
             | mask::IBV_QP_MIN_RNR_TIMER;
-        self.modify(&mut attributes, fields)?;
+        self.modify(&mut attributes, attribute_mask)?;
         // SAFETY: as above.
         let mut attributes = unsafe { zeroed::<ibv_qp_attr>() };
         attributes.qp_state = state::IBV_QPS_RTS;
@@ -138,20 +138,20 @@ impl ManualQueuePair {
         attributes.retry_cnt = RETRIES;
         attributes.rnr_retry = RNR_RETRIES;
         attributes.max_rd_atomic = 1;
-        let fields = mask::IBV_QP_STATE
+        let attribute_mask = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
             | mask::IBV_QP_TIMEOUT
             | mask::IBV_QP_RETRY_CNT
             | mask::IBV_QP_RNR_RETRY
             | mask::IBV_QP_MAX_QP_RD_ATOMIC;
-        self.modify(&mut attributes, fields)
+        self.modify(&mut attributes, attribute_mask)
     }
 
-    fn modify(&self, attributes: &mut ibv_qp_attr, fields: mask) -> io::Result<()> {
+    fn modify(&self, attributes: &mut ibv_qp_attr, attribute_mask: mask) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         // SAFETY: a live queue pair and a structure of the right type.
-        check(unsafe { ibv_modify_qp(handle.0.as_ptr(), attributes, fields.0 as i32) })
+        check(unsafe { ibv_modify_qp(handle.0.as_ptr(), attributes, attribute_mask.0 as i32) })
     }
 
     /// Posts one work request. The pending operation must own the referenced memory until
@@ -165,12 +165,12 @@ impl ManualQueuePair {
         result.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
 
-    /// Posts a receive for immediate data, without memory.
-    pub(super) fn post_receive(&self, id: u64) -> io::Result<()> {
+    /// Posts a receive without a buffer, to accept immediate data.
+    pub(super) fn post_receive(&self, request_id: u64) -> io::Result<()> {
         let handle = self.handle.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
         let mut request = ibv_recv_wr {
-            wr_id: id,
+            wr_id: request_id,
             next: null_mut(),
             sg_list: null_mut(),
             num_sge: 0,
@@ -180,8 +180,8 @@ impl ManualQueuePair {
         check(unsafe { ibv_post_recv(handle.0.as_ptr(), &raw mut request, &raw mut bad_request) })
     }
 
-    /// Destroys the queue pair; idempotent. If this returns true, no more data is transferred in
-    /// either direction.
+    /// Destroys the queue pair; idempotent. Returns true if the device is guaranteed to transfer no
+    /// more data in either direction.
     pub(super) fn destroy(&self) -> bool {
         if let Some(handle) = self.handle.read().as_ref() {
             // SAFETY: a live queue pair. The error state makes concurrent posts finish sooner.
@@ -196,7 +196,7 @@ impl ManualQueuePair {
         // SAFETY: a live queue pair, destroyed only here.
         let result = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
         result
-            .inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair"))
+            .inspect_err(|error| tracing::error!(%error, "failed to destroy the RDMA queue pair of a client connection"))
             .is_ok()
     }
 }

@@ -1,5 +1,6 @@
-//! A link's transport: its own RC queue pair, which is connected once, or a leased DC initiator,
-//! which reaches its target on demand.
+//! The queue pair behind a link. It is either a reliable connected (RC) queue pair, which the link
+//! owns and connects once, or a leased dynamically connected (DC) initiator, which connects to its
+//! target on demand.
 
 use super::super::ffi::CompletionQueue;
 use super::super::queue_pair::WorkRequest;
@@ -10,7 +11,7 @@ use crate::foreign::QueuePairAddress;
 use std::io;
 
 pub(super) enum Transport {
-    /// The queue pair comes first, since it must be dropped before its queue.
+    /// The queue pair comes first, since it must be dropped before its completion queue.
     Rc(ManualQueuePair, CompletionQueue),
     Dc(InitiatorLease),
 }
@@ -39,17 +40,17 @@ impl Transport {
     pub(super) fn connect(
         &self,
         port: &Port,
-        gid: Gid,
+        local_gid: Gid,
         psn: u32,
         peer: &QueuePairAddress,
     ) -> io::Result<()> {
         match self {
-            Self::Rc(pair, _) => pair.connect(port, gid, psn, peer),
+            Self::Rc(pair, _) => pair.connect(port, local_gid, psn, peer),
             Self::Dc(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
-    /// Posts one request. The pending operation owns its memory until it completes.
+    /// Posts one request. The caller must keep the request's memory alive until it completes.
     pub(super) fn post(&self, request: WorkRequest) -> io::Result<()> {
         match self {
             Self::Rc(pair, _) => pair.post(request),
@@ -57,16 +58,17 @@ impl Transport {
         }
     }
 
-    /// Posts a receive for immediate data, without memory.
-    pub(super) fn post_receive(&self, id: u64) -> io::Result<()> {
+    /// Posts a receive without a buffer, to accept immediate data.
+    pub(super) fn post_receive(&self, request_id: u64) -> io::Result<()> {
         match self {
-            Self::Rc(pair, _) => pair.post_receive(id),
+            Self::Rc(pair, _) => pair.post_receive(request_id),
             Self::Dc(_) => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
-    /// Stops the transport. If this returns true, no more data moves for the link in either
-    /// direction. `is_idle` means that nothing was outstanding and nothing has failed.
+    /// Stops the transport. Returns true if the device is guaranteed to move no more data for the
+    /// link in either direction. `is_idle` means that no operation was outstanding and none has
+    /// failed.
     pub(super) fn stop(&self, is_idle: bool) -> bool {
         match self {
             Self::Rc(pair, _) => pair.destroy(),

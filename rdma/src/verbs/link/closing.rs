@@ -1,11 +1,11 @@
-//! The device resources of a grant, and their release. See [`window`](super::window) for the
-//! rationale.
+//! The device resources behind a grant (a peer's permission to access a memory range), and their
+//! release. See [`window`](super::window) for the rationale.
 //!
 //! Invariant: the revocation callback runs exactly once, and only after the window is closed. No
-//! thread waits for it while holding a lock.
+//! thread waits for the callback while holding a lock.
 
 use super::VerbsLink;
-use crate::engine::guard::{OnRevoked, Permission};
+use crate::engine::guard::{Permission, RevocationCallback};
 use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::ffi::Region;
@@ -26,8 +26,8 @@ pub(super) struct WindowGrant {
     /// A registration for this grant alone, if the device needs one. Deregistered after the window
     /// is released.
     pub(super) region: Option<Region>,
-    /// The registration that the window is bound to, for memory outside the pool. Dropped after the
-    /// window and before the memory.
+    /// For memory outside the pool: the registration that the window is bound to. It is dropped
+    /// after the window and before the memory.
     pub(super) host_registration: Option<Arc<HostRegistration>>,
     pub(super) host: Option<Arc<AdoptedMemory>>,
 }
@@ -35,8 +35,8 @@ pub(super) struct WindowGrant {
 /// A window that is being closed, with its revocation callback. Dropping it deallocates the window
 /// and then runs the callback.
 pub(super) struct ClosingWindow {
-    window: Option<WindowGrant>,
-    on_revoked: Option<OnRevoked>,
+    grant: Option<WindowGrant>,
+    on_revoked: Option<RevocationCallback>,
     /// The key to invalidate.
     pub(super) key: u32,
 }
@@ -44,8 +44,8 @@ pub(super) struct ClosingWindow {
 impl ClosingWindow {
     /// Returns the window to the free list, once the device has invalidated its key.
     pub(super) fn finish(mut self, link: &VerbsLink) {
-        if let Some(mut window) = self.window.take()
-            && let Some(free_window) = window
+        if let Some(mut grant) = self.grant.take()
+            && let Some(free_window) = grant
                 .binding
                 .take()
                 .and_then(|binding| binding.take_for_reuse())
@@ -57,7 +57,7 @@ impl ClosingWindow {
 
 impl Drop for ClosingWindow {
     fn drop(&mut self) {
-        drop(self.window.take());
+        drop(self.grant.take());
         if let Some(on_revoked) = self.on_revoked.take() {
             on_revoked();
         }
@@ -65,31 +65,31 @@ impl Drop for ClosingWindow {
 }
 
 impl Permission for WindowGrant {
-    fn revoke(self: Box<Self>, on_revoked: OnRevoked) {
+    fn revoke(self: Box<Self>, on_revoked: RevocationCallback) {
         let (link, key) = (
             self.link.upgrade(),
             self.binding.as_ref().map(|binding| binding.key),
         );
-        let is_done = Arc::new(AtomicBool::new(false));
-        let done_flag = is_done.clone();
-        let on_revoked: OnRevoked = Box::new(move || {
+        let is_revoked = Arc::new(AtomicBool::new(false));
+        let revoked_flag = is_revoked.clone();
+        let on_revoked: RevocationCallback = Box::new(move || {
             on_revoked();
-            done_flag.store(true, Ordering::Release);
+            revoked_flag.store(true, Ordering::Release);
         });
         let closing_window = ClosingWindow {
-            window: Some(*self),
+            grant: Some(*self),
             on_revoked: Some(on_revoked),
             key: key.unwrap_or(0),
         };
         let Some(link) = link.filter(|_| key.is_some()) else {
             return drop(closing_window);
         };
-        // An invalidation that is queued behind in-flight data may take long, so spin only if there
-        // is none. Otherwise the completion task finishes it.
+        // An invalidation that is queued behind in-flight data can take a long time, so busy-wait
+        // only if no data is in flight. Otherwise the completion task finishes the revocation.
         if link.post_invalidation(closing_window).is_none()
             && link.state.lock().posted_data_count == 0
         {
-            link.spin_until(|| is_done.load(Ordering::Acquire), link.spin_time());
+            link.spin_until(|| is_revoked.load(Ordering::Acquire), link.spin_time());
         }
     }
 }
@@ -105,8 +105,8 @@ impl Drop for WindowGrant {
         {
             link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
             if !binding.is_completed() {
-                // In the error state a binding is flushed rather than executed, after which the
-                // window can be freed.
+                // Move the queue pair to the error state. The device then flushes the binding
+                // instead of executing it, so the window can be freed.
                 link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 link.queue_pair.fail();
                 link.spin_until(|| binding.is_completed(), BIND_TIMEOUT.scaled());
@@ -124,7 +124,7 @@ impl Drop for WindowGrant {
             }
         }
         binding.deallocate();
-        // Deregistered after the window that was bound to it.
+        // The region must be deregistered after the window that was bound to it is freed.
         drop(self.region.take());
     }
 }

@@ -1,12 +1,12 @@
 //! Handling of incoming operations and failed completions.
 //!
-//! A receive is copied out and reposted immediately, but its credit is returned only while the
-//! connection's user keeps up. A peer can therefore fill the receive queue and use up its credits,
-//! and must then wait.
+//! Received data is copied out of its slot, and the receive is reposted immediately. The receive's
+//! flow-control credit, however, is returned to the peer only while the receive queue has space. If
+//! the local reader falls behind, the peer runs out of credits and must wait.
 //!
-//! The device reports a denied access to the responder only by flushing its receives. So if a queue
-//! pair is in the error state although no local operation failed, a request from the peer caused
-//! it.
+//! When the local device denies an access by the peer, it reports this locally only by flushing the
+//! posted receives. So if a queue pair is in the error state although no local operation failed, a
+//! request from the peer caused the error.
 
 use super::state::{Phase, State};
 use super::{RECEIVE_FLAG, VerbsLink};
@@ -19,24 +19,27 @@ use bytes::Bytes;
 use rdma_sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
 use std::io;
 
-/// Number of receives available to messages and immediates, and so the peer's initial credits.
+/// Number of receives available for messages and immediate data. This is also the peer's initial
+/// number of credits.
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
-/// Credits are returned after at most this many receives have been consumed. The receives beyond
-/// `DATA_RECEIVES` cover what a peer may send without credits: `DATA_RECEIVES / CREDIT_BATCH`
-/// credit messages, and its `Bye`.
+/// Credits are returned to the peer once this many receives have been consumed.
+///
+/// More than `DATA_RECEIVES` receives are posted, because a peer sends two kinds of message without
+/// a credit: up to `DATA_RECEIVES / CREDIT_BATCH` credit returns, and its `Bye` (final message).
 const CREDIT_BATCH: u32 = 16;
 const _: () = assert!(DATA_RECEIVES / CREDIT_BATCH + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
 
-enum Arrival {
-    /// A fragment that is not the last.
+enum ParsedReceive {
+    /// A message fragment other than the last.
     Fragment,
     Complete(Received),
     Bye(Bye),
     CreditsOnly,
 }
 
-/// Counts a receive that the peer consumed; returns `None` if the peer had no credit for it. Since
-/// receives are reposted immediately, only this check bounds how much a peer can make us buffer.
+/// Counts a receive that the peer consumed. Returns `None` if the peer had no credit for it.
+/// Receives are reposted immediately, so this check is the only limit on how much data a peer can
+/// make this end buffer.
 fn use_credit(state: &mut State) -> Option<()> {
     state.owed_credits += 1;
     (state.owed_credits <= DATA_RECEIVES).then_some(())
@@ -53,33 +56,33 @@ impl VerbsLink {
     }
 
     fn post_receive(&self, state: &mut State, slot: usize) -> io::Result<()> {
-        let id = u64::from(self.number) << 32 | u64::from(RECEIVE_FLAG | slot as u32);
-        let local = LocalBuffer {
+        let request_id = u64::from(self.number) << 32 | u64::from(RECEIVE_FLAG | slot as u32);
+        let local_buffer = LocalBuffer {
             address: self.message_slots.address(slot),
             bytes: SLOT_BYTES as u32,
             key: self.message_slots.local_key(),
         };
-        self.queue_pair.post_receive(id, local)?;
-        state.posted_receives += 1;
+        self.queue_pair.post_receive(request_id, local_buffer)?;
+        state.posted_receive_count += 1;
         Ok(())
     }
 
     /// Handles the completion of a receive.
     pub(super) fn on_receive_completion(&self, slot: usize, completion: &ibv_wc) {
         if completion.status != status::IBV_WC_SUCCESS {
-            self.state.lock().posted_receives -= 1;
+            self.state.lock().posted_receive_count -= 1;
             return self.on_receive_failed(completion.status);
         }
-        let (arrival, credits) = {
+        let (parsed_receive, credits) = {
             let mut state = self.state.lock();
-            state.posted_receives -= 1;
-            let parsed = self.parse_receive(&mut state, slot, completion);
+            state.posted_receive_count -= 1;
+            let parse_result = self.parse_receive(&mut state, slot, completion);
             if state.phase != Phase::Closed
                 && let Err(error) = self.post_receive(&mut state, slot)
             {
                 tracing::warn!(%error, "failed to post a receive to the RDMA device");
             }
-            match parsed {
+            match parse_result {
                 Some(parsed) => parsed,
                 None => {
                     drop(state);
@@ -87,13 +90,13 @@ impl VerbsLink {
                 }
             }
         };
-        let is_data = !matches!(arrival, Arrival::CreditsOnly);
-        match arrival {
-            Arrival::Complete(received) if self.pair.error().is_none() => {
+        let is_data = !matches!(parsed_receive, ParsedReceive::CreditsOnly);
+        match parsed_receive {
+            ParsedReceive::Complete(received) if self.pair.error().is_none() => {
                 self.pair.receive_queue.push(received);
             }
-            Arrival::Bye(bye) => self.on_peer_bye(bye),
-            Arrival::Complete(_) | Arrival::Fragment | Arrival::CreditsOnly => {}
+            ParsedReceive::Bye(bye) => self.on_peer_bye(bye),
+            ParsedReceive::Complete(_) | ParsedReceive::Fragment | ParsedReceive::CreditsOnly => {}
         }
         if is_data {
             self.return_credits();
@@ -110,14 +113,17 @@ impl VerbsLink {
         state: &mut State,
         slot: usize,
         completion: &ibv_wc,
-    ) -> Option<(Arrival, u32)> {
+    ) -> Option<(ParsedReceive, u32)> {
         if completion.opcode == opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             // SAFETY: a completion with immediate data has this member set.
             let value =
                 u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
             use_credit(state)?;
             let bytes = completion.byte_len;
-            return Some((Arrival::Complete(Received::Immediate { value, bytes }), 0));
+            return Some((
+                ParsedReceive::Complete(Received::Immediate { value, bytes }),
+                0,
+            ));
         }
         // SAFETY: the receive has completed, and is reposted only after this function returns.
         let bytes = unsafe {
@@ -130,28 +136,28 @@ impl VerbsLink {
         if state.credits > u32::from(u16::MAX) {
             return None;
         }
-        let arrival = match header.kind {
-            Kind::Credits => Arrival::CreditsOnly,
-            Kind::Bye(bye) => Arrival::Bye(bye),
+        let parsed_receive = match header.kind {
+            Kind::Credits => ParsedReceive::CreditsOnly,
+            Kind::Bye(bye) => ParsedReceive::Bye(bye),
             Kind::Fragment { last } => {
                 use_credit(state)?;
                 if state.partial_message.len() + payload.len() > self.pair.message_bytes_max() {
                     return None;
                 }
                 if last && state.partial_message.is_empty() {
-                    Arrival::Complete(Received::Message(Bytes::copy_from_slice(payload)))
+                    ParsedReceive::Complete(Received::Message(Bytes::copy_from_slice(payload)))
                 } else {
                     state.partial_message.extend_from_slice(payload);
                     match last {
-                        true => Arrival::Complete(Received::Message(
+                        true => ParsedReceive::Complete(Received::Message(
                             std::mem::take(&mut state.partial_message).into(),
                         )),
-                        false => Arrival::Fragment,
+                        false => ParsedReceive::Fragment,
                     }
                 }
             }
         };
-        Some((arrival, credits))
+        Some((parsed_receive, credits))
     }
 
     /// Returns credits to the peer once there are enough to justify a SEND, provided that the
@@ -161,9 +167,9 @@ impl VerbsLink {
             return;
         }
         if self.pair.receive_queue.has_space() {
-            self.queue_credits();
+            self.queue_credit_return();
         } else {
-            // The connection's task returns them when the receive queue has space.
+            // The connection's task returns the credits once the receive queue has space.
             self.task_notify.notify_one();
         }
     }
@@ -171,7 +177,7 @@ impl VerbsLink {
     /// Returns whether credits are due but waiting for space in the receive queue.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
-        state.owed_credits >= CREDIT_BATCH && !state.credits_queued
+        state.owed_credits >= CREDIT_BATCH && !state.is_credit_return_queued
     }
 
     fn on_peer_bye(&self, bye: Bye) {
@@ -184,7 +190,7 @@ impl VerbsLink {
         }
     }
 
-    /// Fails the connection after a violation by the peer.
+    /// Fails the connection because the peer violated the protocol or its access rights.
     fn reject(&self, error: OperationError) {
         self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
     }
@@ -197,8 +203,8 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Handles a failed send. `is_operation` is true if it belonged to an operation, which is then
-    /// the oldest outstanding one.
+    /// Handles a failed work request on the send queue. `is_operation` is false for a control
+    /// request. If it is true, the request belongs to the oldest outstanding operation.
     pub(super) fn on_send_failed(&self, completion_status: status::Type, is_operation: bool) {
         let error = match completion_status {
             status::IBV_WC_WR_FLUSH_ERR => {
@@ -231,8 +237,9 @@ impl VerbsLink {
         self.task_notify.notify_one();
     }
 
-    /// Handles a flush: the queue pair is in the error state. If no local operation failed, the
-    /// device rejected a request from the peer.
+    /// Handles a flushed work request, which shows that the queue pair is in the error state.
+    /// Unless a local operation has already failed, the cause is a peer request that the device
+    /// rejected.
     fn on_flushed(&self) {
         self.reject(OperationError::RemoteAccess);
     }

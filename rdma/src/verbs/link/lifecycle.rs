@@ -1,11 +1,16 @@
-//! The lifecycle of a connection: its task waits for events that neither operations nor completions
-//! report, and performs the teardown.
+//! The lifecycle of a connection. Each connection has a task that handles timers and connection
+//! manager events, and performs the teardown.
 //!
-//! Teardown order: wait briefly for the `Bye` and the requests posted before it; disconnect, which
-//! moves the queue pair to the error state; wait for the device to flush outstanding requests;
-//! release the grants' windows; destroy the queue pair; release the operations' memory and the
-//! connection manager id. If the flush times out, the queue pair is destroyed anyway, which also
-//! stops all device access.
+//! Teardown order:
+//!
+//! 1. Wait briefly for the `Bye` and the requests posted before it to complete.
+//! 2. Disconnect, which moves the queue pair to the error state.
+//! 3. Wait for the device to flush outstanding requests.
+//! 4. Release the grants' windows.
+//! 5. Destroy the queue pair.
+//! 6. Release the operations' memory and the connection manager id.
+//!
+//! If the flush times out, the queue pair is destroyed anyway, which also stops all device access.
 //!
 //! Invariant: the memory of operations is released only after the queue pair is destroyed.
 
@@ -23,7 +28,7 @@ use tokio::time::{sleep_until, timeout};
 const BYE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for flushing the queue pair.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which the drain is polled if no notification arrives.
+/// During teardown, the completion queue is polled at this interval if no notification arrives.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl VerbsLink {
@@ -32,8 +37,8 @@ impl VerbsLink {
         tokio::spawn(run_connection_task(self.clone()));
     }
 
-    /// Enters the error state; later calls do nothing. Notifies the peer if possible, and leaves
-    /// the teardown to the connection's task.
+    /// Puts the connection in the error state; later calls do nothing. Notifies the peer if
+    /// possible, and leaves the teardown to the connection's task.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest_operation_error: OperationError) {
         let Some(failed_operations) = self.pair.fail(reason, oldest_operation_error) else {
             return;
@@ -68,7 +73,7 @@ impl VerbsLink {
     }
 
     /// Handles a disconnect event from the connection manager. Polls completions first, since they
-    /// may give a more precise reason.
+    /// may reveal a more precise reason for the disconnect.
     fn on_disconnected(&self) {
         self.cq_reservation.queue.poll_all();
         if self.pair.error().is_some() {
@@ -84,15 +89,19 @@ impl VerbsLink {
         }
     }
 
-    /// Returns the deadline for the oldest operation to get a credit.
+    /// Returns the deadline by which the oldest queued operation must get a credit, if it is
+    /// waiting for one.
     fn credit_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
-        let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
-        self.state.lock().blocked_since.map(|since| since + timeout)
+        let timeout = tunables.receiver_not_ready_delay * (tunables.receiver_not_ready_retries + 1);
+        self.state
+            .lock()
+            .credit_wait_started_at
+            .map(|blocked_since| blocked_since + timeout)
     }
 
-    /// Fails the connection if the wait for a credit has timed out. The wait restarts while an
-    /// earlier operation is still outstanding on the device.
+    /// Fails the connection if the wait for a credit has timed out. If an earlier operation is
+    /// still outstanding on the device, restarts the timer instead.
     fn check_credit_timeout(&self) {
         if self
             .credit_deadline()
@@ -101,8 +110,8 @@ impl VerbsLink {
             return;
         }
         let mut state = self.state.lock();
-        if state.awaits_operation() {
-            state.blocked_since = Some(Instant::now());
+        if state.expects_operation_completion() {
+            state.credit_wait_started_at = Some(Instant::now());
             return;
         }
         drop(state);
@@ -119,44 +128,44 @@ impl VerbsLink {
         self.queue_pair.destroy();
         self.device.links.remove(self.number);
         // Work requests that were not flushed can no longer execute.
-        let (failed_operations, posted) = {
+        let (failed_operations, posted_requests) = {
             let mut state = self.state.lock();
             (
                 std::mem::take(&mut state.failed_operations),
-                std::mem::take(&mut state.posted),
+                std::mem::take(&mut state.posted_requests),
             )
         };
-        for entry in &posted {
+        for entry in &posted_requests {
             if let PostedKind::Bind(binding) = &entry.kind {
                 binding.mark_completed();
             }
         }
-        drop((failed_operations, posted));
+        drop((failed_operations, posted_requests));
     }
 }
 
 async fn run_connection_task(link: Arc<VerbsLink>) {
     let probe_interval = link.pair.tunables.operation_timeout;
-    let mut probe_at = Instant::now() + probe_interval;
+    let mut next_probe_at = Instant::now() + probe_interval;
     while link.pair.error().is_none() {
-        // Without probes, an end that only receives would never notice that the peer's host died,
-        // since no disconnect is sent.
-        if Instant::now() >= probe_at {
+        // A host that dies sends no disconnect. Without probes, an end that only receives would
+        // never notice.
+        if Instant::now() >= next_probe_at {
             link.probe();
-            probe_at = Instant::now() + probe_interval;
+            next_probe_at = Instant::now() + probe_interval;
         }
-        // From here on, a new grant that expires before the wakeup time set below triggers another
-        // iteration.
-        *link.next_wakeup.lock() = probe_at;
-        let expiry = link.pair.grants.revoke_expired_on_device();
+        // Publish a provisional wakeup time before scanning the grants. A grant that is created
+        // during the scan and expires before that time then wakes this task again.
+        *link.next_wakeup.lock() = next_probe_at;
+        let next_grant_expiry = link.pair.grants.revoke_expired_on_device();
         link.check_credit_timeout();
         if link.owes_credits() && link.pair.receive_queue.has_space() {
-            link.queue_credits();
+            link.queue_credit_return();
         }
-        let wakeup_at = [expiry, link.credit_deadline()]
+        let wakeup_at = [next_grant_expiry, link.credit_deadline()]
             .into_iter()
             .flatten()
-            .fold(probe_at, Instant::min);
+            .fold(next_probe_at, Instant::min);
         *link.next_wakeup.lock() = wakeup_at;
         tokio::select! {
             event = link.cm.next_event() => match event {
@@ -175,7 +184,8 @@ async fn run_connection_task(link: Arc<VerbsLink>) {
 }
 
 async fn tear_down(link: &Arc<VerbsLink>) {
-    // On timeout, the peer is not receiving; it will see the disconnect instead.
+    // A timeout means that the peer is not receiving. The peer then sees the disconnect instead of
+    // the `Bye`.
     let _ = timeout(
         BYE_TIMEOUT.scaled(),
         poll_until(link, || link.state.lock().bye_state != ByeState::Pending),
@@ -196,14 +206,17 @@ async fn tear_down(link: &Arc<VerbsLink>) {
     .await
     .is_err()
     {
-        tracing::debug!(connection = link.pair.id, "timed out flushing a queue pair");
+        tracing::debug!(
+            connection = link.pair.id,
+            "timed out waiting for the RDMA device to flush a queue pair; destroying it anyway"
+        );
     }
     link.destroy();
     link.shutdown.set();
 }
 
-/// Waits until `condition` holds. Polls the completion queue itself, so that it depends on no other
-/// task.
+/// Waits until `condition` holds. Polls the completion queue directly, so that progress does not
+/// depend on any other task.
 async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
     loop {
         link.cq_reservation.queue.poll_all();
@@ -217,8 +230,8 @@ async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
 
 impl Drop for VerbsLink {
     fn drop(&mut self) {
-        // Needed if the runtime shut down before the connection's task finished, or the connection
-        // was never established.
+        // Tear down here in case the connection's task did not: the runtime may have shut down
+        // before the task finished, or the connection may never have been established.
         self.pair
             .fail(ConnectionError::Closed, OperationError::Flushed)
             .into_iter()

@@ -1,9 +1,10 @@
-//! Posts queued work requests to the device, in order and from one thread at a time, as far as send
-//! queue space and credits allow.
+//! Posts queued work requests to the device, in order and from one thread at a time. Posting stops
+//! when the send queue is full or credits run out.
 //!
-//! On a software device the post itself copies the data, so large posts run on a blocking thread.
+//! On a software device the posting thread copies the data, so large posts run on a blocking
+//! thread.
 //!
-//! Invariant: a work request is added to `posted` before it is posted.
+//! Invariant: a work request is added to `posted_requests` before it is passed to the device.
 
 use super::state::{
     ControlRequest, DataRequest, Phase, PostedKind, PostedRequest, QueuedRequest, State,
@@ -17,9 +18,9 @@ use crate::{ConnectionError, OperationError};
 use std::time::Instant;
 
 /// Maximum number of work requests per post.
-const CHAIN_MAX: usize = 16;
+const CHAIN_LENGTH_MAX: usize = 16;
 /// On a software device, posts larger than this run on a blocking thread.
-const BLOCKING_POST_BYTES: usize = 64 << 10;
+const BLOCKING_POST_THRESHOLD_BYTES: usize = 64 << 10;
 
 impl VerbsLink {
     /// Posts as many queued work requests as possible, unless another thread is already posting.
@@ -34,7 +35,7 @@ impl VerbsLink {
             let mut chain = Vec::new();
             {
                 let mut state = self.state.lock();
-                self.take_chain(&mut state, &mut chain);
+                self.build_chain(&mut state, &mut chain);
                 if chain.is_empty() {
                     state.is_posting = false;
                     if state.phase != Phase::Open {
@@ -43,11 +44,13 @@ impl VerbsLink {
                     return;
                 }
             }
-            let bytes: usize = chain.iter().map(WorkRequest::bytes).sum();
+            let copied_bytes: usize = chain.iter().map(WorkRequest::bytes).sum();
             if self.device.is_software
-                && bytes > BLOCKING_POST_BYTES
-                && let (Ok(runtime), Some(link)) =
-                    (tokio::runtime::Handle::try_current(), self.weak().upgrade())
+                && copied_bytes > BLOCKING_POST_THRESHOLD_BYTES
+                && let (Ok(runtime), Some(link)) = (
+                    tokio::runtime::Handle::try_current(),
+                    self.downgrade().upgrade(),
+                )
             {
                 runtime.spawn_blocking(move || {
                     link.post_chain(&chain);
@@ -65,45 +68,47 @@ impl VerbsLink {
             return;
         };
         {
-            // No other thread is posting, so the unposted requests are at the tail of `posted`.
+            // No other thread is posting, so the unposted requests are at the tail of
+            // `posted_requests`.
             let mut state = self.state.lock();
             for _ in posted_count..chain.len() {
-                if let Some(entry) = state.posted.pop_back() {
-                    // The request was not executed, so a window that it would have closed is kept
-                    // until teardown.
-                    drop(state.retire(entry, false));
+                if let Some(posted_request) = state.posted_requests.pop_back() {
+                    // The request was not executed. If it was a window invalidation, `retire` keeps
+                    // the window until teardown.
+                    drop(state.retire(posted_request, false));
                 }
             }
         }
         self.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
     }
 
-    /// Moves as many queued requests as the device has space for into `posted` and `chain`.
-    fn take_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
-        while chain.len() < CHAIN_MAX
+    /// Moves as many queued requests as the device has space for into `posted_requests` and
+    /// `chain`.
+    fn build_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
+        while chain.len() < CHAIN_LENGTH_MAX
             && state.phase != Phase::Closed
-            && state.posted.len() - state.posted_data_count < CONTROL_REQUESTS_MAX
-            && let Some(control) = state.control_queue.pop_front()
+            && state.posted_requests.len() - state.posted_data_count < CONTROL_REQUESTS_MAX
+            && let Some(control_request) = state.control_queue.pop_front()
         {
-            let (kind, work) = match control {
+            let (kind, work_kind) = match control_request {
                 ControlRequest::Bind(binding) => {
                     (PostedKind::Bind(binding.clone()), WorkKind::Bind(binding))
                 }
                 ControlRequest::Unbind(window) => {
-                    let work = WorkKind::Invalidate { key: window.key };
-                    (PostedKind::Unbind(window), work)
+                    let work_kind = WorkKind::Invalidate { key: window.key };
+                    (PostedKind::Unbind(window), work_kind)
                 }
-                ControlRequest::Credits => {
-                    state.credits_queued = false;
+                ControlRequest::ReturnCredits => {
+                    state.is_credit_return_queued = false;
                     match self.take_owed_credits(state) {
                         0 => {
                             // The receive queue may have filled since the credits became due. The
-                            // connection's task returns them when it has space.
+                            // connection's task returns the credits once the queue has space.
                             self.task_notify.notify_one();
                             continue;
                         }
                         credits => (
-                            PostedKind::Credits,
+                            PostedKind::ReturnCredits,
                             inline_send(
                                 Header {
                                     kind: Kind::Credits,
@@ -141,78 +146,72 @@ impl VerbsLink {
                     ),
                 ),
             };
-            let entry = PostedRequest {
-                completes_through: 0,
+            let posted_request = PostedRequest {
+                last_completed_sequence: 0,
                 sequence: 0,
                 slot: None,
                 signalled: true,
                 kind,
             };
-            self.push_request(state, chain, entry, work);
+            self.push_request(state, chain, posted_request, work_kind);
         }
-        state.blocked_since = state.blocked_since.filter(|_| state.credits == 0);
-        // Control requests go first: a message must not arrive before the window that it refers to
-        // is open.
-        while chain.len() < CHAIN_MAX
+        state.credit_wait_started_at = state.credit_wait_started_at.filter(|_| state.credits == 0);
+        // Control requests go first, so that a message cannot reach the peer before the window that
+        // it refers to is bound.
+        while chain.len() < CHAIN_LENGTH_MAX
             && state.control_queue.is_empty()
             && state.phase == Phase::Open
             && state.posted_data_count < DATA_REQUESTS_MAX
-            && let Some(outgoing) = state.outbox.pop_front()
+            && let Some(queued_request) = state.outbox.pop_front()
         {
-            if let Err(outgoing) = self.take_data(state, chain, outgoing) {
-                state.outbox.push_front(outgoing);
+            if let Err(queued_request) = self.push_data_request(state, chain, queued_request) {
+                state.outbox.push_front(queued_request);
                 return;
             }
         }
     }
 
-    fn take_data(
+    fn push_data_request(
         &self,
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
-        outgoing: QueuedRequest,
+        queued_request: QueuedRequest,
     ) -> Result<(), QueuedRequest> {
-        let needs_credit = match &outgoing.data {
+        let needs_credit = match &queued_request.data {
             DataRequest::Write { immediate, .. } => immediate.is_some(),
             DataRequest::Read { .. } => false,
             DataRequest::Fragment { .. } => true,
         };
         if needs_credit && state.credits == 0 {
-            if state.blocked_since.is_none() {
-                state.blocked_since = Some(Instant::now());
+            if state.credit_wait_started_at.is_none() {
+                state.credit_wait_started_at = Some(Instant::now());
                 self.task_notify.notify_one();
             }
-            return Err(outgoing);
+            return Err(queued_request);
         }
-        let (slot, work) = match &outgoing.data {
+        let (slot, work_kind) = match &queued_request.data {
             DataRequest::Write {
                 local,
-                remote: to,
+                remote,
                 immediate,
             } => (
                 None,
                 WorkKind::Write {
                     local: *local,
-                    address: to.address,
-                    key: to.key as u32,
+                    address: remote.address,
+                    key: remote.key as u32,
                     immediate: *immediate,
                 },
             ),
-            DataRequest::Read {
-                local,
-                remote: from,
-            } => (
+            DataRequest::Read { local, remote } => (
                 None,
                 WorkKind::Read {
                     local: *local,
-                    address: from.address,
-                    key: from.key as u32,
+                    address: remote.address,
+                    key: remote.key as u32,
                 },
             ),
-            DataRequest::Fragment {
-                bytes,
-                is_last: last,
-            } => {
+            DataRequest::Fragment { bytes, is_last } => {
                 let is_inline = HEADER_BYTES + bytes.len() <= INLINE_BYTES;
                 let slot = if is_inline {
                     None
@@ -220,36 +219,36 @@ impl VerbsLink {
                     state.free_send_slots.pop()
                 };
                 if slot.is_none() && !is_inline {
-                    return Err(outgoing);
+                    return Err(queued_request);
                 }
                 let header = Header {
-                    kind: Kind::Fragment { last: *last },
+                    kind: Kind::Fragment { last: *is_last },
                     credits: self.take_owed_credits(state),
                 };
                 (
                     slot,
                     slot.map_or_else(
                         || inline_send(header, bytes),
-                        |slot| self.stage_send(slot, header, bytes),
+                        |slot| self.send_from_slot(slot, header, bytes),
                     ),
                 )
             }
         };
         state.credits -= u32::from(needs_credit);
-        let sequence = outgoing.sequence;
-        let is_last = match &outgoing.data {
-            DataRequest::Fragment { is_last: last, .. } => *last,
+        let sequence = queued_request.sequence;
+        let is_last = match &queued_request.data {
+            DataRequest::Fragment { is_last, .. } => *is_last,
             DataRequest::Write { .. } | DataRequest::Read { .. } => true,
         };
-        let completes_through = if is_last { sequence } else { sequence - 1 };
-        let entry = PostedRequest {
-            completes_through,
+        let last_completed_sequence = if is_last { sequence } else { sequence - 1 };
+        let posted_request = PostedRequest {
+            last_completed_sequence,
             sequence,
             slot,
-            signalled: outgoing.signalled,
+            signalled: queued_request.signalled,
             kind: PostedKind::Data,
         };
-        self.push_request(state, chain, entry, work);
+        self.push_request(state, chain, posted_request, work_kind);
         Ok(())
     }
 
@@ -257,18 +256,18 @@ impl VerbsLink {
         &self,
         state: &mut State,
         chain: &mut Vec<WorkRequest>,
-        entry: PostedRequest,
-        work: WorkKind,
+        posted_request: PostedRequest,
+        work_kind: WorkKind,
     ) {
-        let number = state.oldest_number + state.posted.len() as u64;
-        state.posted_data_count += usize::from(matches!(entry.kind, PostedKind::Data));
-        let signalled = entry.signalled;
-        state.posted.push_back(entry);
-        let id = u64::from(self.number) << 32 | u64::from(number as u32 & !RECEIVE_FLAG);
+        let request_number = state.oldest_posted_number + state.posted_requests.len() as u64;
+        state.posted_data_count += usize::from(matches!(posted_request.kind, PostedKind::Data));
+        let signalled = posted_request.signalled;
+        state.posted_requests.push_back(posted_request);
+        let id = u64::from(self.number) << 32 | u64::from(request_number as u32 & !RECEIVE_FLAG);
         chain.push(WorkRequest {
             id,
             signalled,
-            work,
+            work: work_kind,
         });
     }
 
@@ -281,12 +280,12 @@ impl VerbsLink {
         std::mem::take(&mut state.owed_credits) as u16
     }
 
-    fn stage_send(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
+    fn send_from_slot(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
         // SAFETY: the slot was free, and this request owns it until completion.
-        let bytes = unsafe { self.message_slots.fill(slot, [&header.encode(), payload]) };
+        let written_bytes = unsafe { self.message_slots.fill(slot, [&header.encode(), payload]) };
         let local = LocalBuffer {
             address: self.message_slots.address(slot),
-            bytes: bytes as u32,
+            bytes: written_bytes as u32,
             key: self.message_slots.local_key(),
         };
         WorkKind::Send { local }
@@ -297,8 +296,8 @@ fn inline_send(header: Header, payload: &[u8]) -> WorkKind {
     let mut bytes = [0; INLINE_BYTES];
     let length = HEADER_BYTES + payload.len();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
-    if let Some(rest) = bytes.get_mut(HEADER_BYTES..length) {
-        rest.copy_from_slice(payload);
+    if let Some(payload_buffer) = bytes.get_mut(HEADER_BYTES..length) {
+        payload_buffer.copy_from_slice(payload);
     }
     WorkKind::SendInline { bytes, length }
 }

@@ -1,6 +1,7 @@
 //! The state of a connection, under one lock: queued and posted work requests, credits and phase.
 //!
-//! Invariant: `posted` is in posting order, and `oldest_number` is the number of its first entry.
+//! Invariant: `posted_requests` is in posting order, and `oldest_posted_number` is the request
+//! number of its first entry.
 
 use super::closing::ClosingWindow;
 use crate::Remote;
@@ -27,22 +28,22 @@ pub(super) struct State {
     pub(super) phase: Phase,
     pub(super) outbox: VecDeque<QueuedRequest>,
     pub(super) control_queue: VecDeque<ControlRequest>,
-    pub(super) posted: VecDeque<PostedRequest>,
-    /// The number of the oldest entry of `posted`.
-    pub(super) oldest_number: u64,
+    pub(super) posted_requests: VecDeque<PostedRequest>,
+    /// The request number of the first entry of `posted_requests`.
+    pub(super) oldest_posted_number: u64,
     pub(super) posted_data_count: usize,
     /// Whether a thread is posting. That thread also posts any requests queued meanwhile.
     pub(super) is_posting: bool,
     pub(super) free_send_slots: Vec<usize>,
-    /// Number of the peer's receives that may still be consumed.
+    /// Flow-control credits: how many more of the peer's posted receives this end may consume.
     pub(super) credits: u32,
     /// Number of consumed local receives whose credits have not been returned to the peer.
     pub(super) owed_credits: u32,
-    pub(super) credits_queued: bool,
-    /// When the oldest operation became blocked solely on a credit.
-    pub(super) blocked_since: Option<Instant>,
+    pub(super) is_credit_return_queued: bool,
+    /// When the oldest queued operation started to wait for a credit, if nothing else blocks it.
+    pub(super) credit_wait_started_at: Option<Instant>,
     /// Number of receives posted to the device.
-    pub(super) posted_receives: usize,
+    pub(super) posted_receive_count: usize,
     pub(super) partial_message: Vec<u8>,
     pub(super) bye_state: ByeState,
     /// Failed operations, whose memory is held until the queue pair is destroyed.
@@ -85,18 +86,19 @@ pub(super) enum DataRequest {
 pub(super) enum ControlRequest {
     Bind(Arc<WindowBinding>),
     Unbind(ClosingWindow),
-    Credits,
+    ReturnCredits,
     Probe,
     Bye(Bye),
 }
 
 /// A work request that is outstanding on the device.
 pub(super) struct PostedRequest {
-    /// Its completion completes all operations up to this sequence number.
-    pub(super) completes_through: u64,
+    /// When this request completes, all operations up to this sequence number are complete.
+    pub(super) last_completed_sequence: u64,
     pub(super) sequence: u64,
     pub(super) slot: Option<usize>,
-    /// Whether the device reports its completion, which also covers all earlier requests.
+    /// Whether the device reports this request's completion. Such a completion also covers all
+    /// earlier requests.
     pub(super) signalled: bool,
     pub(super) kind: PostedKind,
 }
@@ -105,7 +107,7 @@ pub(super) enum PostedKind {
     Data,
     Bind(Arc<WindowBinding>),
     Unbind(ClosingWindow),
-    Credits,
+    ReturnCredits,
     Probe,
     Bye,
 }
@@ -116,16 +118,16 @@ impl State {
             phase: Phase::Open,
             outbox: VecDeque::new(),
             control_queue: VecDeque::new(),
-            posted: VecDeque::new(),
-            oldest_number: 0,
+            posted_requests: VecDeque::new(),
+            oldest_posted_number: 0,
             posted_data_count: 0,
             is_posting: false,
             free_send_slots: (RECEIVE_SLOTS..RECEIVE_SLOTS + SEND_SLOTS).collect(),
             credits,
             owed_credits: 0,
-            credits_queued: false,
-            blocked_since: None,
-            posted_receives: 0,
+            is_credit_return_queued: false,
+            credit_wait_started_at: None,
+            posted_receive_count: 0,
             partial_message: Vec::new(),
             bye_state: ByeState::None,
             failed_operations: Vec::new(),
@@ -135,36 +137,37 @@ impl State {
 
     /// Returns whether no sends or receives are outstanding on the device.
     pub(super) fn is_drained(&self) -> bool {
-        self.posted.is_empty() && self.posted_receives == 0 && !self.is_posting
+        self.posted_requests.is_empty() && self.posted_receive_count == 0 && !self.is_posting
     }
 
-    /// Returns whether the device will still report an operation's completion. Requests after the
-    /// last signalled one produce no completion.
-    pub(super) fn awaits_operation(&self) -> bool {
-        let mut up_to_last_signalled = self
-            .posted
+    /// Returns whether the device has yet to report the completion of some operation. Requests
+    /// after the last signalled one produce no completion, and are ignored.
+    pub(super) fn expects_operation_completion(&self) -> bool {
+        let mut reportable_requests = self
+            .posted_requests
             .iter()
             .rev()
             .skip_while(|entry| !entry.signalled);
-        up_to_last_signalled.any(|entry| matches!(entry.kind, PostedKind::Data))
+        reportable_requests.any(|entry| matches!(entry.kind, PostedKind::Data))
     }
 }
 
 impl State {
-    /// Releases the resources of a work request that is no longer on the device. Returns the window
-    /// it closed, if any, which the caller must finish without holding the lock.
+    /// Releases the resources of a work request that is no longer on the device. If the request
+    /// invalidated a window, returns that window. The caller must call `finish` on the window
+    /// without holding the state lock.
     pub(super) fn retire(
         &mut self,
         entry: PostedRequest,
-        is_executed: bool,
+        was_executed: bool,
     ) -> Option<ClosingWindow> {
         self.free_send_slots.extend(entry.slot);
         match entry.kind {
             PostedKind::Data => self.posted_data_count -= 1,
             PostedKind::Bind(binding) => binding.mark_completed(),
-            PostedKind::Unbind(closing) if is_executed => return Some(closing),
-            PostedKind::Unbind(closing) => self.unclosed_windows.push(closing),
-            PostedKind::Credits | PostedKind::Probe => {}
+            PostedKind::Unbind(window) if was_executed => return Some(window),
+            PostedKind::Unbind(window) => self.unclosed_windows.push(window),
+            PostedKind::ReturnCredits | PostedKind::Probe => {}
             PostedKind::Bye => self.bye_state = ByeState::Sent,
         }
         None
@@ -174,14 +177,16 @@ impl State {
     pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
         let queued_windows = std::mem::take(&mut self.control_queue)
             .into_iter()
-            .filter_map(|control| match control {
-                ControlRequest::Unbind(closing) => Some(closing),
+            .filter_map(|request| match request {
+                ControlRequest::Unbind(window) => Some(window),
                 // The binding was never posted, so release its waiters.
                 ControlRequest::Bind(binding) => {
                     binding.mark_completed();
                     None
                 }
-                ControlRequest::Credits | ControlRequest::Probe | ControlRequest::Bye(_) => None,
+                ControlRequest::ReturnCredits | ControlRequest::Probe | ControlRequest::Bye(_) => {
+                    None
+                }
             });
         std::mem::take(&mut self.unclosed_windows)
             .into_iter()

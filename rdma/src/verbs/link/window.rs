@@ -1,13 +1,17 @@
-//! Grants on a device: a type 2 memory window bound to exactly one range, one queue pair and one
-//! access right.
+//! Grants on a device. Each grant is a type 2 memory window bound to exactly one range, one queue
+//! pair and one access right.
 //!
 //! A window is bound by a work request on the connection itself, so a message posted later cannot
-//! overtake it. For grants announced by other means, the caller waits briefly for the binding.
-//! Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that completes, no access is
-//! in progress or can succeed, and the window is reused for the connection's next grant. On
-//! hardware, allocating and freeing a window are firmware commands (`mlx5_alloc_mw` and
-//! `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel) that take longer than
-//! a small transfer, so they belong in connection setup and teardown.
+//! overtake the binding. However, the peer may learn the grant's key through another channel, so
+//! the caller also waits briefly for the binding to complete.
+//!
+//! Another work request (`IBV_WR_LOCAL_INV`) closes the window. Once that request completes, no
+//! access is in progress or can succeed, and the window is reused for a later grant on the
+//! connection.
+//!
+//! Windows are allocated during connection setup, reused, and freed during teardown. On hardware,
+//! allocating or freeing one is a firmware command that takes longer than a small transfer
+//! (`mlx5_alloc_mw` and `mlx5_dealloc_mw` in rdma-core's `providers/mlx5/verbs.c` call the kernel).
 //!
 //! A closed connection executes no work requests. Its windows are closed by deallocating them,
 //! which waits for accesses in progress.
@@ -29,14 +33,14 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How long to poll for the completion after opening or closing a window. Longer than an idle
-/// device needs.
+/// How long to busy-wait for the completion after opening or closing a window. An idle device needs
+/// less time than this.
 const SPIN_TIME: Duration = Duration::from_micros(50);
 /// `SPIN_TIME` for software devices, where a kernel thread does the work.
 const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
 /// Maximum window size. mlx5 rejects larger bindings, and a rejected post breaks the connection.
 const WINDOW_BYTES_MAX: u32 = 1 << 31;
-/// Number of windows preallocated per connection. More are allocated on demand, and kept.
+/// Number of windows preallocated per connection. More are allocated on demand and kept for reuse.
 const INITIAL_WINDOWS: usize = 16;
 
 impl VerbsLink {
@@ -63,7 +67,7 @@ impl VerbsLink {
         address: u64,
         bytes: u32,
         right: AccessRight,
-        host: Option<Arc<AdoptedMemory>>,
+        host_memory: Option<Arc<AdoptedMemory>>,
     ) -> Result<GrantKey, GrantError> {
         if self.pair.error().is_some() {
             return Err(GrantError::Disconnected);
@@ -75,14 +79,14 @@ impl VerbsLink {
         if bytes > WINDOW_BYTES_MAX {
             return Err(GrantError::NoResources);
         }
-        let host_for_counters = host.clone();
+        let host_memory_for_stats = host_memory.clone();
         let key = self
-            .try_open_window(address, bytes, right, host)
+            .try_open_window(address, bytes, right, host_memory)
             .map_err(|error| {
-                tracing::warn!(%error, "failed to create a grant on the RDMA device");
+                tracing::warn!(%error, "failed to grant a peer access to memory on the RDMA device");
                 GrantError::NoResources
             })?;
-        if let Some(host) = host_for_counters {
+        if let Some(host) = host_memory_for_stats {
             host.counters().record_transfer(bytes as usize);
         }
         Ok(key)
@@ -93,32 +97,33 @@ impl VerbsLink {
         address: u64,
         bytes: u32,
         right: AccessRight,
-        host: Option<Arc<AdoptedMemory>>,
+        host_memory: Option<Arc<AdoptedMemory>>,
     ) -> io::Result<GrantKey> {
         let device = &self.device;
-        let mut window = WindowGrant {
-            link: self.weak(),
+        let mut grant = WindowGrant {
+            link: self.downgrade(),
             binding: None,
             region: None,
             host_registration: None,
-            host,
+            host: host_memory,
         };
-        let is_writable = window.host.as_ref().is_none_or(|host| host.is_writable());
-        let is_dma_buf = window
+        let is_writable = grant.host.as_ref().is_none_or(|host| host.is_writable());
+        let is_dma_buf = grant
             .host
             .as_ref()
             .is_some_and(|host| host.dma_buf().is_some());
-        // Windows cannot be bound to a DMA-BUF: the kernel does not accept that access flag for one
-        // (`UVERBS_METHOD_REG_DMABUF_MR` in uverbs_std_types_mr.c).
+        // Windows cannot be bound to a DMA-BUF, because the kernel rejects the window-binding
+        // access flag when it registers one (`UVERBS_METHOD_REG_DMABUF_MR` in
+        // uverbs_std_types_mr.c).
         let method = if is_dma_buf {
             GrantMethod::Region
         } else {
             device.grant_method
         };
-        match (method, &window.host) {
+        match (method, &grant.host) {
             (GrantMethod::Window, None) => {}
             (GrantMethod::Window, Some(host)) => {
-                window.host_registration = Some(device.host_registration(host)?);
+                grant.host_registration = Some(device.get_or_register_host_memory(host)?);
             }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable {
@@ -126,50 +131,50 @@ impl VerbsLink {
                 } else {
                     Access::LocalReadAndWindows
                 };
-                window.region = Some(self.register(&window, address, bytes, access)?);
+                grant.region = Some(self.register(&grant, address, bytes, access)?);
             }
             (GrantMethod::Region, _) => {
                 let access = match right {
                     AccessRight::Read if is_writable => Access::RemoteRead,
-                    AccessRight::Read => Access::RemoteReadOnly,
+                    AccessRight::Read => Access::RemoteReadOfReadOnlyMemory,
                     AccessRight::Write => Access::RemoteWrite,
                 };
-                let region = self.register(&window, address, bytes, access)?;
+                let region = self.register(&grant, address, bytes, access)?;
                 let key = u64::from(region.remote_key());
-                window.region = Some(region);
-                return Ok(GrantKey::Device(key, Box::new(window)));
+                grant.region = Some(region);
+                return Ok(GrantKey::Device(key, Box::new(grant)));
             }
         }
         let free_window = self.take_free_window()?;
-        let shared_region = window
+        let shared_region = grant
             .host_registration
             .as_ref()
-            .map_or(&device.region, |backing| backing.region());
-        let backing = window.region.as_ref().unwrap_or(shared_region);
-        let binding = WindowBinding::new(free_window, backing, (address, bytes), right);
+            .map_or(&device.region, |registration| registration.region());
+        let backing_region = grant.region.as_ref().unwrap_or(shared_region);
+        let binding = WindowBinding::new(free_window, backing_region, (address, bytes), right);
         let key = u64::from(binding.key);
-        window.binding = Some(binding.clone());
+        grant.binding = Some(binding.clone());
         self.post_binding(binding.clone());
         self.spin_until(|| binding.is_completed(), self.spin_time());
-        Ok(GrantKey::Device(key, Box::new(window)))
+        Ok(GrantKey::Device(key, Box::new(grant)))
     }
 
-    /// Registers exactly this range. The caller stores the region in `window`, which also holds the
-    /// memory.
+    /// Registers exactly this range. The caller must store the returned region in `grant`, which
+    /// keeps the memory alive.
     fn register(
         &self,
-        window: &WindowGrant,
+        grant: &WindowGrant,
         address: u64,
         bytes: u32,
         access: Access,
     ) -> io::Result<Region> {
         let device = &self.device;
-        let (base, base_offset) = match &window.host {
+        let (base, base_offset) = match &grant.host {
             None => (device.pool.mapping().base(), 0),
             Some(host) => (host.start(), host.offset()),
         };
         let offset = (address - ADDRESS_BASE) as usize - base_offset;
-        if let Some(dma_buf) = window.host.as_ref().and_then(|host| host.dma_buf()) {
+        if let Some(dma_buf) = grant.host.as_ref().and_then(|host| host.dma_buf()) {
             return dma_buf::register(
                 &device.domain,
                 dma_buf,
@@ -180,8 +185,9 @@ impl VerbsLink {
             );
         }
         let memory = base.as_ptr().wrapping_add(offset);
-        // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in memory
-        // that the window keeps alive. Grants and windows are dropped before that memory.
+        // SAFETY: the range lies in the pool's mapping, which the device keeps alive, or in
+        // caller-owned memory, which `grant` keeps alive. The region and its window are dropped
+        // before that memory.
         unsafe { Region::register(&device.domain, memory, bytes as usize, address, access) }
     }
 
@@ -193,18 +199,18 @@ impl VerbsLink {
         }
     }
 
-    /// Spins until `condition` holds or `timeout` passes. Polls the completion queue itself, so
-    /// that it depends on no runtime task.
+    /// Busy-waits until `condition` holds or `timeout` passes. Polls the completion queue directly,
+    /// so that progress does not depend on any runtime task.
     pub(super) fn spin_until(&self, condition: impl Fn() -> bool, timeout: Duration) {
-        let started = Instant::now();
-        while !condition() && started.elapsed() < timeout {
+        let started_at = Instant::now();
+        while !condition() && started_at.elapsed() < timeout {
             self.cq_reservation.queue.poll_all();
             std::thread::yield_now();
         }
     }
 
-    /// Queues the invalidation of a window. Returns the window instead if the connection has ended
-    /// and so executes no more requests.
+    /// Queues the invalidation of a window. If the connection has ended and so executes no more
+    /// requests, returns the window to the caller instead.
     pub(super) fn post_invalidation(&self, closing_window: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();

@@ -11,8 +11,8 @@
 //! over shm, verbs  = expand(secret, "written by the initiator"), expand(secret, "written by the acceptor") in addition to the first two
 //! ```
 //!
-//! The session key covers the cluster key and both nonces, so a peer without the cluster key cannot
-//! derive the secret.
+//! The session key is derived from the cluster key and both nonces, so a peer without the cluster
+//! key cannot derive the secret.
 
 pub(crate) mod record;
 
@@ -23,20 +23,20 @@ use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use record::{Opener, Sealer};
 use zeroize::Zeroizing;
 
-pub(crate) const PUBLIC_BYTES: usize = 32;
+pub(crate) const PUBLIC_KEY_BYTES: usize = 32;
 
 /// One end's X25519 key pair for a single connection.
 pub(crate) struct EphemeralKeyPair {
     private_key: PrivateKey,
-    pub(crate) public_key: [u8; PUBLIC_BYTES],
+    pub(crate) public_key: [u8; PUBLIC_KEY_BYTES],
 }
 
 impl EphemeralKeyPair {
-    /// Uses the system's random number generator, since a forked process would repeat its parent's
-    /// user-space sequence.
+    /// Generates a key pair with the kernel's random number generator. A user-space generator would
+    /// repeat the parent's sequence in a forked process.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
-        // Avoid AWS-LC's generator: its initial seeding is slow, and would delay unencrypted
-        // connections too.
+        // Avoid AWS-LC's generator: its initial seeding is slow, and would delay even connections
+        // that end up unencrypted.
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(|_| Unspecified)?;
         let private_key = PrivateKey::from_private_key(&X25519, &*seed)?;
@@ -55,7 +55,7 @@ impl EphemeralKeyPair {
     /// make the secret independent of our key.
     pub(crate) fn agree(
         self,
-        peer_public_key: &[u8; PUBLIC_BYTES],
+        peer_public_key: &[u8; PUBLIC_KEY_BYTES],
         session_key: &[u8; 32],
     ) -> Result<SharedSecret, Unspecified> {
         agree(
@@ -103,9 +103,9 @@ mod tests {
             Salt::new(HKDF_SHA256, &documented_bytes("session")).extract(&x25519_secret),
         );
         let mut sealer = record_ciphers(&secret, true).unwrap().0;
-        let (mut first, mut second) = (Vec::new(), Vec::new());
-        sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
-        sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);
+        let (mut first_record, mut second_record) = (Vec::new(), Vec::new());
+        sealer.seal([&b"10-4"[..]], usize::MAX, &mut first_record);
+        sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second_record);
         assert_documented(&[
             (
                 "initiator to acceptor",
@@ -116,14 +116,15 @@ mod tests {
                 &secret.derive_bytes("acceptor to initiator").unwrap(),
             ),
             ("binding", &secret.derive_bytes("binding").unwrap()),
-            ("record 0", &first),
-            ("record 1", &second),
+            ("record 0", &first_record),
+            ("record 1", &second_record),
         ]);
     }
 
     #[test]
     fn only_the_two_ends_share_the_secret() {
-        let [left, right, third] = std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
+        let [left, right, outsider] =
+            std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
         let (left_public_key, right_public_key) = (left.public_key, right.public_key);
         let left_binding = left
             .agree(&right_public_key, &[1; 32])
@@ -137,7 +138,7 @@ mod tests {
             .unwrap();
         assert_eq!(left_binding, right_binding);
         assert_ne!(
-            third
+            outsider
                 .agree(&left_public_key, &[1; 32])
                 .unwrap()
                 .derive_bytes("binding")

@@ -8,8 +8,8 @@
 //! ```
 //!
 //! All numbers are little-endian. A modified, replayed, dropped or reordered record fails
-//! authentication, and ends the stream. A 16 KiB record stays in a core's L1 cache while it is
-//! copied, encrypted and copied again. No key encrypts more than 16 GiB.
+//! authentication and ends the stream. Records are limited to 16 KiB so that each stays in a core's
+//! L1 cache while it is copied, encrypted and copied again. No key encrypts more than 16 GiB.
 
 use crate::wire::keys::RecordKeys;
 use aws_lc_rs::aead::Aad;
@@ -41,38 +41,41 @@ impl Sealer {
         limit: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        let (mut parts, mut part, mut consumed) = (parts.into_iter(), &[][..], 0);
-        while consumed < limit {
-            let start = out.len();
+        let (mut parts, mut part, mut consumed_bytes) = (parts.into_iter(), &[][..], 0);
+        while consumed_bytes < limit {
+            let record_start = out.len();
             out.extend_from_slice(&[0; HEADER_BYTES]);
-            let mut space = PLAIN_BYTES_MAX;
-            while space > 0 {
+            let mut remaining_capacity = PLAIN_BYTES_MAX;
+            while remaining_capacity > 0 {
                 if part.is_empty() {
                     match parts.next() {
-                        Some(next) => part = next,
+                        Some(next_part) => part = next_part,
                         None => break,
                     }
                 }
-                let (head, tail) = part.split_at(part.len().min(space));
+                let (head, tail) = part.split_at(part.len().min(remaining_capacity));
                 out.extend_from_slice(head);
-                (part, space) = (tail, space - head.len());
+                (part, remaining_capacity) = (tail, remaining_capacity - head.len());
             }
-            let bytes = PLAIN_BYTES_MAX - space;
-            if bytes == 0 {
-                out.truncate(start);
+            let plaintext_len = PLAIN_BYTES_MAX - remaining_capacity;
+            if plaintext_len == 0 {
+                out.truncate(record_start);
                 break;
             }
-            self.finish_record(out, start, bytes);
-            consumed += bytes;
+            self.finish_record(out, record_start, plaintext_len);
+            consumed_bytes += plaintext_len;
         }
-        consumed
+        consumed_bytes
     }
 
     /// Finishes the record at `out[start..]`: fills in its header, encrypts it in place and appends
     /// the tag.
     #[allow(clippy::expect_used)] // AES-GCM's length limit is far above the size of a record.
-    fn finish_record(&mut self, out: &mut Vec<u8>, start: usize, bytes: usize) {
-        let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next_key_and_nonce());
+    fn finish_record(&mut self, out: &mut Vec<u8>, start: usize, plaintext_len: usize) {
+        let (header, (key, nonce)) = (
+            (plaintext_len as u32).to_le_bytes(),
+            self.0.next_key_and_nonce(),
+        );
         let (header_slot, plaintext) = out[start..].split_at_mut(HEADER_BYTES);
         header_slot.copy_from_slice(&header);
         let tag = key
@@ -88,8 +91,9 @@ pub struct Opener {
     buffer: Box<[u8]>,
     /// The range of `buffer` that is received but not yet decrypted.
     received: Range<usize>,
-    /// The range of `buffer` that is decrypted but not yet consumed. Precedes `received`.
-    decrypted: Range<usize>,
+    /// The range of `buffer` that is decrypted but not yet consumed. It precedes
+    /// `received`.
+    plaintext_range: Range<usize>,
 }
 
 impl Opener {
@@ -100,53 +104,54 @@ impl Opener {
             keys,
             buffer,
             received: 0..0,
-            decrypted: 0..0,
+            plaintext_range: 0..0,
         }
     }
 
-    /// Returns the next plain text: at least one byte, or an empty slice at end of stream.
-    /// `receive` reads the available bytes from the stream, and its errors are propagated. After
-    /// `WouldBlock`, the call can be retried.
+    /// Returns the next decrypted bytes: at least one byte, or an empty slice at end of stream.
+    /// `receive` reads the available ciphertext from the stream, and its errors are propagated.
+    /// After `WouldBlock`, the call can be retried.
     pub fn fill(
         &mut self,
         mut receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<&[u8]> {
-        while self.decrypted.is_empty() && !self.open_next_record()? {
+        while self.plaintext_range.is_empty() && !self.open_next_record()? {
             self.buffer.copy_within(self.received.clone(), 0);
             self.received = 0..self.received.len();
             match receive(&mut self.buffer[self.received.end..])? {
                 0 if self.received.is_empty() => return Ok(&[]),
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-                bytes => self.received.end += bytes,
+                received_len => self.received.end += received_len,
             }
         }
-        Ok(&self.buffer[self.decrypted.clone()])
+        Ok(&self.buffer[self.plaintext_range.clone()])
     }
 
     /// Marks `bytes` bytes returned by [`Opener::fill`] as consumed.
     pub fn consume(&mut self, bytes: usize) {
-        self.decrypted.start = (self.decrypted.start + bytes).min(self.decrypted.end);
+        self.plaintext_range.start =
+            (self.plaintext_range.start + bytes).min(self.plaintext_range.end);
     }
 
     /// Decrypts the next record. Returns false if it has not been fully received.
     fn open_next_record(&mut self) -> io::Result<bool> {
-        let received = &mut self.buffer[self.received.clone()];
-        let Some((header, rest)) = received.split_first_chunk_mut::<HEADER_BYTES>() else {
+        let ciphertext = &mut self.buffer[self.received.clone()];
+        let Some((header, rest)) = ciphertext.split_first_chunk_mut::<HEADER_BYTES>() else {
             return Ok(false);
         };
-        let bytes = u32::from_le_bytes(*header) as usize;
-        if !(1..=PLAIN_BYTES_MAX).contains(&bytes) {
+        let plaintext_len = u32::from_le_bytes(*header) as usize;
+        if !(1..=PLAIN_BYTES_MAX).contains(&plaintext_len) {
             return Err(authentication_error());
         }
-        let Some(record) = rest.get_mut(..bytes + TAG_BYTES) else {
+        let Some(record) = rest.get_mut(..plaintext_len + TAG_BYTES) else {
             return Ok(false);
         };
         let (key, nonce) = self.keys.next_key_and_nonce();
         key.open_in_place(nonce, Aad::from(*header), record)
             .map_err(|_| authentication_error())?;
         let start = self.received.start + HEADER_BYTES;
-        self.decrypted = start..start + bytes;
-        self.received.start += bytes + OVERHEAD_BYTES;
+        self.plaintext_range = start..start + plaintext_len;
+        self.received.start += plaintext_len + OVERHEAD_BYTES;
         Ok(true)
     }
 }
@@ -154,7 +159,7 @@ impl Opener {
 fn authentication_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
-        "record authentication failed: the stream was corrupted or tampered with",
+        "failed to authenticate an encrypted record: the connection's data was corrupted or tampered with",
     )
 }
 
@@ -166,27 +171,27 @@ mod tests {
     use proptest::prelude::*;
 
     fn cipher_pair() -> (Sealer, Opener) {
-        let keys = || RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[7; 32]));
-        (Sealer::new(keys()), Opener::new(keys()))
+        let make_keys = || RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[7; 32]));
+        (Sealer::new(make_keys()), Opener::new(make_keys()))
     }
 
-    /// Decrypts the whole stream, receiving at most `chunk` bytes at a time.
-    fn open(opener: &mut Opener, mut stream: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
+    /// Decrypts the whole stream, receiving at most `max_read_bytes` bytes at a time.
+    fn open(opener: &mut Opener, mut stream: &[u8], max_read_bytes: usize) -> io::Result<Vec<u8>> {
         let mut plaintext = Vec::new();
         loop {
             let chunk_plaintext = opener.fill(|buf| {
-                let bytes = chunk.min(buf.len()).min(stream.len());
-                let (head, tail) = stream.split_at(bytes);
-                buf[..bytes].copy_from_slice(head);
+                let read_len = max_read_bytes.min(buf.len()).min(stream.len());
+                let (head, tail) = stream.split_at(read_len);
+                buf[..read_len].copy_from_slice(head);
                 stream = tail;
-                Ok(bytes)
+                Ok(read_len)
             })?;
             if chunk_plaintext.is_empty() {
                 return Ok(plaintext);
             }
             plaintext.extend_from_slice(chunk_plaintext);
-            let bytes = chunk_plaintext.len();
-            opener.consume(bytes);
+            let plaintext_len = chunk_plaintext.len();
+            opener.consume(plaintext_len);
         }
     }
 
@@ -235,7 +240,7 @@ mod tests {
                 .iter()
                 .flat_map(|number| records[*number].clone())
                 .collect();
-            open(&mut cipher_pair().1, &stream, usize::MAX).map(|plain| plain.len())
+            open(&mut cipher_pair().1, &stream, usize::MAX).map(|plaintext| plaintext.len())
         };
         assert_eq!(open_in_order(&[0, 1, 2]).unwrap(), 300);
         for order in [&[0, 2][..], &[0, 0], &[1, 0], &[0, 1, 1]] {
@@ -251,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_rotate_keys_in_step() {
+    fn both_ends_rotate_keys_at_the_same_record() {
         let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
         (sealer.0.next_record_number, opener.keys.next_record_number) =
             (RECORDS_PER_KEY - 1, RECORDS_PER_KEY - 1);

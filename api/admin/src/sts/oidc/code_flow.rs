@@ -1,11 +1,11 @@
 //! Browser sign-in: the authorization code flow with PKCE (OpenID Connect Core, RFC 6749 and 7636).
 //!
-//! The state, nonce and code verifier are separate hashes of one per-attempt secret, so observing
-//! one value reveals neither the secret nor the other values.
+//! The state, nonce and code verifier are separate hashes of one secret per sign-in attempt.
+//! Observing one of them reveals neither the secret nor the other two.
 
 use super::fetch::{self, FormPost, Resource};
 use super::jwt::UnverifiedToken;
-use super::{Issuer, ProviderError, fetch_discovery};
+use super::{Issuer, ProviderError, fetch_discovery_document};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
@@ -14,8 +14,8 @@ use tenfour_outbound::events::Token;
 use tenfour_s3::query::percent_encode;
 use thiserror::Error;
 
-/// Maximum length of unauthenticated input that is echoed in an error.
-const ECHOED_LENGTH_MAX: usize = 300;
+/// Maximum number of characters of unauthenticated input that an error message may quote.
+const QUOTED_CHARS_MAX: usize = 300;
 
 /// A sign-in failure, worded for the end user.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -26,7 +26,7 @@ impl SignInError {
     /// No sign-in provider with this name is configured.
     pub fn unknown_provider(name: &str) -> Self {
         Self(format!(
-            "The gateway has no [[sign_in]] with the name {:?}",
+            "The gateway's configuration has no [[sign_in]] entry with the name {:?}",
             truncate(name)
         ))
     }
@@ -36,7 +36,7 @@ impl SignInError {
         Self("Too many concurrent sign-ins. Try again in a few seconds".to_owned())
     }
 
-    /// The browser sent no cookie for a sign-in attempt.
+    /// The browser's cookie is missing, or does not match the provider's callback.
     pub fn expired() -> Self {
         Self(
             "This sign-in attempt has expired, or the browser does not accept cookies. Start again"
@@ -44,7 +44,7 @@ impl SignInError {
         )
     }
 
-    /// Sign-in with the provider failed.
+    /// The sign-in failed for the given `reason`, which may be untrusted text from the provider.
     pub fn rejected(reason: &str) -> Self {
         Self(format!(
             "Sign-in with the identity provider failed: {}",
@@ -54,14 +54,14 @@ impl SignInError {
 }
 
 fn truncate(message: &str) -> String {
-    message.chars().take(ECHOED_LENGTH_MAX).collect()
+    message.chars().take(QUOTED_CHARS_MAX).collect()
 }
 
 impl From<ProviderError> for SignInError {
     fn from(error: ProviderError) -> Self {
         match error {
-            // Connection details go only to the log, because unauthenticated users can start a
-            // sign-in.
+            // Log the connection details but do not show them to the user, because unauthenticated
+            // users can start a sign-in.
             ProviderError::Unreachable(error) => {
                 tracing::warn!(
                     error = error.to_string(),
@@ -76,7 +76,7 @@ impl From<ProviderError> for SignInError {
     }
 }
 
-/// This cluster's OAuth client credentials at a provider.
+/// The OAuth client id and secret that this cluster uses with an identity provider.
 #[derive(Clone, Debug)]
 pub struct OAuthClient {
     pub id: String,
@@ -92,7 +92,7 @@ impl SignInAttempt {
         Self(hex::encode(rand::random::<[u8; 32]>()))
     }
 
-    /// Restores an attempt from its secret, if that is well-formed.
+    /// Restores an attempt from its secret. Returns `None` if the secret is malformed.
     pub fn from_secret(secret: &str) -> Option<Self> {
         let is_valid = secret.len() == 64 && secret.bytes().all(|byte| byte.is_ascii_hexdigit());
         is_valid.then(|| Self(secret.to_owned()))
@@ -113,17 +113,19 @@ impl SignInAttempt {
 }
 
 impl OAuthClient {
-    /// Returns the provider's URL at which the browser authenticates the user. The provider then
-    /// redirects to `redirect_uri`.
+    /// Returns the provider's login URL, to which the browser is sent. After the user has
+    /// authenticated, the provider redirects to `redirect_uri`.
     pub async fn authorization_url(
         &self,
         issuer: Issuer<'_>,
         attempt: &SignInAttempt,
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
-        let endpoint = fetch_discovery(issuer).await?.authorization_endpoint;
+        let endpoint = fetch_discovery_document(issuer)
+            .await?
+            .authorization_endpoint;
         let endpoint = endpoint.ok_or_else(|| {
-            SignInError::rejected("its discovery document has no authorization endpoint")
+            SignInError::rejected("the provider's discovery document has no authorization endpoint")
         })?;
         let challenge =
             URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive_value("verifier").as_bytes()));
@@ -155,10 +157,10 @@ impl OAuthClient {
         struct TokenResponse {
             id_token: String,
         }
-        let document = fetch_discovery(issuer).await?;
-        let endpoint = document
-            .token_endpoint
-            .ok_or_else(|| SignInError::rejected("its discovery document has no token endpoint"))?;
+        let discovery_document = fetch_discovery_document(issuer).await?;
+        let endpoint = discovery_document.token_endpoint.ok_or_else(|| {
+            SignInError::rejected("the provider's discovery document has no token endpoint")
+        })?;
         let verifier = attempt.derive_value("verifier");
         let mut fields = vec![
             ("grant_type", "authorization_code"),
@@ -167,7 +169,7 @@ impl OAuthClient {
             ("code_verifier", verifier.as_str()),
         ];
         let supports_auth_method = |method: &str| {
-            document
+            discovery_document
                 .token_endpoint_auth_methods_supported
                 .iter()
                 .any(|supported_method| supported_method == method)
@@ -192,25 +194,25 @@ impl OAuthClient {
         if authorization.is_none() {
             fields.push(("client_id", self.id.as_str()));
         }
-        let post = FormPost {
+        let form_post = FormPost {
             form: encode_form(&fields),
             authorization,
         };
-        let response = fetch::request(&endpoint, issuer, Resource::Form(&post))
+        let response = fetch::request(&endpoint, issuer, Resource::Form(&form_post))
             .await
             .map_err(ProviderError::from)?;
         let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
             SignInError::rejected(
-                "its response has no token; check that it supports the `openid` scope",
+                "the provider's response has no ID token; check that it supports the `openid` scope",
             )
         })?;
-        // STS verifies the rest of the token. The nonce is checked here, because STS does not know
-        // the sign-in attempt.
+        // Only the nonce is checked here, because STS does not know about the sign-in attempt. STS
+        // verifies the rest of the token.
         let token = UnverifiedToken::parse(&response.id_token)
-            .ok_or_else(|| SignInError::rejected("it returned no token that can be parsed"))?;
+            .ok_or_else(|| SignInError::rejected("the provider's ID token cannot be parsed"))?;
         if token.claim("nonce") != Some(attempt.derive_value("nonce").as_str()) {
             return Err(SignInError::rejected(
-                "its token belongs to a different sign-in attempt",
+                "the provider's ID token belongs to a different sign-in attempt",
             ));
         }
         Ok(response.id_token)
@@ -218,8 +220,8 @@ impl OAuthClient {
 }
 
 /// Percent-encodes a form value.
-fn encode_form_value(message: &str) -> String {
-    percent_encode(message).replace('/', "%2F")
+fn encode_form_value(value: &str) -> String {
+    percent_encode(value).replace('/', "%2F")
 }
 
 fn encode_form(fields: &[(&str, &str)]) -> String {
@@ -234,10 +236,10 @@ mod tests {
     #[test]
     fn derived_values_are_stable_and_hide_the_secret() {
         let attempt = SignInAttempt::new();
-        let restored = SignInAttempt::from_secret(attempt.secret()).unwrap();
+        let restored_attempt = SignInAttempt::from_secret(attempt.secret()).unwrap();
         assert_eq!(
             attempt.derive_value("state"),
-            restored.derive_value("state")
+            restored_attempt.derive_value("state")
         );
         assert_ne!(attempt.derive_value("state"), attempt.derive_value("nonce"));
         assert_ne!(
@@ -247,10 +249,11 @@ mod tests {
         assert_eq!(
             attempt.derive_value("verifier").len(),
             43,
-            "the length that RFC 7636 requires"
+            "the verifier must have the minimum length that RFC 7636 requires"
         );
         assert!(
-            restored.matches_state(&attempt.derive_value("state")) && !restored.matches_state("")
+            restored_attempt.matches_state(&attempt.derive_value("state"))
+                && !restored_attempt.matches_state("")
         );
         assert!(
             SignInAttempt::from_secret("").is_none()

@@ -1,10 +1,15 @@
 //! HTTP client for identity providers.
 //!
-//! Any principal that may create providers can choose the destination, as can the providers and
-//! their DNS servers. To prevent server-side request forgery, HTTPS is required, and loopback and
-//! link-local addresses are allowed only for local providers. The check applies to the resolved
-//! addresses, not to host names. Redirects are not followed, and nothing from a response is passed
-//! to the caller except public keys and the signing-in user's token.
+//! The destination of a request is not trusted. It can be chosen by any principal that may create
+//! providers, by the providers themselves, and by their DNS servers. These rules prevent
+//! server-side request forgery:
+//!
+//! - HTTPS is required, unless both the provider's URL and the requested URL are on localhost.
+//! - A host may resolve to a loopback or link-local address only if the provider is on localhost,
+//!   or `local_identity_providers` is set. The check applies to the resolved addresses, not to host
+//!   names.
+//! - Redirects are not followed.
+//! - The caller is never given a raw response, only public keys or the signing-in user's token.
 
 use super::issuer::{Issuer, IssuerError};
 use bytes::Bytes;
@@ -28,14 +33,15 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 4;
 /// Timeout for connecting. Shorter than [`FETCH_TIMEOUT`], to leave time for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for a DNS lookup whose result is optional, because the proxy can resolve the name.
+/// Timeout for the DNS lookup when a proxy is used. A failed lookup is not an error then, because
+/// the proxy can resolve the name itself.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FetchError {
     /// The URL is not allowed.
     #[error(
-        "{0} is not allowed: it must be an HTTPS URL of another machine, unless both it and the \
+        "{0} is not allowed: an identity provider's URL must use HTTPS and a remote host, unless both the URL and the \
          provider are on this machine"
     )]
     UrlNotAllowed(String),
@@ -78,12 +84,12 @@ pub async fn request(
     let uri: Uri = url
         .parse()
         .map_err(|_| FetchError::UrlNotAllowed(url.to_owned()))?;
-    let address = (host(&uri).to_owned(), port(&uri));
-    let lookup = async { Ok(lookup_host(address).await?.collect()) };
+    let host_and_port = (host(&uri).to_owned(), port(&uri));
+    let lookup = async { Ok(lookup_host(host_and_port).await?.collect()) };
     fetch_with_lookup(url, issuer, lookup, resource).await
 }
 
-/// Like `request`, with the host's addresses supplied by `lookup`.
+/// Like `request`, but `lookup` supplies the host's addresses.
 async fn fetch_with_lookup(
     url: &str,
     issuer: Issuer<'_>,
@@ -102,9 +108,9 @@ async fn fetch_with_lookup(
     }
     let fetch_error =
         |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
-    let exchange = async {
-        let blocks_local = !issuer.allows_local_addresses && !is_provider_local;
-        let addresses = if !blocks_local && is_proxied(&uri) {
+    let fetch_future = async {
+        let forbids_local_addresses = !issuer.allows_local_addresses && !is_provider_local;
+        let addresses = if !forbids_local_addresses && is_proxied(&uri) {
             // Let the proxy resolve the name, unless it resolves to a local address.
             let resolved_addresses = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), lookup)
                 .await
@@ -114,7 +120,8 @@ async fn fetch_with_lookup(
                 .filter(|addresses| addresses.iter().any(|address| is_local(address.ip())))
         } else {
             let resolved_addresses = lookup.await.map_err(|error| fetch_error(&error))?;
-            let is_permitted = |address: &SocketAddr| !blocks_local || !is_local(address.ip());
+            let is_permitted =
+                |address: &SocketAddr| !forbids_local_addresses || !is_local(address.ip());
             let permitted_addresses: Vec<_> = resolved_addresses
                 .iter()
                 .copied()
@@ -135,7 +142,7 @@ async fn fetch_with_lookup(
             .await
             .map_err(|error| fetch_error(&error))
     };
-    timeout(FETCH_TIMEOUT.scaled(), exchange)
+    timeout(FETCH_TIMEOUT.scaled(), fetch_future)
         .await
         .map_err(|_| fetch_error(&"timed out"))?
 }
@@ -162,8 +169,8 @@ async fn send_request(
     resource: Resource<'_>,
 ) -> Result<Bytes, HttpError> {
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    // Kubernetes serves its keys only as a JWK set, and responds with 406 to a request for plain
-    // JSON.
+    // Kubernetes serves its keys only as `application/jwk-set+json`, and responds with 406 to a
+    // request that accepts only plain JSON.
     let accept = match resource {
         Resource::Keys => "application/jwk-set+json, application/json",
         Resource::Discovery | Resource::Form(_) => "application/json",
@@ -201,8 +208,8 @@ async fn send_request(
     Ok(body.map_err(HttpError::Body)?.to_bytes())
 }
 
-/// Whether a URL may be requested. Only a local provider may use localhost, and plain HTTP is
-/// allowed only to localhost.
+/// Whether a URL may be requested. Only a provider that is itself on localhost may use localhost
+/// URLs. Plain HTTP is allowed only to localhost.
 fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     if uri
         .authority()
@@ -281,7 +288,7 @@ mod tests {
 
     #[test]
     fn loopback_and_link_local_addresses_are_local() {
-        let is_local_address = |address: &str| is_local(address.parse().unwrap());
+        let parses_as_local = |address: &str| is_local(address.parse().unwrap());
         for address in [
             "127.0.0.1",
             "127.9.9.9",
@@ -292,7 +299,7 @@ mod tests {
             "fe80::1",
             "::ffff:127.0.0.1",
         ] {
-            assert!(is_local_address(address), "{address}");
+            assert!(parses_as_local(address), "{address}");
         }
         for address in [
             "10.0.0.1",
@@ -301,7 +308,7 @@ mod tests {
             "2001:db8::1",
             "fd00::1",
         ] {
-            assert!(!is_local_address(address), "{address}");
+            assert!(!parses_as_local(address), "{address}");
         }
     }
 
@@ -327,8 +334,8 @@ mod tests {
             error.to_string().contains("local_identity_providers"),
             "{error}"
         );
-        // With `allows_local_addresses`, the first connection that the server accepts starts with a
-        // TLS handshake. The rejected fetch above therefore never connected.
+        // Retry with `allows_local_addresses`. The first connection that the server accepts must
+        // start with a TLS handshake, which shows that the rejected fetch above never connected.
         let read_first_byte = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()

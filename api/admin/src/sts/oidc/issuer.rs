@@ -17,41 +17,41 @@ pub enum IssuerError {
     /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
     #[error("invalid URL {0:?}: expected a form such as https://id.example")]
     InvalidUrl(String),
-    /// `ca_file` would have no effect.
+    /// `ca_file` is set, but would have no effect because no URL uses HTTPS.
     #[error("`ca_file` requires an https:// URL")]
     CaWithoutHttps,
     /// The CA file is unusable.
     #[error(transparent)]
     Tls(#[from] TlsClientError),
     /// The token file is unreadable.
-    #[error("cannot read {0}: {1}")]
+    #[error("cannot read the token file {0}: {1}")]
     Read(PathBuf, io::Error),
     /// The token file is empty, or not a valid header value.
-    #[error("{0} does not contain a token")]
+    #[error("the token file {0} does not contain a token")]
     NoToken(PathBuf),
     /// The task that reads the files panicked or was cancelled.
     #[error(transparent)]
     Task(#[from] JoinError),
 }
 
-/// Connection settings for one provider. They grant no trust: the provider must also be registered
-/// with IAM.
+/// Connection settings for one identity provider. Configuring a provider here does not make it
+/// trusted; the provider must also be registered with IAM.
 #[derive(Clone, Debug, Default)]
 pub struct IdentityProviderConfig {
     /// The issuer's URL.
     pub url: String,
     /// PEM certificates that replace the system's roots.
     pub ca_file: Option<PathBuf>,
-    /// A bearer token for the discovery document and the signing keys.
+    /// File with a bearer token to send when fetching the discovery document and the signing keys.
     pub token_file: Option<PathBuf>,
     /// URL from which to fetch the signing keys, bypassing discovery.
     pub jwks_url: Option<String>,
 }
 
 impl IdentityProviderConfig {
-    /// Whether these settings apply to `issuer`. A trailing slash is ignored.
-    pub fn matches_issuer(&self, issuer: &str) -> bool {
-        self.url.trim_end_matches('/') == issuer.trim_end_matches('/')
+    /// Whether these settings apply to the issuer at `issuer_url`. A trailing slash is ignored.
+    pub fn matches_issuer(&self, issuer_url: &str) -> bool {
+        self.url.trim_end_matches('/') == issuer_url.trim_end_matches('/')
     }
 
     /// Checks the URLs and reads the files, so that a mistake is reported at startup. Performs
@@ -140,11 +140,11 @@ impl Issuer<'_> {
         Ok(build_task.await??)
     }
 
-    /// Returns the `Authorization` header for a GET of `uri`.
+    /// Returns the `Authorization` header for a GET of `uri`, or `None` if no token should be sent.
     ///
-    /// A discovery document can name any host, so the token is sent only to the issuer's own
-    /// origin, or to a host with a certificate from the configured CA. The second case is needed
-    /// because Kubernetes advertises its keys at the API server's IP address.
+    /// A discovery document can name any host. The token is therefore sent only to the issuer's own
+    /// origin, or to a host whose certificate the configured CA has signed. The second case is for
+    /// Kubernetes, whose discovery document locates the keys at the API server's IP address.
     pub(super) async fn bearer_token(self, uri: &Uri) -> Result<Option<HeaderValue>, IssuerError> {
         let Some(IdentityProviderConfig {
             token_file: Some(file),
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn token_is_sent_only_to_issuer_origin_or_trusted_ca() {
+    async fn token_is_sent_only_to_issuer_origin_or_host_with_configured_ca() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "first\n").unwrap();
         let url = "https://id.example";

@@ -1,8 +1,8 @@
-//! Parses and verifies identity providers' signed JSON Web Tokens (RFC 7515, 7519), and parses
-//! their keys (RFC 7517).
+//! Parses and verifies the signed JSON Web Tokens of identity providers (RFC 7515, 7519), and
+//! parses the providers' keys (RFC 7517).
 //!
-//! The key determines which algorithms are accepted, never the token alone. A public RSA key is
-//! therefore never used as an HMAC secret, and unsigned tokens are rejected.
+//! A token's algorithm is accepted only if the key supports it. A public RSA key is therefore never
+//! used as an HMAC secret, and unsigned tokens are rejected.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -32,7 +32,7 @@ pub struct UnverifiedToken<'a> {
 struct Header {
     alg: String,
     kid: Option<String>,
-    /// Critical extensions. None is supported, so a token that has any is rejected.
+    /// Critical extensions. No extension is supported, so a token with this field is rejected.
     crit: Option<Value>,
 }
 
@@ -54,7 +54,7 @@ impl<'a> UnverifiedToken<'a> {
         })
     }
 
-    /// Returns the claimed issuer.
+    /// Returns the `iss` claim, which has not been verified.
     pub fn issuer(&self) -> Option<&str> {
         self.claim("iss")
     }
@@ -65,9 +65,9 @@ impl<'a> UnverifiedToken<'a> {
     }
 
     /// Verifies the signature, and returns the claims. Returns `None` if no key matches the token's
-    /// key id and algorithm, in which case the provider may have newer keys.
-    pub fn verify(&self, keys: &[Key]) -> Option<Result<&Claims, InvalidSignature>> {
-        let matches_key_id = |key: &&Key| match (&self.header.kid, &key.id) {
+    /// key id and algorithm, which may mean that the provider has rotated its keys.
+    pub fn verify(&self, keys: &[VerificationKey]) -> Option<Result<&Claims, InvalidSignature>> {
+        let matches_key_id = |key: &&VerificationKey| match (&self.header.kid, &key.id) {
             (Some(token_key_id), Some(id)) => token_key_id == id,
             (Some(_), None) => false,
             (None, _) => true,
@@ -78,17 +78,17 @@ impl<'a> UnverifiedToken<'a> {
         } else {
             algorithm_name.parse().ok()?
         };
-        let mut candidates = keys
+        let mut candidate_keys = keys
             .iter()
             .filter(matches_key_id)
             .filter(|key| key.supports(algorithm_name, algorithm))
             .peekable();
-        candidates.peek()?;
-        let is_valid = candidates.any(|key| {
+        candidate_keys.peek()?;
+        let is_valid = candidate_keys.any(|key| {
             jsonwebtoken::crypto::verify(
                 self.signature,
                 self.signing_input.as_bytes(),
-                &key.material,
+                &key.decoding_key,
                 algorithm,
             )
             .unwrap_or(false)
@@ -102,13 +102,13 @@ impl<'a> UnverifiedToken<'a> {
 pub struct InvalidSignature;
 
 /// A public key of a provider.
-pub struct Key {
+pub struct VerificationKey {
     id: Option<String>,
     /// The only algorithm that the key may be used with, if its JWK specifies one.
     algorithm: Option<String>,
     /// The algorithms that the key's type and curve support.
     supported_algorithms: &'static [Algorithm],
-    material: DecodingKey,
+    decoding_key: DecodingKey,
 }
 
 /// A key in JSON Web Key format.
@@ -127,33 +127,33 @@ struct Jwk {
 }
 
 /// Parses a JWK set, skipping keys of unsupported types and keys not meant for signatures.
-pub fn parse_key_set(document: &[u8]) -> Option<Vec<Key>> {
+pub fn parse_key_set(document: &[u8]) -> Option<Vec<VerificationKey>> {
     #[derive(Deserialize)]
     struct JwkSet {
         keys: Vec<Value>,
     }
-    let set: JwkSet = serde_json::from_slice(document).ok()?;
-    let keys = set
+    let jwk_set: JwkSet = serde_json::from_slice(document).ok()?;
+    let keys = jwk_set
         .keys
         .into_iter()
-        .filter_map(|key| Key::from_jwk(serde_json::from_value(key).ok()?));
+        .filter_map(|key| VerificationKey::from_jwk(serde_json::from_value(key).ok()?));
     Some(keys.take(KEYS_MAX).collect())
 }
 
-impl Key {
+impl VerificationKey {
     fn from_jwk(jwk: Jwk) -> Option<Self> {
         if jwk.purpose.is_some_and(|purpose| purpose != "sig") {
             return None;
         }
         let decode =
             |text: Option<String>| URL_SAFE_NO_PAD.decode(text?.trim_end_matches('=')).ok();
-        let ec_key = |x: Vec<u8>, y: Vec<u8>, length| {
-            (x.len() == length && y.len() == length)
+        let build_ec_key = |x: Vec<u8>, y: Vec<u8>, coordinate_len| {
+            (x.len() == coordinate_len && y.len() == coordinate_len)
                 .then(|| DecodingKey::from_ec_der(&[&[4][..], &x, &y].concat()))
         };
-        let (supported_algorithms, material): (&[Algorithm], _) =
+        let (supported_algorithms, decoding_key): (&[Algorithm], _) =
             match (jwk.kty.as_str(), jwk.crv.as_deref()) {
-                // Some providers add a leading zero byte for the sign.
+                // Some providers prepend a zero sign byte to the RSA parameters.
                 ("RSA", _) => {
                     let (n, e) = (
                         strip_leading_zeros(&decode(jwk.n)?),
@@ -166,11 +166,11 @@ impl Key {
                 }
                 ("EC", Some("P-256")) => (
                     &[Algorithm::ES256],
-                    ec_key(decode(jwk.x)?, decode(jwk.y)?, 32)?,
+                    build_ec_key(decode(jwk.x)?, decode(jwk.y)?, 32)?,
                 ),
                 ("EC", Some("P-384")) => (
                     &[Algorithm::ES384],
-                    ec_key(decode(jwk.x)?, decode(jwk.y)?, 48)?,
+                    build_ec_key(decode(jwk.x)?, decode(jwk.y)?, 48)?,
                 ),
                 ("OKP", Some("Ed25519")) => (
                     &[Algorithm::EdDSA],
@@ -182,7 +182,7 @@ impl Key {
             id: jwk.kid,
             algorithm: jwk.alg,
             supported_algorithms,
-            material,
+            decoding_key,
         })
     }
 
@@ -212,11 +212,12 @@ mod tests {
     };
     use serde_json::json;
 
-    /// The example token of RFC 7515, A.2. `RSA_MODULUS` is its public key.
+    /// The example token from RFC 7515, appendix A.2. `RSA_MODULUS` is the modulus of its public
+    /// key.
     const RS256_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJpc3MiOiJqb2UiLA0KICJleHAiOjEzMDA4MTkzODAsDQogImh0dHA6Ly9leGFtcGxlLmNvbS9pc19yb290Ijp0cnVlfQ.cC4hiUPoj9Eetdgtv3hF80EGrhuB__dzERat0XF9g2VtQgr9PJbu3XOiZj5RZmh7AAuHIm4Bh-0Qc_lF5YKt_O8W2Fp5jujGbds9uJdbF9CUAr7t1dnZcAcQjbKBYNX4BAynRFdiuB--f_nZLgrnbyTyWzO75vRK5h6xBArLIARNPvkSjtQBMHlb1L07Qe7K0GarZRmB_eSN9383LcOLn6_dO--xi12jzDwusC-eOkHWEsqtFZESc6BfI7noOPqvhJ1phCnvWh6IeYI2w9QOYEUipUTI8np6LbgGY9Fs98rqVt5AXLIhWkWywlVmtVrBp0igcN_IoypGlUPQGe77Rw";
     const RSA_MODULUS: &str = "ofgWCuLjybRlzo0tZWJjNiuSfb4p4fAkd_wWJcyQoTbji9k0l8W26mPddxHmfHQp-Vaw-4qPCJrcS2mJPMEzP1Pt0Bm4d4QlL-yRT-SFd2lZS-pCgNMsD1W_YpRPEwOWvG6b32690r2jZ47soMZo9wGzjb_7OMg0LOL-bSf63kpaSHSXndS5z5rexMdbBYUsLA9e-KXBdQOS-UTo7WTBEMa2R2CapHg665xsmtdVMTBQY4uDZlxvb3qCo5ZwKh9kG4LT6_I5IhlJH7aGhyxXFvUK-DWNmoudF8NAco9_h9iaGNj8q2ethFkMLs91kzk2PAcDTW9gb54h4FRWyuXpoQ";
 
-    fn keys_from_jwk(jwk: Value) -> Vec<Key> {
+    fn keys_from_jwk(jwk: Value) -> Vec<VerificationKey> {
         parse_key_set(json!({ "keys": [jwk] }).to_string().as_bytes()).unwrap()
     }
 
@@ -232,7 +233,7 @@ mod tests {
     }
 
     /// Returns whether the signature is valid, or `None` if no key matches.
-    fn check_signature(token: &str, keys: &[Key]) -> Option<bool> {
+    fn check_signature(token: &str, keys: &[VerificationKey]) -> Option<bool> {
         UnverifiedToken::parse(token)
             .expect("a well-formed token")
             .verify(keys)
@@ -248,7 +249,7 @@ mod tests {
             Some("joe")
         );
         let (signing_input, signature) = RS256_TOKEN.rsplit_once('.').unwrap();
-        // Tamper with the token, so that it expires a second later.
+        // Tamper with the token by making it expire one second later.
         let tampered_token = format!(
             "{}.{signature}",
             signing_input.replace("4MTkzODAs", "4MTkzODEs")
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn elliptic_curves_verify_and_algorithm_must_match_key() {
+    fn elliptic_curve_tokens_verify_only_with_matching_key_and_algorithm() {
         let rng = SystemRandom::new();
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &rng).unwrap();
         let key_pair =

@@ -1,8 +1,8 @@
 //! Validates tokens from OpenID Connect identity providers: issuer, audience and subject.
 //!
 //! A provider's keys are located through its discovery document, and cached for an hour. A token
-//! with an unknown key triggers a refresh, but at most every ten seconds across all callers,
-//! because tokens come from unauthenticated clients.
+//! with an unknown key triggers a refresh. Tokens come from unauthenticated clients, so refreshes
+//! are limited to one per provider every ten seconds.
 
 pub mod code_flow;
 mod fetch;
@@ -13,7 +13,7 @@ pub use issuer::{IdentityProviderConfig, Issuer, IssuerError, Issuers};
 pub use jwt::Claims;
 
 use fetch::Resource;
-use jwt::{Key, UnverifiedToken};
+use jwt::{UnverifiedToken, VerificationKey};
 use parking_lot::Mutex as Lock;
 use serde::Deserialize;
 use serde_json::Value;
@@ -30,7 +30,8 @@ use tokio::time::Instant;
 const KEYS_TTL: Duration = Duration::from_secs(3600);
 /// Minimum interval between key fetches, successful or not.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of providers with cached keys, the same as IAM's limit on providers.
+/// Maximum number of providers whose keys are cached. This equals IAM's limit on the number of
+/// providers.
 const PROVIDERS_MAX: usize = 100;
 /// Tolerated skew of a provider's clock.
 const CLOCK_SKEW_SECONDS: u64 = 60;
@@ -50,8 +51,8 @@ pub enum TokenError {
         /// The token's expiration time, in seconds since the Unix epoch.
         expires: u64,
     },
-    /// The provider's keys could not be fetched. The cause is only logged, because the caller is
-    /// unauthenticated.
+    /// The provider's keys could not be fetched. The cause is logged but not returned, because the
+    /// caller is unauthenticated.
     #[error("The identity provider could not be reached, or sent an invalid response")]
     Unreachable,
 }
@@ -69,12 +70,12 @@ impl From<ProviderError> for TokenError {
     fn from(error: ProviderError) -> Self {
         match error {
             ProviderError::Unreachable(_) => Self::Unreachable,
-            ProviderError::Malformed(message) => invalid_token(message),
+            ProviderError::Malformed(message) => invalid_token_error(message),
         }
     }
 }
 
-fn invalid_token(message: impl Into<String>) -> TokenError {
+fn invalid_token_error(message: impl Into<String>) -> TokenError {
     TokenError::Invalid(message.into())
 }
 
@@ -87,17 +88,18 @@ pub fn claimed_issuer(token: &str) -> Option<String> {
     UnverifiedToken::parse(token)?.issuer().map(str::to_owned)
 }
 
-/// Verifies that `provider` issued the token for one of its client ids and that the token is
-/// currently valid. Returns the token's claims.
+/// Verifies that the token was issued by `provider`, is addressed to one of the provider's
+/// registered client ids, and is currently valid. Returns the token's claims.
 pub async fn verify_token(
     token: &str,
     provider: &OidcProvider,
     now_s: u64,
     issuers: &Issuers,
 ) -> Result<Claims, TokenError> {
-    let token = UnverifiedToken::parse(token).ok_or_else(|| invalid_token(INVALID_JWT_MESSAGE))?;
+    let token =
+        UnverifiedToken::parse(token).ok_or_else(|| invalid_token_error(INVALID_JWT_MESSAGE))?;
     if token.issuer() != Some(provider.url.as_str()) {
-        return Err(invalid_token(
+        return Err(invalid_token_error(
             "The token was issued by a different identity provider",
         ));
     }
@@ -110,23 +112,23 @@ pub async fn verify_token(
         keys = cache.get_or_fetch(true, issuer).await?;
     }
     let no_key_error =
-        || invalid_token("Couldn't retrieve verification key from your identity provider");
+        || invalid_token_error("Couldn't retrieve verification key from your identity provider");
     let verification = token.verify(&keys).ok_or_else(no_key_error)?;
     let bad_signature_message = "The token's signature does not match the identity provider's key";
-    let claims = verification.map_err(|_| invalid_token(bad_signature_message))?;
+    let claims = verification.map_err(|_| invalid_token_error(bad_signature_message))?;
     check_validity_period(claims, now_s)?;
     if !audiences(claims)
         .iter()
         .any(|audience| provider.client_ids.contains(*audience))
     {
-        return Err(invalid_token("Incorrect token audience"));
+        return Err(invalid_token_error("Incorrect token audience"));
     }
     if claims
         .get("sub")
         .and_then(Value::as_str)
         .is_none_or(str::is_empty)
     {
-        return Err(invalid_token("Missing a required claim: sub"));
+        return Err(invalid_token_error("Missing a required claim: sub"));
     }
     Ok(claims.clone())
 }
@@ -135,7 +137,7 @@ pub async fn verify_token(
 /// `aud`.
 pub fn audiences(claims: &Claims) -> Vec<&str> {
     match claims.get("azp").and_then(Value::as_str) {
-        Some(party) => vec![party],
+        Some(authorized_party) => vec![authorized_party],
         None => claim_strings(claims.get("aud")),
     }
 }
@@ -157,21 +159,21 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
             .and_then(Value::as_f64)
             .map(|seconds| seconds.max(0.0) as u64)
     };
-    let expires_at =
-        timestamp_claim("exp").ok_or_else(|| invalid_token("Missing a required claim: exp"))?;
-    if expires_at.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
+    let expires_at_s = timestamp_claim("exp")
+        .ok_or_else(|| invalid_token_error("Missing a required claim: exp"))?;
+    if expires_at_s.saturating_add(CLOCK_SKEW_SECONDS) <= now_s {
         return Err(TokenError::Expired {
             now: now_s,
-            expires: expires_at,
+            expires: expires_at_s,
         });
     }
-    let latest_not_before = now_s.saturating_add(CLOCK_SKEW_SECONDS);
+    let max_not_before_s = now_s.saturating_add(CLOCK_SKEW_SECONDS);
     if ["nbf", "iat"]
         .into_iter()
         .filter_map(timestamp_claim)
-        .any(|not_before| not_before > latest_not_before)
+        .any(|not_before_s| not_before_s > max_not_before_s)
     {
-        return Err(invalid_token(
+        return Err(invalid_token_error(
             "Token is not valid yet: check the clocks of the identity provider and the gateway",
         ));
     }
@@ -186,14 +188,14 @@ struct KeyCache {
 
 #[derive(Default)]
 struct KeyCacheState {
-    last_attempt: Option<Instant>,
-    cached_keys: Option<(Instant, Arc<Vec<Key>>)>,
+    last_fetch_attempt_at: Option<Instant>,
+    cached_keys: Option<(Instant, Arc<Vec<VerificationKey>>)>,
     /// The error of the last failed fetch.
     error: Option<TokenError>,
 }
 
 impl KeyCacheState {
-    fn unexpired_keys(&self) -> Result<Arc<Vec<Key>>, TokenError> {
+    fn unexpired_keys(&self) -> Result<Arc<Vec<VerificationKey>>, TokenError> {
         match &self.cached_keys {
             Some((fetched_at, keys)) if fetched_at.elapsed() < KEYS_TTL.scaled() => {
                 Ok(keys.clone())
@@ -213,8 +215,8 @@ impl KeyCache {
             return cache.clone();
         }
         if caches.len() >= PROVIDERS_MAX {
-            // IAM limits the number of providers, so a full cache must contain deleted ones. Clear
-            // the cache; keys are fetched again on demand.
+            // The cache holds as many providers as IAM allows, so a full cache must include
+            // providers that have been deleted. Clear it; keys are fetched again on demand.
             caches.clear();
         }
         let cache = Arc::new(Self {
@@ -225,21 +227,21 @@ impl KeyCache {
         cache
     }
 
-    /// Returns the keys, fetching them if they are stale or `force_refresh` is set, subject to the
-    /// rate limit. Concurrent callers share one fetch.
+    /// Returns the keys, first fetching them if they have expired or `force_refresh` is set.
+    /// Fetches at most once per `MIN_FETCH_INTERVAL`. Concurrent callers share one fetch.
     async fn get_or_fetch(
         &self,
         force_refresh: bool,
         issuer: Issuer<'_>,
-    ) -> Result<Arc<Vec<Key>>, TokenError> {
+    ) -> Result<Arc<Vec<VerificationKey>>, TokenError> {
         let mut state = self.state.lock().await;
-        let recently_fetched = state
-            .last_attempt
+        let was_recently_fetched = state
+            .last_fetch_attempt_at
             .is_some_and(|attempted_at| attempted_at.elapsed() < MIN_FETCH_INTERVAL.scaled());
-        if recently_fetched || !force_refresh && state.unexpired_keys().is_ok() {
+        if was_recently_fetched || !force_refresh && state.unexpired_keys().is_ok() {
             return state.unexpired_keys();
         }
-        state.last_attempt = Some(Instant::now());
+        state.last_fetch_attempt_at = Some(Instant::now());
         match fetch_keys(issuer).await {
             Ok(keys) => state.cached_keys = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
@@ -271,13 +273,13 @@ struct DiscoveryDocument {
 
 /// Fetches a provider's keys from the configured `jwks_url`, or else from the URL in its discovery
 /// document.
-async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
+async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<VerificationKey>, ProviderError> {
     let jwks = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
-        // The operator chose this URL, so it is trusted like the issuer's own.
+        // The operator configured this URL, so trust it as much as the issuer's own URL.
         Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
         None => {
             fetch::request(
-                &fetch_discovery(issuer).await?.jwks_uri,
+                &fetch_discovery_document(issuer).await?.jwks_uri,
                 issuer,
                 Resource::Keys,
             )
@@ -285,23 +287,25 @@ async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
         }
     };
     jwt::parse_key_set(&jwks).ok_or(ProviderError::Malformed(
-        "The provider's keys are malformed",
+        "The identity provider's key set (JWKS) is malformed",
     ))
 }
 
-async fn fetch_discovery(issuer: Issuer<'_>) -> Result<DiscoveryDocument, ProviderError> {
+async fn fetch_discovery_document(issuer: Issuer<'_>) -> Result<DiscoveryDocument, ProviderError> {
     let url = issuer.url;
     let discovery_url = format!(
         "{}/.well-known/openid-configuration",
         url.trim_end_matches('/')
     );
-    let document = fetch::request(&discovery_url, issuer, Resource::Discovery).await?;
-    let discovery: DiscoveryDocument = serde_json::from_slice(&document)
-        .map_err(|_| ProviderError::Malformed("The provider's discovery document is malformed"))?;
-    if discovery.issuer != url {
+    let document_bytes = fetch::request(&discovery_url, issuer, Resource::Discovery).await?;
+    let discovery_document: DiscoveryDocument =
+        serde_json::from_slice(&document_bytes).map_err(|_| {
+            ProviderError::Malformed("The identity provider's discovery document is malformed")
+        })?;
+    if discovery_document.issuer != url {
         return Err(ProviderError::Malformed(
-            "The issuer in the provider's discovery document does not match its URL",
+            "The issuer in the provider's discovery document does not match the provider's URL",
         ));
     }
-    Ok(discovery)
+    Ok(discovery_document)
 }

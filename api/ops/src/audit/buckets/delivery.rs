@@ -1,10 +1,10 @@
-//! Delivers buffered access logs as objects, through the regular PUT path, on behalf of the
-//! bucket's owner.
+//! Delivers buffered access log lines by storing them as objects in the target bucket. The objects
+//! are written through the regular PUT path, on behalf of the bucket's owner.
 
 use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::datetime_from_ms;
 use crate::encryption::WriteEncryption;
-use crate::requester::LogDelivery;
+use crate::requester::LogDeliveryDecision;
 use crate::transfer::{
     AccessError, Authorize, BodySummary, ComputedDigests, Destination, Source, SourceError,
     WriteError,
@@ -26,8 +26,8 @@ const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
-/// Flushes the logs after each `interval`, whenever a stream has buffered enough for a log object,
-/// and once more at shutdown.
+/// Flushes the logs every `interval`, whenever a log stream reaches the flush threshold, and once
+/// more at shutdown.
 pub async fn run_delivery_loop(
     backend: &dyn Backend,
     logs: &BucketLogs,
@@ -49,29 +49,29 @@ pub async fn run_delivery_loop(
 }
 
 impl BucketLogs {
-    /// Stores all buffered lines. Lines that cannot be stored are kept for the next flush, unless
-    /// the failure is an access error.
+    /// Stores all buffered lines. If a write fails with an access error, its lines are dropped.
+    /// After any other error, they are kept for the next flush.
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines {
             streams,
-            dropped_lines: dropped,
+            dropped_lines: dropped_line_count,
             ..
         } = std::mem::take(&mut *self.0.pending.lock());
-        if dropped > 0 {
+        if dropped_line_count > 0 {
             tracing::warn!(
-                lines = dropped,
-                "dropped bucket access log lines: the buffer was full"
+                lines = dropped_line_count,
+                "dropped bucket access log lines: the gateway's log buffer was full"
             );
         }
         for (stream, lines) in streams {
             let Some(key) = stream.generate_key(region, now_ms()) else {
-                self.drop_lines(&lines);
+                self.count_dropped_lines(&lines);
                 continue;
             };
             match stream.store(backend, key, &lines).await {
                 Ok(()) => {}
                 Err(WriteError::Access(error)) => {
-                    self.drop_lines(&lines);
+                    self.count_dropped_lines(&lines);
                     let (source, target) = (&stream.source_bucket, &stream.target.bucket);
                     tracing::warn!(
                         %source,
@@ -95,26 +95,27 @@ impl BucketLogs {
 }
 
 impl LogTarget {
-    /// Generates a key for a log object of `source`. Returns `None` if the prefix is too long.
+    /// Generates the key for a new log object of `source_bucket`. Returns `None` if the prefix
+    /// makes the key too long.
     pub fn generate_key(
         &self,
-        source: &BucketName,
+        source_bucket: &BucketName,
         region: &str,
         time_ms: u64,
     ) -> Option<ObjectKey> {
         let datetime = datetime_from_ms(time_ms);
-        let (time, suffix) = (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
+        let (timestamp, suffix) = (datetime.format(TIME_FORMAT).ok()?, rand::random::<u64>());
         let partition_prefix = match self.keys {
             LogKeyFormat::Unsaid | LogKeyFormat::Simple => String::new(),
             LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {
                 format!(
-                    "{ACCOUNT}/{region}/{source}/{}/",
+                    "{ACCOUNT}/{region}/{source_bucket}/{}/",
                     datetime.format(DATE_PATH_FORMAT).ok()?
                 )
             }
         };
         ObjectKey::new(&format!(
-            "{}{partition_prefix}{time}-{suffix:016X}",
+            "{}{partition_prefix}{timestamp}-{suffix:016X}",
             self.prefix
         ))
         .ok()
@@ -168,8 +169,8 @@ impl LogStream {
     }
 }
 
-/// Allows delivery if the target bucket has the same owner as the source bucket, and the target's
-/// policy does not deny the write.
+/// Allows delivery if the target bucket has the same owner as the source bucket, and the target
+/// bucket's policy does not deny the write.
 struct LogDeliveryAuthorizer<'a> {
     stream: &'a LogStream,
     target_bucket: BucketName,
@@ -178,13 +179,16 @@ struct LogDeliveryAuthorizer<'a> {
 
 impl Authorize for LogDeliveryAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
-        let target = config.buckets.get(&self.target_bucket);
-        let target = target.ok_or(AccessError::NoSuchBucket)?;
-        let is_denied =
-            LogDelivery::evaluate(config, &self.stream.source_bucket, target, &self.key)
-                == LogDelivery::Denied;
-        if target.owner == self.stream.owner && !is_denied {
-            Ok(target.clone())
+        let target_bucket = config.buckets.get(&self.target_bucket);
+        let target_bucket = target_bucket.ok_or(AccessError::NoSuchBucket)?;
+        let is_denied = LogDeliveryDecision::evaluate(
+            config,
+            &self.stream.source_bucket,
+            target_bucket,
+            &self.key,
+        ) == LogDeliveryDecision::Denied;
+        if target_bucket.owner == self.stream.owner && !is_denied {
+            Ok(target_bucket.clone())
         } else {
             Err(AccessError::Denied)
         }

@@ -47,7 +47,8 @@ const SUBRESOURCES: [(&str, &str); 31] = [
     ("quota", "QUOTA"),
 ];
 
-/// One request in a bucket's access log. Strings are as the client sent them.
+/// One request in a bucket's access log. Strings hold the client's input, not yet escaped or
+/// truncated.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AccessLogEntry<'a> {
     /// Arrival time, in milliseconds since the Unix epoch.
@@ -69,7 +70,7 @@ pub struct AccessLogEntry<'a> {
     pub bytes_sent: u64,
     /// Size of the whole object.
     pub object_size: Option<u64>,
-    /// Time to the last byte of the response.
+    /// Time from the arrival of the request to the last byte of the response.
     pub total_ms: u64,
     /// Time from the last byte of the request to the first byte of the response.
     pub turn_around_ms: Option<u64>,
@@ -82,7 +83,7 @@ pub struct AccessLogEntry<'a> {
     /// The TLS cipher suite, by its OpenSSL name.
     pub cipher: Option<&'a str>,
     /// `AuthHeader` or `QueryString`.
-    pub authentication: Option<&'a str>,
+    pub authentication_type: Option<&'a str>,
     /// The request's `Host` header.
     pub host: Option<&'a str>,
     /// The TLS version, such as `TLSv1.3`.
@@ -99,15 +100,15 @@ impl AccessLogEntry<'_> {
         let client_ip = self
             .client_ip
             .map(|address| address.to_canonical().to_string());
-        let (method, url, version) = self.request_line;
+        let (method, url, http_version) = self.request_line;
         let request_line = format!(
-            "{} {} {version}",
+            "{} {} {http_version}",
             truncate(method, METHOD_BYTES_MAX),
             truncate(url, FIELD_BYTES_MAX)
         );
         let mut line = String::with_capacity(512);
-        // Writing to a `String` cannot fail. Host id, access point and `aclRequired` are always
-        // `-`.
+        // Writing to a `String` cannot fail. The host id, access point and `aclRequired` fields are
+        // always `-`.
         let _ = writeln!(
             line,
             "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} \
@@ -136,7 +137,7 @@ impl AccessLogEntry<'_> {
             escape_unquoted(self.version_id),
             escape_unquoted(self.signature_version),
             escape_unquoted(self.cipher),
-            escape_unquoted(self.authentication),
+            escape_unquoted(self.authentication_type),
             escape_unquoted(truncate_header(self.host).as_deref()),
             escape_unquoted(self.tls_version),
         );

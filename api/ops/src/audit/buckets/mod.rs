@@ -1,5 +1,5 @@
-//! S3 server access logging. Each gateway buffers lines in Amazon's format, and stores them as
-//! objects in the target bucket that the owner has configured.
+//! S3 server access logging. Each gateway buffers log lines in Amazon's format, and stores them as
+//! objects in the target bucket that the source bucket's owner has configured.
 //!
 //! Delivery is best effort, as on S3: buffered lines are lost if a gateway crashes, and lines are
 //! dropped when the buffer is full.
@@ -20,11 +20,12 @@ use tenfour_metadata_client::api::cluster::BucketSettings;
 use tenfour_types::BucketName;
 use tokio::sync::Notify;
 
-/// Name of the bucket document that holds the logging configuration.
+/// Key under which the logging configuration is stored in a bucket's settings.
 pub const LOGGING_DOCUMENT: &str = "logging";
 /// Maximum total size of the buffered lines.
 const BUFFER_BYTES_MAX: usize = 16 << 20;
-/// Limit per log stream, so that one busy bucket leaves space for the others.
+/// Maximum size of one log stream's buffered lines, so that a busy bucket leaves space for the
+/// others.
 const STREAM_BYTES_MAX: usize = BUFFER_BYTES_MAX / 4;
 /// A log stream is flushed when it reaches this size.
 const FLUSH_THRESHOLD_BYTES: usize = 1 << 20;
@@ -54,7 +55,8 @@ pub enum LogKeyFormat {
 }
 
 impl LogTarget {
-    /// Returns the log target in a bucket's settings, if logging is configured.
+    /// Returns the log target in a bucket's settings. The outer `Option` is `None` if logging is
+    /// not configured. The inner one is `None` if the configuration cannot be parsed.
     pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
         let text = settings.documents.get(LOGGING_DOCUMENT)?;
         Some(
@@ -65,7 +67,7 @@ impl LogTarget {
     }
 }
 
-/// Groups log lines: lines of the same stream are delivered in the same object.
+/// Identifies a log stream: the lines that are buffered together and delivered in the same object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LogStream {
     source_bucket: BucketName,
@@ -75,14 +77,14 @@ struct LogStream {
     day: Option<u64>,
 }
 
-/// The buffer of undelivered lines, shared between clones.
+/// The buffer of undelivered access log lines of all buckets. Clones share the buffer.
 #[derive(Clone, Default)]
 pub struct BucketLogs(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
     pending: Mutex<PendingLines>,
-    /// Notified when a stream has enough lines for an object.
+    /// Notified when a stream reaches `FLUSH_THRESHOLD_BYTES`.
     flush_needed: Notify,
     /// Total number of dropped lines.
     dropped_lines: Arc<AtomicU64>,
@@ -114,13 +116,13 @@ impl BucketLogs {
     }
 
     /// Returns the bucket's log, if logging is enabled for it.
-    pub fn for_bucket(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
-        let bucket_entry = config.buckets.get(bucket)?;
+    pub fn for_bucket(&self, bucket_name: &BucketName, config: &Config) -> Option<BucketLog> {
+        let bucket_entry = config.buckets.get(bucket_name)?;
         let target =
             (*LogTarget::from_settings(config.settings.get(&bucket_entry.id)?)?).clone()?;
         Some(BucketLog {
             logs: self.clone(),
-            source_bucket: bucket.clone(),
+            source_bucket: bucket_name.clone(),
             owner: bucket_entry.owner.clone(),
             target,
         })
@@ -131,7 +133,7 @@ impl BucketLogs {
         self.0.pending.lock().streams.is_empty()
     }
 
-    fn drop_lines(&self, lines: &str) -> u64 {
+    fn count_dropped_lines(&self, lines: &str) -> u64 {
         let count = lines.matches('\n').count() as u64;
         self.0.dropped_lines.fetch_add(count, Ordering::Relaxed);
         count
@@ -145,7 +147,7 @@ impl BucketLogs {
         if pending.bytes + lines.len() > BUFFER_BYTES_MAX
             || stream_bytes + lines.len() > STREAM_BYTES_MAX
         {
-            pending.dropped_lines += self.drop_lines(lines);
+            pending.dropped_lines += self.count_dropped_lines(lines);
             return false;
         }
         pending.bytes += lines.len();
@@ -162,21 +164,21 @@ impl BucketLog {
         const DAY_MS: u64 = 86_400_000;
         let day = (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
         let Self {
-            source_bucket: source,
+            source_bucket: source_bucket_name,
             owner,
             target,
             ..
         } = self;
         let stream = LogStream {
-            source_bucket: source.clone(),
+            source_bucket: source_bucket_name.clone(),
             owner: owner.clone(),
             target: target.clone(),
             day,
         };
-        if self
-            .logs
-            .append(stream, &entry.format_line(owner, source.as_str()))
-        {
+        if self.logs.append(
+            stream,
+            &entry.format_line(owner, source_bucket_name.as_str()),
+        ) {
             self.logs.0.flush_needed.notify_one();
         }
     }
@@ -222,10 +224,10 @@ mod tests {
         for _ in 0..5000 {
             busy_log.write(&entry);
         }
-        let dropped_before = dropped_lines.load(Ordering::Relaxed);
-        assert!(dropped_before > 0);
+        let initial_dropped_count = dropped_lines.load(Ordering::Relaxed);
+        assert!(initial_dropped_count > 0);
         quiet_log.write(&entry);
-        assert_eq!(dropped_lines.load(Ordering::Relaxed), dropped_before);
+        assert_eq!(dropped_lines.load(Ordering::Relaxed), initial_dropped_count);
         let pending = logs.0.pending.lock();
         assert!(
             pending.streams.len() == 2

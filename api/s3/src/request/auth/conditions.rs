@@ -9,7 +9,7 @@ use hyper::header::DATE;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Uri};
 use tenfour_access::Context;
-use tenfour_ops::attributes::is_attribute;
+use tenfour_ops::attributes::is_attribute_header;
 use tenfour_ops::condition_keys::{ConditionValue, from_headers};
 use tenfour_ops::now_ms;
 use tenfour_ops::requester::ConditionSource;
@@ -23,11 +23,13 @@ const QUERY_CONDITION_KEYS: [(&str, &str); 4] = [
     ("versionId", "s3:VersionId"),
 ];
 
-/// Subresources whose PUT has its attributes in the body instead of in headers.
+/// Subresources whose PUT carries the object attribute (tags, retention or legal hold) in the body,
+/// not in headers.
 const BODY_ATTRIBUTE_SUBRESOURCES: [&str; 3] = ["tagging", "retention", "legal-hold"];
 
-/// A request as the client sent it, before it is rewritten for the S3 library.
-pub struct HttpConditions {
+/// The source of a request's condition keys: the request as the client sent it, before it is
+/// rewritten for the S3 library.
+pub struct HttpConditionSource {
     headers: HeaderMap,
     uri: Uri,
     is_tls: bool,
@@ -46,9 +48,9 @@ enum SignatureType {
     Anonymous,
 }
 
-impl HttpConditions {
-    /// Captures a request. `is_rdma_control` marks RDMA control requests, whose headers do not
-    /// describe their object.
+impl HttpConditionSource {
+    /// Captures a request. `is_rdma_control` marks an RDMA control request, whose headers do not
+    /// describe the object that it transfers.
     pub fn new(
         parts: &Parts,
         signature: &SignatureKind,
@@ -88,14 +90,14 @@ impl HttpConditions {
         })
     }
 
-    /// Whether a header may become a condition key. The header must either describe the client or
-    /// be honoured by the operation.
+    /// Whether a header may become a condition key. The header must either describe the client, or
+    /// be one that the operation acts on.
     fn header_applies(&self, name: &str, query: &Query) -> bool {
         match name {
             "user-agent" | "referer" => true,
             // A form uses fields instead of headers.
             _ if self.is_rdma_control || self.signature == SignatureType::Form => false,
-            _ => !(is_attribute(name) && query.has_any(&BODY_ATTRIBUTE_SUBRESOURCES)),
+            _ => !(is_attribute_header(name) && query.has_any(&BODY_ATTRIBUTE_SUBRESOURCES)),
         }
     }
 }
@@ -111,7 +113,7 @@ fn signature_age_condition(signed_at: &str) -> Option<ConditionValue> {
 }
 
 /// Returns the condition keys for a form's signature, which is in the body. `date` is the
-/// `x-amz-date` field, which only SigV4 signs.
+/// `x-amz-date` field. SigV2 does not sign that field, so it is ignored for SigV2.
 pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
     let version_condition = (
         "s3:signatureversion".to_owned(),
@@ -123,10 +125,10 @@ pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<Conditi
         .collect()
 }
 
-impl ConditionSource for HttpConditions {
-    fn add_to(&self, context: &mut Context) {
+impl ConditionSource for HttpConditionSource {
+    fn add_to_context(&self, context: &mut Context) {
         context.add("aws:SecureTransport", self.is_tls.to_string());
-        let (auth_type, version) = match self.signature {
+        let (auth_type, signature_version) = match self.signature {
             SignatureType::HeaderV4 => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
             SignatureType::HeaderV2 => (Some("REST-HEADER"), Some("AWS")),
             SignatureType::PresignedV4 => (Some("REST-QUERY-STRING"), Some("AWS4-HMAC-SHA256")),
@@ -137,7 +139,7 @@ impl ConditionSource for HttpConditions {
         auth_type
             .into_iter()
             .for_each(|auth_type| context.add("s3:authType", auth_type));
-        version
+        signature_version
             .into_iter()
             .for_each(|version| context.add("s3:signatureversion", version));
         let Some(query) = Query::parse(self.uri.query()) else {
@@ -158,17 +160,17 @@ impl ConditionSource for HttpConditions {
         let mut headers = self.headers.clone();
         let mut sha256 = None;
         if self.signature == SignatureType::PresignedV4 {
-            // Errors are ignored: such a request is rejected anyway.
+            // Ignore errors: a request whose parameters cannot be merged is rejected elsewhere.
             let _ = merge_amz_parameters(&mut headers, &query);
             sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
         }
-        let header = |name: &str| {
+        let get_header = |name: &str| {
             let sha256_from_query = || sha256.clone().filter(|_| name == "x-amz-content-sha256");
             joined_values(&headers, name)
                 .or_else(sha256_from_query)
                 .filter(|_| self.header_applies(name, &query))
         };
-        for (name, value) in from_headers(header) {
+        for (name, value) in from_headers(get_header) {
             context.add(&name, value);
         }
     }
@@ -181,8 +183,8 @@ mod tests {
 
     fn context_for(uri: &str, headers: &[(&str, &str)], signature: &SignatureKind) -> Context {
         let mut context = Context::default();
-        HttpConditions::new(&parts("GET", uri, headers), signature, true, false)
-            .add_to(&mut context);
+        HttpConditionSource::new(&parts("GET", uri, headers), signature, true, false)
+            .add_to_context(&mut context);
         context
     }
 
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn condition_keys_match_operation_header_handling() {
+    fn condition_keys_have_the_values_that_the_operation_uses() {
         let tag_value = |uri, headers: &[(&str, &str)], signature| {
             let context = context_for(uri, headers, signature);
             context

@@ -4,21 +4,21 @@
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 
-const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
+const COPY_SOURCE_HEADER: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
 /// Returns the replacement header, if the copy source needs rewriting.
 pub fn rewrite_header(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
-    let original_value = headers.get(COPY_SOURCE)?;
-    let encode = |byte: &u8| match byte {
+    let original_value = headers.get(COPY_SOURCE_HEADER)?;
+    let encode_byte = |byte: &u8| match byte {
         b'+' => "%20".to_owned(),
         byte if byte.is_ascii() => char::from(*byte).to_string(),
         byte => format!("%{byte:02X}"),
     };
-    let source: String = original_value.as_bytes().iter().map(encode).collect();
+    let source: String = original_value.as_bytes().iter().map(encode_byte).collect();
     let rewritten_value = HeaderValue::from_str(&source)
         .ok()
         .filter(|source| source != original_value)?;
-    Some((COPY_SOURCE, Some(rewritten_value)))
+    Some((COPY_SOURCE_HEADER, Some(rewritten_value)))
 }
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ mod tests {
         let rewrite = |source: &str| {
             let source = HeaderValue::from_bytes(source.as_bytes()).unwrap();
             let (_, rewritten_value) =
-                rewrite_header(&HeaderMap::from_iter([(COPY_SOURCE, source)]))?;
+                rewrite_header(&HeaderMap::from_iter([(COPY_SOURCE_HEADER, source)]))?;
             Some(rewritten_value?.to_str().unwrap().to_owned())
         };
         assert_eq!(rewrite("/b/a+b%2Bc").as_deref(), Some("/b/a%20b%2Bc"));

@@ -9,9 +9,9 @@ use tenfour_ops::dates::http_date;
 use time::format_description::well_known::{Iso8601, Rfc2822, Rfc3339};
 use time::{OffsetDateTime, PrimitiveDateTime};
 
-/// The date headers, each with a flag that is true if an invalid date is ignored (RFC 9110, section
-/// 13.1.3). The flag is false where the operation, such as a copy, must not proceed on a condition
-/// that could not be parsed.
+/// The date headers, each with a flag that says whether an invalid date is ignored (RFC 9110,
+/// section 13.1.3). The flag is false for conditions that must not be skipped, such as the
+/// conditions on a copy's source.
 const DATE_HEADERS: [(&str, bool); 7] = [
     ("expires", true),
     ("if-modified-since", true),
@@ -96,7 +96,7 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
         .ok()
 }
 
-/// Rewrites an obsolete HTTP date format (RFC 850 or asctime) in the current field order.
+/// Converts a date in an obsolete HTTP format (RFC 850 or asctime) to the field order of RFC 2822.
 fn reorder_obsolete_format(text: &str) -> Option<String> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match *words {

@@ -35,7 +35,8 @@ const XML_SUBRESOURCES: [&str; 16] = [
     "website",
 ];
 
-/// The tags of a CreateBucket request, which s3s drops, as a standalone `Tagging` document.
+/// The tags of a CreateBucket request, saved as a standalone `Tagging` document because s3s drops
+/// them.
 #[derive(Clone)]
 pub struct BucketTags(pub String);
 
@@ -44,15 +45,16 @@ pub struct BucketTags(pub String);
 pub struct BlockedEncryptionTypes(pub String);
 
 /// Returns whether the body is the XML document of a supported operation: keys to delete, a list of
-/// parts, or a configuration. Only for requests that do not carry object data.
-pub fn is_document(parts: &Parts) -> bool {
+/// parts, or a configuration. Call this only for requests that do not carry object data.
+pub fn has_xml_body(parts: &Parts) -> bool {
     let query = parts.uri.query();
-    let has_any = |names: &[&str]| Query::parse(query).is_some_and(|query| query.has_any(names));
+    let has_any_parameter =
+        |names: &[&str]| Query::parse(query).is_some_and(|query| query.has_any(names));
     match parts.method {
-        Method::POST => has_any(&["delete", "uploadId"]),
+        Method::POST => has_any_parameter(&["delete", "uploadId"]),
         Method::PUT => {
             !parts.headers.contains_key("x-amz-copy-source")
-                && (has_any(&XML_SUBRESOURCES)
+                && (has_any_parameter(&XML_SUBRESOURCES)
                     || reject_unknown_subresource("CreateBucket", query).is_ok())
         }
         _ => false,
@@ -63,11 +65,12 @@ pub fn is_document(parts: &Parts) -> bool {
 /// against the original bytes.
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
     let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
-    // Other body errors are reported by the code that receives the body.
+    // s3s hides the cause of a read failure, so report it as a signature mismatch. If the body
+    // failed for another reason, that error is recorded in `BodyState` and replaces this one.
     let read_result = request.input.store_all_limited(max_bytes).await;
     let xml = read_result.map_err(|_| to_s3_error(SourceError::SignatureMismatch))?;
     if is_aws_chunked(&request.headers) {
-        let expected = ExpectedDigests::for_document(&request.headers, request.uri.query())
+        let expected_digests = ExpectedDigests::for_document(&request.headers, request.uri.query())
             .map_err(to_s3_error)?;
         let trailers = request
             .trailing_headers
@@ -75,7 +78,7 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
             .and_then(s3s::TrailingHeaders::take);
         verify(
             &xml,
-            &expected,
+            &expected_digests,
             &header_pairs(&trailers.unwrap_or_default()),
         )
         .map_err(to_s3_error)?;
@@ -84,7 +87,7 @@ pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
         return Ok(Body::empty());
     }
     let document = normalize(&xml).map_err(to_s3_error)?;
-    if let Some(tags) = bucket_tags(&document) {
+    if let Some(tags) = extract_bucket_tags(&document) {
         request.extensions.insert(tags);
     }
     if let Some((remaining_document, blocked_types)) = split_blocked_types(&document) {
@@ -108,7 +111,7 @@ fn split_blocked_types(document: &[u8]) -> Option<(String, BlockedEncryptionType
 }
 
 /// Extracts the tags from a `CreateBucketConfiguration`.
-fn bucket_tags(document: &[u8]) -> Option<BucketTags> {
+fn extract_bucket_tags(document: &[u8]) -> Option<BucketTags> {
     let text = std::str::from_utf8(document)
         .ok()?
         .strip_prefix("<CreateBucketConfiguration>")?;
@@ -136,7 +139,7 @@ mod tests {
     #[test]
     fn xml_documents_are_distinguished_from_other_bodies() {
         let is_xml_request = |method: &str, uri: &str| {
-            is_document(
+            has_xml_body(
                 &Request::builder()
                     .method(method)
                     .uri(uri)
@@ -166,13 +169,16 @@ mod tests {
     fn create_bucket_tags_are_extracted() {
         let configuration = "<CreateBucketConfiguration><LocationConstraint>x</LocationConstraint><Tags><Tag><Key>a</Key>\
                              <Value>&lt;/Tags></Value></Tag></Tags></CreateBucketConfiguration>";
-        let tags = bucket_tags(configuration.as_bytes()).unwrap().0;
+        let tags = extract_bucket_tags(configuration.as_bytes()).unwrap().0;
         assert!(
             tags.starts_with("<Tagging><TagSet><Tag>")
                 && tags.ends_with("</Tag></TagSet></Tagging>"),
             "{tags}"
         );
-        assert!(bucket_tags(b"<CreateBucketConfiguration></CreateBucketConfiguration>").is_none());
-        assert!(bucket_tags(b"<Tagging><Tags></Tags></Tagging>").is_none());
+        assert!(
+            extract_bucket_tags(b"<CreateBucketConfiguration></CreateBucketConfiguration>")
+                .is_none()
+        );
+        assert!(extract_bucket_tags(b"<Tagging><Tags></Tags></Tagging>").is_none());
     }
 }

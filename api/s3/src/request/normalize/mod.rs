@@ -1,18 +1,20 @@
 //! Normalises requests that S3 accepts but the stricter s3s rejects:
 //!
-//! - An invalid `Range`: malformed, reversed, multiple ranges or another unit. RFC 9110 (section
-//!   14.2) and S3 respond with the whole object.
-//! - Empty `x-amz-*` headers, which are ignored, and alternative spellings of values (see the
-//!   tables below).
-//! - Other date formats ([`dates`]).
-//! - XML documents that S3 parses more leniently ([`xml`]).
-//! - A copy source that uses `+` for a space ([`copy_source`]).
-//! - Non-ASCII text in headers that are stored with an object, and repeated headers of that kind.
+//! - An invalid `Range` (malformed, reversed, multiple ranges or another unit) is dropped.
+//! - Empty `x-amz-*` headers are dropped.
+//! - Alternative spellings of values are rewritten (see the tables below).
+//! - Other date formats are converted ([`dates`]).
+//! - XML documents that S3 parses more leniently are rewritten ([`xml`]).
+//! - In a copy source, `+` becomes a space ([`copy_source`]).
+//! - Headers stored with an object are hidden from s3s if they are non-ASCII or repeated.
 //!
-//! All of these may be signed, so they cannot be changed before verification. s3s first verifies
-//! the original request and routes it here. It is then normalised, stripped of its signature, and
-//! passed back to s3s with the verified requester in its extensions. That identity cannot be
-//! forged, because nothing that a client sends reaches a request's extensions.
+//! For an invalid `Range`, RFC 9110 (section 14.2) and S3 respond with the whole object.
+//!
+//! The signature may cover any of the values listed above, so they cannot be changed before it is
+//! verified. s3s first verifies the original request and routes it here. The request is then
+//! normalised, stripped of its signature, and passed back to s3s with the verified requester in its
+//! extensions. That identity cannot be forged, because nothing that a client sends reaches a
+//! request's extensions.
 
 mod copy_source;
 pub mod dates;
@@ -28,31 +30,32 @@ use s3s::dto::Range;
 use s3s::route::S3Route;
 use s3s::service::S3Service;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_ops::attributes::LOCK_UNTIL;
+use tenfour_ops::attributes::RETAIN_UNTIL_HEADER;
 use tenfour_ops::headers::{USER_METADATA_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
-/// Normalised by [`dates`], unlike the other stored headers.
+/// Unlike the other headers that are stored with objects, this one is not hidden from s3s.
+/// [`dates`] normalises it instead.
 const EXPIRES_HEADER: &str = "expires";
 
-/// Returns the canonical spelling of a value, or `None` to leave it. An empty result removes a
-/// query parameter.
-type Rewrite = fn(&str) -> Option<String>;
+/// Returns the canonical spelling of a value, or `None` to leave the value unchanged. An empty
+/// result removes a query parameter.
+type RewriteFn = fn(&str) -> Option<String>;
 
-const HEADER_REWRITES: [(&str, Rewrite); 4] = [
-    (LOCK_UNTIL, dates::to_rfc3339),
-    ("x-amz-bucket-object-lock-enabled", lower_case),
-    ("x-amz-bypass-governance-retention", lower_case),
+const HEADER_REWRITES: [(&str, RewriteFn); 4] = [
+    (RETAIN_UNTIL_HEADER, dates::to_rfc3339),
+    ("x-amz-bucket-object-lock-enabled", to_lowercase_if_needed),
+    ("x-amz-bypass-governance-retention", to_lowercase_if_needed),
     (
         "x-amz-server-side-encryption-bucket-key-enabled",
-        lower_case,
+        to_lowercase_if_needed,
     ),
 ];
 
-const PARAMETER_REWRITES: [(&str, Rewrite); 8] = [
+const PARAMETER_REWRITES: [(&str, RewriteFn); 8] = [
     ("encoding-type", remove_if_empty),
     ("fetch-owner", |value| {
-        remove_if_empty(value).or_else(|| lower_case(value))
+        remove_if_empty(value).or_else(|| to_lowercase_if_needed(value))
     }),
     ("max-buckets", remove_if_empty),
     ("max-keys", remove_if_empty),
@@ -62,7 +65,7 @@ const PARAMETER_REWRITES: [(&str, Rewrite); 8] = [
     ("response-expires", dates::to_http_date),
 ];
 
-fn lower_case(value: &str) -> Option<String> {
+fn to_lowercase_if_needed(value: &str) -> Option<String> {
     Some(value.to_ascii_lowercase()).filter(|lowercase_value| lowercase_value != value)
 }
 
@@ -79,7 +82,8 @@ pub fn keeps_empty_value(name: &str) -> bool {
 /// Returns the headers in the canonical form that operations and policies read, or `None` if the
 /// headers are already canonical.
 pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
-    // `Some(None)` removes the header.
+    // The closure returns `None` to keep a header, `Some(None)` to remove it, and `Some(Some(_))`
+    // to replace its value.
     let rewrite_header = |name: &HeaderName, value: &HeaderValue| {
         let name = name.as_str();
         if value.is_empty() {
@@ -109,18 +113,16 @@ pub fn canonicalize_headers(headers: &HeaderMap) -> Option<HeaderMap> {
 struct PendingRewrites {
     /// Headers to replace, or to remove if the value is `None`.
     header_rewrites: Vec<(HeaderName, Option<HeaderValue>)>,
-    /// Whether the body is an XML document.
-    has_document: bool,
+    has_xml_body: bool,
 }
 
 /// The headers after [`canonicalize_headers`], but before further rewriting for s3s. Headers stored
 /// with an object are taken from here.
 #[derive(Clone)]
-struct OriginalHeaders(HeaderMap);
+struct CanonicalHeaders(HeaderMap);
 
-/// Marks a request for normalisation if S3 would accept it but s3s might not. `has_document` means
-/// that its body is XML.
-pub fn mark_for_normalization(parts: &mut request::Parts, has_document: bool) {
+/// Marks a request for normalisation if S3 would accept it but s3s might not.
+pub fn mark_for_normalization(parts: &mut request::Parts, has_xml_body: bool) {
     let mut header_rewrites = dates::rewrite_headers(&parts.headers);
     header_rewrites.extend(copy_source::rewrite_header(&parts.headers));
     header_rewrites.extend(unparsable_headers(&parts.headers).map(|name| (name, None)));
@@ -134,27 +136,28 @@ pub fn mark_for_normalization(parts: &mut request::Parts, has_document: bool) {
                 .split('&')
                 .any(|pair| rewrite_parameter(pair).is_some())
         });
-    if has_document
+    if has_xml_body
         || has_rewritable_parameter
         || !header_rewrites.is_empty()
         || canonicalize_headers(&parts.headers).is_some()
     {
         parts.extensions.insert(PendingRewrites {
             header_rewrites,
-            has_document,
+            has_xml_body,
         });
     }
 }
 
-/// Returns the stored headers that s3s would reject. These can be hidden from s3s, because the
-/// stored values come from `OriginalHeaders`.
+/// Returns the names of the headers that are stored with an object, but that s3s would reject.
+/// Hiding them from s3s is safe, because the stored values come from `CanonicalHeaders`.
 fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unparsable = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
         // s3s also decodes RFC 2047 encoded words in metadata, and rejects text that only resembles
         // one.
-        let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
-        !values.next().is_some_and(is_plain) || values.next().is_some()
+        let is_plain_text =
+            |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
+        !values.next().is_some_and(is_plain_text) || values.next().is_some()
     };
     let stored_header_names = headers
         .keys()
@@ -165,26 +168,26 @@ fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
 /// Returns whether the request has an invalid `Range` header.
 fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
-    let (first, second) = (ranges.next(), ranges.next());
+    let (first_range, second_range) = (ranges.next(), ranges.next());
     // s3s parses `bytes=-` as a suffix of zero bytes.
     let is_valid =
         |text: &str| text.is_empty() || (text != "bytes=-" && Range::parse(text).is_ok());
-    first.is_some_and(|first| second.is_some() || !first.to_str().is_ok_and(is_valid))
+    first_range.is_some_and(|first| second_range.is_some() || !first.to_str().is_ok_and(is_valid))
 }
 
-/// Returns the request's headers as the client sent them.
-pub fn original_headers<T>(request: &S3Request<T>) -> &HeaderMap {
+/// Returns the request's headers in canonical form, as they were before being rewritten for s3s.
+pub fn canonical_headers<T>(request: &S3Request<T>) -> &HeaderMap {
     request
         .extensions
-        .get::<OriginalHeaders>()
-        .map_or(&request.headers, |original_headers| &original_headers.0)
+        .get::<CanonicalHeaders>()
+        .map_or(&request.headers, |canonical_headers| &canonical_headers.0)
 }
 
-/// Returns the headers as the client sent them, if the request was normalised.
-pub fn cloned_original_headers(extensions: &Extensions) -> Option<HeaderMap> {
+/// Like `canonical_headers`, but returns a copy, and `None` if the request was not normalised.
+pub fn cloned_canonical_headers(extensions: &Extensions) -> Option<HeaderMap> {
     extensions
-        .get::<OriginalHeaders>()
-        .map(|original_headers| original_headers.0.clone())
+        .get::<CanonicalHeaders>()
+        .map(|canonical_headers| canonical_headers.0.clone())
 }
 
 /// An s3s route that normalises marked requests, and forwards them to the inner service without
@@ -217,29 +220,27 @@ impl S3Route for NormalizingRoute {
         let rewrites = request
             .extensions
             .remove::<PendingRewrites>()
-            .ok_or_else(|| internal_error("the request is not marked for normalization"))?;
-        let body = if rewrites.has_document {
+            .ok_or_else(|| internal_error("internal error: the request reached the normalization route without being marked for it"))?;
+        let body = if rewrites.has_xml_body {
             document::read(&mut request).await?
         } else {
             std::mem::take(&mut request.input)
         };
-        let original_headers = canonicalize_headers(&request.headers).unwrap_or(request.headers);
+        let canonical_headers = canonicalize_headers(&request.headers).unwrap_or(request.headers);
         let mut normalized_request = Request::new(body);
         *normalized_request.method_mut() = request.method;
         *normalized_request.uri_mut() = strip_signature(&request.uri)
-            .ok_or_else(|| internal_error("failed to rebuild the request URI"))?;
+            .ok_or_else(|| internal_error("failed to rebuild the URI of the normalized request"))?;
         *normalized_request.headers_mut() =
-            apply_header_rewrites(original_headers.clone(), rewrites.header_rewrites);
+            apply_header_rewrites(canonical_headers.clone(), rewrites.header_rewrites);
         *normalized_request.extensions_mut() = request.extensions;
         normalized_request.extensions_mut().insert(requester);
         normalized_request
             .extensions_mut()
-            .insert(OriginalHeaders(original_headers));
-        let response = self
-            .0
-            .call(normalized_request)
-            .await
-            .map_err(|_| internal_error("failed to build the response"))?;
+            .insert(CanonicalHeaders(canonical_headers));
+        let response = self.0.call(normalized_request).await.map_err(|_| {
+            internal_error("failed to build the response to the normalized request")
+        })?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);
         (response.status, response.extensions) = (Some(parts.status), parts.extensions);
@@ -278,17 +279,17 @@ fn rewrite_parameter(pair: &str) -> Option<String> {
 
 /// Returns the URI without signature parameters, and with the other parameters normalised.
 pub fn strip_signature(uri: &Uri) -> Option<Uri> {
-    let is_signature = |pair: &&str| {
+    let is_signature_parameter = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();
         let name = percent_decode(name, true).unwrap_or_default();
         name.starts_with("X-Amz-")
             || ["Signature", "AWSAccessKeyId", "Expires"].contains(&name.as_str())
     };
     let query = uri.query().unwrap_or_default();
-    let unsigned_pairs = query
+    let non_signature_pairs = query
         .split('&')
-        .filter(|pair| !pair.is_empty() && !is_signature(pair));
-    let normalized_pairs: Vec<String> = unsigned_pairs
+        .filter(|pair| !pair.is_empty() && !is_signature_parameter(pair));
+    let normalized_pairs: Vec<String> = non_signature_pairs
         .map(|pair| rewrite_parameter(pair).unwrap_or_else(|| pair.to_owned()))
         .collect();
     format!("{}?{}", uri.path(), normalized_pairs.join("&"))

@@ -20,8 +20,8 @@ use tenfour_ops::transient::TransientKind;
 
 /// Maximum size of the rewritten document, which can grow: each `&` in CDATA becomes five bytes.
 const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Root elements that older SDKs name after the type or the parameter, and the names that s3s
-/// expects.
+/// Pairs of a legacy root element name and the name that s3s expects. Older SDKs name the root
+/// after the API's type or parameter.
 const LEGACY_ROOT_NAMES: [(&str, &str); 10] = [
     ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
     ("BucketVersioningConfiguration", "VersioningConfiguration"),
@@ -42,33 +42,35 @@ const LEGACY_ROOT_NAMES: [(&str, &str); 10] = [
 pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
     let text = decode_text(xml)?;
     let mut reader = Reader::from_str(&text);
-    let mut document = DocumentWriter::default();
+    let mut writer = DocumentWriter::default();
     loop {
         let event = reader.read_event();
         let offset = reader.error_position();
-        match event.map_err(|error| malformed_xml(format!("{error}, at byte {offset}")))? {
-            Event::Start(tag) => document.open(&tag)?,
-            Event::End(tag) => document.close(tag.local_name().as_ref())?,
+        match event.map_err(|error| malformed_xml_error(format!("{error}, at byte {offset}")))? {
+            Event::Start(tag) => writer.open(&tag)?,
+            Event::End(tag) => writer.close(tag.local_name().as_ref())?,
             Event::Empty(tag) => {
-                document.open(&tag)?;
-                document.close(tag.local_name().as_ref())?;
+                writer.open(&tag)?;
+                writer.close(tag.local_name().as_ref())?;
             }
             Event::Text(text) => {
-                document.append_text(&text.xml10_content().map_err(malformed_xml)?)?;
+                writer.append_text(&text.xml10_content().map_err(malformed_xml_error)?)?;
             }
             Event::CData(text) => {
-                document.append_text(&text.xml10_content().map_err(malformed_xml)?)?;
+                writer.append_text(&text.xml10_content().map_err(malformed_xml_error)?)?;
             }
             Event::GeneralRef(entity) => {
-                document.append_text(&resolve_entity(&entity.decode().map_err(malformed_xml)?)?)?;
+                writer.append_text(&resolve_entity(
+                    &entity.decode().map_err(malformed_xml_error)?,
+                )?)?;
             }
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
-            Event::Eof => return document.finish(),
+            Event::Eof => return writer.finish(),
         }
     }
 }
 
-fn malformed_xml(reason: impl Display) -> Rejection {
+fn malformed_xml_error(reason: impl Display) -> Rejection {
     errors::rejection(
         S3ErrorCode::MalformedXML,
         format!("The XML you provided was not well-formed: {reason}."),
@@ -79,8 +81,8 @@ fn malformed_xml(reason: impl Display) -> Rejection {
 fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     let decode_utf16 = |rest: &[u8], to_code_unit: fn([u8; 2]) -> u16| {
         let (pairs, remainder) = rest.as_chunks::<2>();
-        let units: Vec<u16> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
-        String::from_utf16(&units)
+        let code_units: Vec<u16> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
+        String::from_utf16(&code_units)
             .ok()
             .filter(|_| remainder.is_empty())
             .map(Cow::Owned)
@@ -90,7 +92,7 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         _ => std::str::from_utf8(xml).ok().map(Cow::Borrowed),
     };
-    text.ok_or_else(|| malformed_xml("it is not valid UTF-8"))
+    text.ok_or_else(|| malformed_xml_error("the document is not valid UTF-8"))
 }
 
 /// Resolves one of the five predefined entities or a numeric reference, including characters that
@@ -107,7 +109,7 @@ fn resolve_entity(entity_name: &str) -> Result<Cow<'static, str>, Rejection> {
         .and_then(char::from_u32)
         .map(|character| Cow::Owned(character.to_string()));
     let resolved_text = character.or_else(|| resolve_xml_entity(entity_name).map(Cow::Borrowed));
-    resolved_text.ok_or_else(|| malformed_xml(format!("unknown entity &{entity_name};")))
+    resolved_text.ok_or_else(|| malformed_xml_error(format!("unknown entity &{entity_name};")))
 }
 
 /// Builds the normalised document from parser events.
@@ -123,9 +125,11 @@ struct DocumentWriter {
 impl DocumentWriter {
     fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Rejection> {
         if self.depth == 0 && self.output.is_some() {
-            return Err(malformed_xml("it has more than one root element"));
+            return Err(malformed_xml_error(
+                "the document has more than one root element",
+            ));
         }
-        self.write_text()?;
+        self.flush_pending_text()?;
         self.write(Event::Start(BytesStart::new(element_name(
             tag.local_name().as_ref(),
             self.depth == 0,
@@ -140,7 +144,7 @@ impl DocumentWriter {
         if self.is_leaf {
             self.pending_text = normalize_value(&name, std::mem::take(&mut self.pending_text))?;
         }
-        self.write_text()?;
+        self.flush_pending_text()?;
         self.write(Event::End(BytesEnd::new(name)))?;
         (self.depth, self.is_leaf) = (self.depth.saturating_sub(1), false);
         Ok(())
@@ -153,12 +157,14 @@ impl DocumentWriter {
             .trim_matches(['\u{feff}', ' ', '\t', '\r', '\n'])
             .is_empty()
         {
-            return Err(malformed_xml("it has text outside the root element"));
+            return Err(malformed_xml_error(
+                "the document has text outside the root element",
+            ));
         }
         Ok(())
     }
 
-    fn write_text(&mut self) -> Result<(), Rejection> {
+    fn flush_pending_text(&mut self) -> Result<(), Rejection> {
         if self.pending_text.is_empty() {
             return Ok(());
         }
@@ -168,9 +174,9 @@ impl DocumentWriter {
 
     fn write(&mut self, event: Event<'_>) -> Result<(), Rejection> {
         let writer = self.output.get_or_insert_with(|| Writer::new(Vec::new()));
-        writer.write_event(event).map_err(malformed_xml)?;
+        writer.write_event(event).map_err(malformed_xml_error)?;
         if writer.get_ref().len() > OUTPUT_BYTES_MAX {
-            return Err(malformed_xml("it is too long"));
+            return Err(malformed_xml_error("the document is too long"));
         }
         Ok(())
     }
@@ -178,21 +184,23 @@ impl DocumentWriter {
     fn finish(self) -> Result<Bytes, Rejection> {
         match self.output {
             Some(writer) if self.depth == 0 => Ok(writer.into_inner().into()),
-            Some(_) => Err(malformed_xml("the root element is not closed")),
-            None => Err(malformed_xml("it has no root element")),
+            Some(_) => Err(malformed_xml_error("the root element is not closed")),
+            None => Err(malformed_xml_error("the document has no root element")),
         }
     }
 }
 
 /// Validates an element name, and maps legacy root names to those that s3s expects.
 fn element_name(local_name: &[u8], is_root: bool) -> Result<String, Rejection> {
-    let name = std::str::from_utf8(local_name).map_err(malformed_xml)?;
+    let name = std::str::from_utf8(local_name).map_err(malformed_xml_error)?;
     if name.is_empty()
         || !name
             .chars()
             .all(|ch| ch.is_alphanumeric() || "-_.".contains(ch))
     {
-        return Err(malformed_xml(format!("invalid element name {name:?}")));
+        return Err(malformed_xml_error(format!(
+            "invalid element name {name:?}"
+        )));
     }
     let legacy_mapping = LEGACY_ROOT_NAMES
         .iter()
@@ -206,8 +214,8 @@ fn element_name(local_name: &[u8], is_root: bool) -> Result<String, Rejection> {
 /// as keys.
 fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection> {
     let trimmed_text = text.trim();
-    let invalid_value = |problem: &str| {
-        Err(malformed_xml(format!(
+    let invalid_value_error = |problem: &str| {
+        Err(malformed_xml_error(format!(
             "{trimmed_text:?} in <{element_name}> is {problem}"
         )))
     };
@@ -221,9 +229,10 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
         | "RestrictPublicBuckets" => match trimmed_text.to_ascii_lowercase().as_str() {
             "true" | "1" => Ok("true".to_owned()),
             "false" | "0" => Ok("false".to_owned()),
-            _ => invalid_value("neither true nor false"),
+            _ => invalid_value_error("neither true nor false"),
         },
-        // s3s would parse the leading digits and ignore the rest.
+        // Parse numbers strictly here, because s3s would parse the leading digits and ignore the
+        // rest.
         "PartNumber"
         | "Size"
         | "Days"
@@ -235,7 +244,7 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
         | "ObjectSizeLessThan"
         | "MaxAgeSeconds" => match trimmed_text.trim_matches('"').parse::<i64>() {
             Ok(number) => Ok(number.to_string()),
-            Err(_) => invalid_value("not a number"),
+            Err(_) => invalid_value_error("not a number"),
         },
         "Date" | "RetainUntilDate" => {
             Ok(dates::to_rfc3339(trimmed_text).unwrap_or_else(|| trimmed_text.to_owned()))
@@ -252,7 +261,7 @@ fn normalize_value(element_name: &str, text: String) -> Result<String, Rejection
                 S3ErrorCode::InvalidRequest,
                 format!(
                     "<{element_name}> cannot be verified: parts store only CRC32, CRC32C, \
-                     CRC64NVME, SHA1 or SHA256. Omit it."
+                     CRC64NVME, SHA1 or SHA256. Omit it from the part list."
                 ),
             )),
             Some(_) => Ok(trimmed_text.to_owned()),

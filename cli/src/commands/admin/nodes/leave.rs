@@ -1,5 +1,5 @@
-//! Removes a drained node from the cluster and, under `tenfour up`, from the list of processes to
-//! run.
+//! Removes a drained node from the cluster. If `tenfour up` manages the cluster, also stops running
+//! the node's process.
 
 use super::{POLL_INTERVAL, wait_until_empty};
 use crate::commands::session::{Session, noteln, outln};
@@ -10,8 +10,8 @@ use tenfour_report::node_actions::{self, NodeActionError, is_leaving, node_disks
 use tenfour_types::{DiskId, NodeId};
 use tokio::time::sleep;
 
-/// Removes a node that no longer holds any needed shards. With `wait`, first waits for a drain in
-/// progress to finish.
+/// Removes a node that no longer holds any needed shards. If `should_wait` is set, first waits for
+/// a drain in progress to finish.
 pub(super) async fn remove(
     metadata: &Metadata,
     session: &Session,
@@ -30,7 +30,7 @@ pub(super) async fn remove(
         );
         return Ok(());
     }
-    if wait && is_leaving(&map, node) && map.slots_referencing(&node_disks(&map, node)) > 0 {
+    if wait && is_leaving(&map, node) && map.count_slots_referencing(&node_disks(&map, node)) > 0 {
         wait_until_empty(session, metadata, node).await?;
     }
     let disks = node_actions::close(metadata, node).await?;
@@ -48,21 +48,21 @@ pub(super) async fn remove(
 }
 
 /// Fails if any of the node's disks holds a misplaced shard, meaning a shard that belongs on
-/// another disk. With `wait`, waits until no such shard is left.
+/// another disk. If `should_wait` is set, instead waits until no such shard is left.
 async fn wait_for_no_misplaced_shards(
     session: &Session,
     metadata: &Metadata,
     node: NodeId,
-    disks: &[DiskId],
-    wait: bool,
+    disk_ids: &[DiskId],
+    should_wait: bool,
 ) -> Result<()> {
-    let mut last_reported = String::new();
+    let mut last_reported_reason = String::new();
     loop {
-        match node_actions::ensure_no_misplaced_shards(metadata, node, disks).await {
-            Err(NodeActionError::NotYet { reason, .. }) if wait => {
-                if reason != last_reported {
+        match node_actions::ensure_no_misplaced_shards(metadata, node, disk_ids).await {
+            Err(NodeActionError::NotYet { reason, .. }) if should_wait => {
+                if reason != last_reported_reason {
                     noteln!(session, "{reason}");
-                    last_reported = reason;
+                    last_reported_reason = reason;
                 }
             }
             outcome => return Ok(outcome?),

@@ -2,7 +2,8 @@
 //!
 //! Each command submits one action ([`crate::report::node_actions`]) and prints its consequences.
 //! The cluster then does the work in the background, and `tenfour status` shows the progress. This
-//! module also starts and stops node processes under `tenfour up`, and implements `--wait`.
+//! module also implements `--wait`, and starts and stops node processes if `tenfour up` manages the
+//! cluster.
 
 mod leave;
 
@@ -27,11 +28,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub enum NodeCommand {
     /// List the nodes, with their hosts, state and usage.
     List,
-    /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by
-    /// `tenfour up`, starts them first.
+    /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by `tenfour
+    /// up`, this command starts the nodes first.
     Add {
-        /// Ids of registered nodes that are waiting, or whose drain should be cancelled [default:
-        /// all waiting nodes, or else a new one started by `tenfour up`].
+        /// Ids of registered nodes that are waiting to be admitted, or whose drain should be
+        /// cancelled [default: all waiting nodes; if there are none, `tenfour up` starts a new
+        /// one].
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
@@ -43,8 +45,8 @@ pub enum NodeCommand {
         #[arg(long)]
         wait: bool,
     },
-    /// Move all shards off a node. It keeps serving them until they have moved. `add` cancels the
-    /// drain.
+    /// Move all shards off a node. The node keeps serving its shards until they have moved. `add`
+    /// cancels the drain.
     Drain {
         /// Node id.
         node: u32,
@@ -59,8 +61,8 @@ pub enum NodeCommand {
     Replace {
         /// Id of the node to replace.
         old: u32,
-        /// Id of a registered node that is waiting. If omitted in a cluster run by `tenfour up`, a
-        /// new node is started.
+        /// Id of a registered node that is waiting to be admitted. If omitted in a cluster run by
+        /// `tenfour up`, a new node is started.
         new: Option<u32>,
         /// Wait until the old node is empty.
         #[arg(long)]
@@ -70,17 +72,17 @@ pub enum NodeCommand {
     Remove {
         /// Node id.
         node: u32,
-        /// The node and its disks are lost: rebuild its shards on the other nodes.
+        /// Declare the node and its disks lost, and rebuild its shards on the other nodes.
         #[arg(long)]
         force: bool,
         /// With --force: proceed even if objects will be lost.
         #[arg(long, requires = "force")]
         accept_loss: bool,
-        /// Wait until nothing depends on the node, then remove it.
+        /// Wait until no data depends on the node, then remove it.
         #[arg(long)]
         wait: bool,
     },
-    /// Return a node that was marked out, and whose disks are intact, to service. Start the node
+    /// Return a node to service after it was marked out. Its disks must be intact. Start the node
     /// afterwards.
     Return {
         /// Node id.
@@ -139,7 +141,7 @@ pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
             if force && !wait {
                 outln!(
                     session,
-                    "once nothing depends on it, remove it with `tenfour admin node remove {node}`"
+                    "once its shards are rebuilt, remove the node with `tenfour admin node remove {node}`"
                 );
                 return Ok(());
             }
@@ -158,10 +160,10 @@ async fn add(
     session: &Session,
     nodes: Vec<u32>,
     count: Option<u32>,
-    hold: bool,
+    skip_admission: bool,
 ) -> Result<()> {
     let is_local = session.local_dir().is_some();
-    if !is_local && (count.is_some() || hold) {
+    if !is_local && (count.is_some() || skip_admission) {
         bail!(
             "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start \
              `tenfour node` on the new machines, which then register and wait"
@@ -171,7 +173,8 @@ async fn add(
         (false, _) => nodes.into_iter().map(NodeId).collect(),
         (true, _) => match pending_nodes(&*metadata.refresh_map().await?) {
             waiting_nodes
-                if !is_local || (!waiting_nodes.is_empty() && count.is_none() && !hold) =>
+                if !is_local
+                    || (!waiting_nodes.is_empty() && count.is_none() && !skip_admission) =>
             {
                 waiting_nodes
             }
@@ -184,7 +187,7 @@ async fn add(
              machine, which then registers and waits"
         );
     }
-    if hold {
+    if skip_admission {
         outln!(
             session,
             "{} started and waiting: admit them with `tenfour admin node add`, or use one with \
@@ -231,7 +234,7 @@ async fn replace(
 ) -> Result<()> {
     node_state(&*metadata.refresh_map().await?, old_node)?;
     let new_node = match new_node_id {
-        Some(new) => NodeId(new),
+        Some(node_id) => NodeId(node_id),
         None if session.local_dir().is_some() => {
             match pending_nodes(&*metadata.refresh_map().await?).first() {
                 Some(waiting_node) => *waiting_node,
@@ -243,7 +246,7 @@ async fn replace(
             }
         }
         None => bail!(
-            "specify the node that replaces node {}; it must be registered and waiting",
+            "specify the node that replaces node {}; it must be registered and waiting to be admitted",
             old_node.0
         ),
     };
@@ -252,13 +255,13 @@ async fn replace(
 }
 
 /// Waits until no placement group slot references a disk of the node. Fails if the node is not
-/// draining, or its drain is cancelled.
+/// draining, or if its drain is cancelled during the wait.
 async fn wait_until_empty(session: &Session, metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_for_slots(session, metadata, |map| {
-        let slot_count = map.slots_referencing(&node_disks(map, node));
+        let slot_count = map.count_slots_referencing(&node_disks(map, node));
         if slot_count > 0 && !is_leaving(map, node) {
             bail!(
-                "node {0} holds {slot_count} slots and is not draining; drain it with `tenfour admin \
+                "node {0} holds {slot_count} placement group slots and is not draining; drain it with `tenfour admin \
                  node drain {0}`",
                 node.0
             );
@@ -285,7 +288,7 @@ async fn wait_for_slots(
     metadata: &Metadata,
     count_remaining: impl Fn(&ClusterMap) -> Result<usize>,
 ) -> Result<()> {
-    let (mut last_reported, mut last_epoch) = (usize::MAX, None);
+    let (mut last_reported_count, mut last_epoch) = (usize::MAX, None);
     loop {
         let map = metadata.refresh_map().await?;
         if last_epoch.replace(map.epoch) != Some(map.epoch) {
@@ -293,15 +296,15 @@ async fn wait_for_slots(
             if remaining == 0 {
                 return Ok(());
             }
-            if remaining < last_reported / 10 * 9 {
+            if remaining < last_reported_count / 10 * 9 {
                 noteln!(session, "{remaining} slots remaining");
-                last_reported = remaining;
+                last_reported_count = remaining;
             }
             if map.slots_moving() == 0
                 && rebalancing::fetch_rates(metadata).await?.limits.slots == Some(0)
             {
                 bail!(
-                    "{remaining} slots remain, but rebalancing is paused; resume it with `tenfour \
+                    "{remaining} placement group slots are left to move, but rebalancing is paused; resume it with `tenfour \
                      admin rebalance --resume`"
                 );
             }

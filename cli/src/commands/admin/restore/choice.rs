@@ -1,5 +1,5 @@
-//! Lists the metadata backups and selects the one to restore: the newest restorable one, unless the
-//! cluster was bootstrapped twice.
+//! Lists the metadata backups and selects the one to restore. The newest restorable backup is
+//! selected by default. If the cluster was bootstrapped twice, the operator may have to choose.
 
 use crate::commands::session::Session;
 use anyhow::{Result, anyhow, bail};
@@ -22,8 +22,8 @@ pub(super) struct BackupFilter {
 /// Parses a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min, into milliseconds
 /// since the Unix epoch.
 pub(super) fn parse_time(text: &str) -> Result<u64> {
-    if let Some(ms) = parse_iso_date(text) {
-        return Ok(ms);
+    if let Some(timestamp_ms) = parse_iso_date(text) {
+        return Ok(timestamp_ms);
     }
     let age: Period = text.parse().map_err(|_| {
         anyhow::anyhow!(
@@ -63,13 +63,13 @@ pub(super) fn print_backups(session: &Session, backups: &[FoundBackup]) {
             },
         ],
         Err(reason) => {
-            let dash = || "-".to_owned();
+            let empty_cell = || "-".to_owned();
             vec![
                 entry.number.to_string(),
-                dash(),
-                dash(),
-                dash(),
-                dash(),
+                empty_cell(),
+                empty_cell(),
+                empty_cell(),
+                empty_cell(),
                 reason.to_string(),
             ]
         }
@@ -114,23 +114,23 @@ pub(super) fn choose_backup(
     let highest_numbered_backup = restorable_backups
         .iter()
         .max_by_key(|backup| backup.catalogue.number);
-    // A full backup can have a higher number than an incremental one taken later. Within a series,
-    // the applied log indexes determine the newest.
+    // A full backup can have a higher number than an incremental backup that was taken later. So
+    // within one series of backups, the newest is the one with the highest applied log indexes.
     let log_position = |backup: &Backup| {
         let applied_indexes = backup
             .catalogue
             .snapshots
             .iter()
-            .map(|part| u128::from(part.applied));
+            .map(|snapshot| u128::from(snapshot.applied));
         (applied_indexes.sum::<u128>(), backup.catalogue.number)
     };
     let is_same_series =
         |backup: &Backup, other: &Backup| backup.series == other.series && backup.series != 0;
     let newest = highest_numbered_backup.and_then(|highest_numbered_backup| {
-        let same_series = restorable_backups
+        let same_series_backups = restorable_backups
             .iter()
             .filter(|backup| is_same_series(highest_numbered_backup, backup));
-        same_series
+        same_series_backups
             .max_by_key(|backup| log_position(backup))
             .or(Some(highest_numbered_backup))
     });
@@ -186,8 +186,10 @@ pub(super) fn choose_backup(
                  backups. Nothing was changed",
                 iso_date(cutoff_ms)
             ),
-            (_, count) => {
-                bail!("none of the {count} backups on these disks can be used. Nothing was changed")
+            (_, backup_count) => {
+                bail!(
+                    "none of the {backup_count} backups on these disks can be used. Nothing was changed"
+                )
             }
         }
     };
@@ -198,19 +200,19 @@ pub(super) fn choose_backup(
     let latest_of_other_series = other_series_backups
         .max_by_key(|other| other.catalogue.created_ms)
         .map(|other| &other.catalogue);
-    if let Some(later_backup) =
+    if let Some(later_catalogue) =
         latest_of_other_series.filter(|catalogue| catalogue.created_ms > taken_ms)
     {
         bail!(
             "backup {number} has the highest number, but backup {} was taken later: the cluster \
              was bootstrapped again between them, or a clock was wrong. Check --list, and choose \
              one with --backup N. Nothing was changed",
-            later_backup.number
+            later_catalogue.number
         );
     }
-    chains
-        .chain_to(number)
-        .map_err(|missing_number| anyhow!("backup {missing_number} is missing"))
+    chains.chain_to(number).map_err(|missing_number| {
+        anyhow!("the selected backup depends on backup {missing_number}, which is missing")
+    })
 }
 
 #[cfg(test)]
@@ -252,29 +254,33 @@ mod tests {
             choose_from(&[(9, None), (8, Some(80)), (7, Some(70))], None).unwrap(),
             8
         );
-        let bootstrapped_twice = [
+        let backups_of_two_bootstraps = [
             (502, Some(80)),
             (501, Some(70)),
             (3, Some(95)),
             (2, Some(90)),
         ];
-        let reason = choose_from(&bootstrapped_twice, None)
+        let error_text = choose_from(&backups_of_two_bootstraps, None)
             .unwrap_err()
             .to_string();
         assert!(
-            reason.contains("backup 502 has") && reason.contains("backup 3 was taken later"),
-            "{reason}"
+            error_text.contains("backup 502 has")
+                && error_text.contains("backup 3 was taken later"),
+            "{error_text}"
         );
-        assert_eq!(choose_from(&bootstrapped_twice, Some(3)).unwrap(), 3);
-        assert_eq!(choose_from(&bootstrapped_twice, Some(502)).unwrap(), 502);
+        assert_eq!(choose_from(&backups_of_two_bootstraps, Some(3)).unwrap(), 3);
+        assert_eq!(
+            choose_from(&backups_of_two_bootstraps, Some(502)).unwrap(),
+            502
+        );
     }
 
-    /// Builds a backup of one metadata group at log index `applied`. The backup is incremental if
-    /// `parent` is given.
-    fn found_backup(number: u64, applied: u64, parent: Option<(u64, u64)>) -> FoundBackup {
-        let part = GroupSnapshot {
+    /// Builds a backup of one metadata group at `applied_index`. If `parent` (its number and
+    /// applied index) is given, the backup is incremental.
+    fn found_backup(number: u64, applied_index: u64, parent: Option<(u64, u64)>) -> FoundBackup {
+        let snapshot = GroupSnapshot {
             group: MetaGroupId(1),
-            applied,
+            applied: applied_index,
             first_chunk: 1,
             chunk_count: 1,
             bytes: 1,
@@ -282,20 +288,20 @@ mod tests {
         let catalogue = Catalogue {
             cluster: ClusterId([1; 16]),
             number,
-            created_ms: applied,
-            snapshots: vec![part],
+            created_ms: applied_index,
+            snapshots: vec![snapshot],
         };
         let base_indexes = parent
             .map(|(_, base_index)| (MetaGroupId(1), base_index))
             .into_iter()
             .collect();
-        let parent = parent.map_or(0, |(parent, _)| parent);
+        let parent_number = parent.map_or(0, |(parent, _)| parent);
         FoundBackup {
             number,
             backup: Ok(Backup {
                 catalogue,
                 series: 7,
-                parent,
+                parent: parent_number,
                 base_log_indexes: base_indexes,
             }),
         }
@@ -350,8 +356,8 @@ mod tests {
     #[test]
     fn times_parse_as_timestamps_or_ages() {
         assert_eq!(parse_time("1970-01-02T00:00:00Z").unwrap(), 86_400_000);
-        let (now, hour_ago) = (parse_time("0").unwrap(), parse_time("1h").unwrap());
-        assert!((3_599_000..=3_601_000).contains(&(now - hour_ago)));
+        let (now_ms, hour_ago_ms) = (parse_time("0").unwrap(), parse_time("1h").unwrap());
+        assert!((3_599_000..=3_601_000).contains(&(now_ms - hour_ago_ms)));
         assert!(
             parse_time("yesterday")
                 .unwrap_err()

@@ -1,10 +1,10 @@
-//! Checks for running replicas before a restore replaces them. If they form a majority, no metadata
-//! is lost and no restore is needed.
+//! Checks for running replicas before a restore replaces them. If the running replicas form a
+//! majority, no metadata is lost and no restore is needed.
 
 use anyhow::{Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::config::ClusterSection;
-use tenfour_metadata::restore::{Survivor, running_replicas};
+use tenfour_metadata::restore::{Survivor, query_running_replicas};
 use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
 use tenfour_types::HostPort;
 
@@ -32,7 +32,7 @@ pub(super) async fn responding_replicas(
         cluster_config.cluster_key()?,
         addresses,
     );
-    match running_replicas(&config).await {
+    match query_running_replicas(&config).await {
         Some(status) => check_status(status, own_address, source),
         None => Ok(Vec::new()),
     }
@@ -65,8 +65,8 @@ fn check_status(
     // Deduplicate: a replica with several addresses responds once per address.
     let members: BTreeMap<u64, ReplicaStatus> =
         replicas.map(|replica| (replica.replica, replica)).collect();
-    // Not every responding replica is a voter in every group.
-    let is_majority_with = |extra_voters: usize| {
+    // Count per group, since not every responding replica is a voter in every group.
+    let has_majority_with_extra_voters = |extra_voters: usize| {
         let mut groups = members.values().flat_map(|replica| &replica.groups);
         groups.all(|group| {
             let responding_voters = group
@@ -81,11 +81,11 @@ fn check_status(
     let replica_ids = replica_ids.join(" and ");
     match source {
         _ if members.is_empty() => {}
-        SourceKind::Backup if is_majority_with(0) => bail!(
+        SourceKind::Backup if has_majority_with_extra_voters(0) => bail!(
             "replicas {replica_ids} are responding and form a majority, so nothing is lost. Start \
              this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
-        SourceKind::Replica if is_majority_with(1) => bail!(
+        SourceKind::Replica if has_majority_with_extra_voters(1) => bail!(
             "replica {replica_ids} is responding and forms a majority with this one, so nothing is \
              lost. Start this replica unchanged"
         ),
@@ -105,16 +105,16 @@ pub(super) fn reject_if_behind(
     responding_replicas: &[ReplicaStatus],
 ) -> Result<()> {
     for (group, last_index) in survivor.last_log_indexes() {
-        let is_ahead = |other: &&ReplicaStatus| {
-            other.groups.iter().any(|group_status| {
+        let is_ahead = |replica: &&ReplicaStatus| {
+            replica.groups.iter().any(|group_status| {
                 group_status.group == group && group_status.last_log_index > last_index
             })
         };
-        if let Some(other) = responding_replicas.iter().find(is_ahead) {
+        if let Some(newer_replica) = responding_replicas.iter().find(is_ahead) {
             bail!(
                 "replica {} is responding, and is ahead of this one in metadata group {group}. \
                  Restore from it on its host, or stop it first",
-                other.replica
+                newer_replica.replica
             );
         }
     }
@@ -128,13 +128,13 @@ mod tests {
 
     /// Runs `check_status` with the replicas in `responding_ids` responding, in a group of
     /// `voter_count` voters.
-    fn check_with(
+    fn check_with_responding(
         responding_ids: &[u64],
         voter_count: u64,
         own_replica: u64,
         source: SourceKind,
     ) -> Result<usize, String> {
-        let address = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
+        let address_of = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
         let group_status = |voter_count: u64| GroupStatus {
             group: MetaGroupId(0),
             leader: None,
@@ -147,7 +147,7 @@ mod tests {
         };
         let replica_status = |replica, voter_count| {
             (
-                address(replica),
+                address_of(replica),
                 ReplicaStatus {
                     replica,
                     groups: vec![group_status(voter_count)],
@@ -163,39 +163,42 @@ mod tests {
             replicas: replicas.collect(),
             unreachable: Vec::new(),
         };
-        check_status(status, Some(&address(own_replica)), source)
+        check_status(status, Some(&address_of(own_replica)), source)
             .map(|responding_replicas| responding_replicas.len())
             .map_err(|error| error.to_string())
     }
 
     #[test]
     fn restore_is_rejected_while_a_majority_survives() {
-        assert_eq!(check_with(&[], 3, 1, SourceKind::Backup), Ok(0));
+        assert_eq!(check_with_responding(&[], 3, 1, SourceKind::Backup), Ok(0));
         assert!(
-            check_with(&[2, 3], 3, 1, SourceKind::Backup)
+            check_with_responding(&[2, 3], 3, 1, SourceKind::Backup)
                 .unwrap_err()
                 .contains("form a majority")
         );
         assert!(
-            check_with(&[2], 3, 1, SourceKind::Backup)
+            check_with_responding(&[2], 3, 1, SourceKind::Backup)
                 .unwrap_err()
                 .contains("--from-replica")
         );
-        let learner_error = check_with(&[2, 4], 3, 1, SourceKind::Backup).unwrap_err();
+        let learner_error = check_with_responding(&[2, 4], 3, 1, SourceKind::Backup).unwrap_err();
         assert!(
             learner_error.contains("--from-replica"),
             "a non-voter does not count towards a majority: {learner_error}"
         );
         assert!(
-            check_with(&[2], 3, 1, SourceKind::Replica)
+            check_with_responding(&[2], 3, 1, SourceKind::Replica)
                 .unwrap_err()
                 .contains("Start this replica unchanged")
         );
         assert!(
-            check_with(&[1], 3, 1, SourceKind::Replica)
+            check_with_responding(&[1], 3, 1, SourceKind::Replica)
                 .unwrap_err()
                 .contains("stop it first")
         );
-        assert_eq!(check_with(&[2], 5, 1, SourceKind::Replica), Ok(1));
+        assert_eq!(
+            check_with_responding(&[2], 5, 1, SourceKind::Replica),
+            Ok(1)
+        );
     }
 }

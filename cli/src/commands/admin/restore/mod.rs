@@ -1,10 +1,10 @@
 //! `tenfour admin restore-metadata`: restores lost metadata from a backup on the nodes' disks, or
 //! from the last surviving replica.
 //!
-//! Connects the disk reader (`tenfour_node::offline_recovery`) to the replica builder
-//! (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be stopped,
-//! because the restore locks its directory and all disks. In a multi-host cluster, the nodes keep
-//! running but the replicas must be stopped.
+//! This module passes what the disk reader (`tenfour_node::offline_recovery`) finds to the replica
+//! builder (`tenfour_metadata::restore`), and reports the result. A single-machine cluster must be
+//! stopped, because the restore locks its directory and all disks. In a multi-host cluster, the
+//! nodes keep running but the replicas must be stopped.
 
 mod choice;
 mod live_replicas;
@@ -44,12 +44,11 @@ pub struct RestoreArguments {
     /// /etc/tenfour].
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     config: Option<PathBuf>,
-    /// This machine's host in a configuration file for all hosts [default: the one that matches its
-    /// host name].
+    /// This machine's host name in a shared cluster.toml [default: the machine's own host name].
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// With --config: addresses of one or more nodes; the others are discovered from them [default:
-    /// the nodes in a file for all hosts].
+    /// With --config: addresses of one or more nodes, from which the other nodes are discovered
+    /// [default: the nodes in a shared cluster.toml].
     #[arg(
         long,
         value_name = "ADDRESS:PORT,…",
@@ -57,8 +56,8 @@ pub struct RestoreArguments {
         requires = "config"
     )]
     nodes: Vec<String>,
-    /// With --config: read these disk directories instead of contacting running nodes. They must be
-    /// accessible from this machine, and cover at least 10 of 14 nodes.
+    /// With --config: read these disk directories instead of contacting running nodes. The
+    /// directories must be accessible from this machine, and may lack at most 4 shards of a stripe.
     #[arg(
         long,
         value_name = "DIR,…",
@@ -67,8 +66,8 @@ pub struct RestoreArguments {
         conflicts_with = "nodes"
     )]
     targets: Vec<PathBuf>,
-    /// With --config: directory in which to create the data directories of all replicas, to be
-    /// copied to their machines.
+    /// With --config: create the data directories of all replicas in this directory. Copy each to
+    /// its replica's machine afterwards.
     #[arg(long, value_name = "DIR", requires = "config")]
     into: Option<PathBuf>,
     /// Number of the backup to restore [default: the newest restorable one].
@@ -114,7 +113,8 @@ struct RestoreJob {
     /// Replicas that will join the restored replicas later.
     joining_replicas: BTreeMap<u64, HostPort>,
     disk_source: DiskSource,
-    /// File that lists the stripes on which the restored state and the disks disagree.
+    /// File that lists the stripes for which the restored metadata does not match the shards on the
+    /// disks.
     report_path: PathBuf,
     /// The master keys of this machine's gateways.
     master_keys: Option<MasterKeys>,
@@ -141,14 +141,14 @@ pub async fn run(session: &Session, arguments: RestoreArguments) -> Result<()> {
 impl RestoreJob {
     /// Performs the restore. Blocks, so it must not be called from an async task.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
-        // With `--from-replica`, do not resume an interrupted restore from a backup: its state is
-        // older than the replica's.
+        // With `--from-replica`, do not resume an interrupted restore that used a backup, because
+        // the backup's state is older than the replica's.
         let may_resume = |interrupted_restore: &StagedRestore| {
             arguments.from_replica.is_none() || interrupted_restore.is_from_replica()
         };
         if !arguments.list
-            && let Some(restored) = find_interrupted(&self.replicas)?.filter(may_resume)
-            && !self.is_superseded(&restored)?
+            && let Some(staged_restore) = find_interrupted(&self.replicas)?.filter(may_resume)
+            && !self.is_superseded(&staged_restore)?
         {
             outln!(
                 self.session,
@@ -156,7 +156,7 @@ impl RestoreJob {
                  instead of starting over"
             );
             self.publish(
-                restored,
+                staged_restore,
                 arguments.replace || arguments.from_replica.is_some(),
             )?;
             self.session.print(&self.next_steps);
@@ -186,22 +186,24 @@ impl RestoreJob {
         }
         let catalogue = &chain.newest().catalogue;
         let open_snapshot: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
-            &mut |number, part| Ok(disks.snapshot_reader(number, part));
-        let restore_from = RestoreSource::Backup {
+            &mut |backup_number, group_snapshot| {
+                Ok(disks.snapshot_reader(backup_number, group_snapshot))
+            };
+        let restore_source = RestoreSource::Backup {
             chain: &chain,
             open_snapshot,
         };
         let build_result = self
-            .build_replicas(restore_from, &self.joining_replicas, Some(&disks))
+            .build_replicas(restore_source, &self.joining_replicas, Some(&disks))
             .map_err(|error| match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
-                    "a backup is damaged. Nothing was changed; choose an earlier one with \
+                    "the selected backup, or one that it depends on, is damaged. Nothing was changed; choose an earlier one with \
                      --backup N or --before TIME",
                 ),
                 _ => error,
             });
-        let (restored, comparison, mismatch_log) = build_result?;
-        self.publish(restored, arguments.replace)?;
+        let (staged_restore, comparison, mismatch_log) = build_result?;
+        self.publish(staged_restore, arguments.replace)?;
         outln!(
             self.session,
             "restored the metadata from backup {}, taken {} ago ({})",
@@ -218,8 +220,9 @@ impl RestoreJob {
     /// Returns whether a backup was taken after an interrupted restore built its replicas. If so,
     /// the cluster has run since then, and those replicas are stale.
     fn is_superseded(&self, interrupted_restore: &StagedRestore) -> Result<bool> {
-        let completed_ms = interrupted_restore.completed_ms()?;
-        // If the disks cannot be read, finish the interrupted restore.
+        let completed_ms = interrupted_restore.completed_at_ms()?;
+        // If the disks cannot be read, assume that there is no newer backup, so that the
+        // interrupted restore is finished.
         let Ok(Some(disks)) = self.open_disks() else {
             return Ok(false);
         };
@@ -235,8 +238,8 @@ impl RestoreJob {
             bail!(
                 "the state of the replica in {} will become the cluster's metadata. Changes that \
                  it had not received will be permanently lost: the most recent writes, or more if \
-                 it was lagging. If another replica, or just its disk, can be recovered, do that \
-                 instead, and nothing is lost. To continue, add --yes",
+                 it was lagging. If another replica or its disk can be recovered, recover it \
+                 instead, which loses nothing. To continue, add --yes",
                 dir.display()
             );
         }
@@ -258,17 +261,17 @@ impl RestoreJob {
             .filter(|catalogue| catalogue.number > known_backups.last_started)
         {
             bail!(
-                "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica \
+                "this replica was lagging: backup {}, taken {} ago, is newer than its state. Omit --from-replica \
                  to restore that backup, or add --skip-disks to use the replica anyway",
                 newer_backup.number,
                 format_age_since(newer_backup.created_ms)
             );
         }
-        let restore_from = RestoreSource::Replica(&survivor);
-        let (restored, comparison, mismatch_log) =
-            self.build_replicas(restore_from, &joining_replicas, disks.as_ref())?;
+        let restore_source = RestoreSource::Replica(&survivor);
+        let (staged_restore, comparison, mismatch_log) =
+            self.build_replicas(restore_source, &joining_replicas, disks.as_ref())?;
         drop(survivor);
-        self.publish(restored, true)?;
+        self.publish(staged_restore, true)?;
         outln!(
             self.session,
             "restored the metadata from the replica in {}",
@@ -289,29 +292,29 @@ impl RestoreJob {
         Ok(())
     }
 
-    /// Returns the replicas that must rejoin the survivor. Uses the survivor's membership, since
-    /// the configuration file may be out of date. Fails if running replicas form a majority with
-    /// the survivor, or are ahead of it.
+    /// Returns the replicas that must rejoin the surviving replica. They are taken from the
+    /// survivor's Raft membership, since the configuration file may be out of date. Fails if
+    /// running replicas form a majority with the survivor, or are ahead of it.
     fn replicas_to_rejoin(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.local_cluster_lock.is_some() {
             return Ok(BTreeMap::new());
         }
         let mut other_members = survivor.other_members()?;
-        let live_check = live_replicas::responding_replicas(
+        let probe_future = live_replicas::responding_replicas(
             &self.section,
             &other_members,
             None,
             SourceKind::Replica,
         );
-        live_replicas::reject_if_behind(survivor, &Handle::current().block_on(live_check)?)?;
-        let is_built = |id: &u64, address: &HostPort| {
+        live_replicas::reject_if_behind(survivor, &Handle::current().block_on(probe_future)?)?;
+        let is_being_restored = |id: &u64, address: &HostPort| {
             self.replicas.contains_key(id)
                 || self
                     .replicas
                     .values()
                     .any(|location| location.address == *address)
         };
-        other_members.retain(|id, address| !is_built(id, address));
+        other_members.retain(|id, address| !is_being_restored(id, address));
         Ok(other_members)
     }
 
@@ -319,7 +322,7 @@ impl RestoreJob {
     /// that lists the mismatches.
     fn build_replicas(
         &self,
-        state: RestoreSource<'_>,
+        restore_source: RestoreSource<'_>,
         joining_replicas: &BTreeMap<u64, HostPort>,
         disks: Option<&Arc<RecoveryDisks>>,
     ) -> Result<(StagedRestore, ComparisonTotals, PathBuf)> {
@@ -327,7 +330,7 @@ impl RestoreJob {
         let mut mismatch_log = MismatchLog::create(&self.report_path)?;
         let mut shards = disks.map(|disks| disks.shards());
         let restore_input = RestoreInput {
-            source: state,
+            source: restore_source,
             other_replicas: joining_replicas,
             used_ids: &used_ids,
             shards: shards
@@ -335,8 +338,8 @@ impl RestoreJob {
                 .map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
             on_mismatch: &mut |mismatch| mismatch_log.record(&mismatch),
         };
-        let (restored, comparison) = restore(&self.replicas, restore_input)?;
-        Ok((restored, comparison, mismatch_log.finish()?))
+        let (staged_restore, comparison) = restore(&self.replicas, restore_input)?;
+        Ok((staged_restore, comparison, mismatch_log.finish()?))
     }
 
     fn open_disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
@@ -366,7 +369,7 @@ impl RestoreJob {
             match &self.disk_source {
                 DiskSource::Nodes(addresses) => bail!(
                     "none of the {} nodes returned its disks' contents; check that they are \
-                     running. A node that is waiting for metadata starts serving them ten seconds \
+                     running. Without the metadata service, a node starts serving its backups ten seconds \
                      after it starts",
                     addresses.len()
                 ),
@@ -380,8 +383,8 @@ impl RestoreJob {
         Ok(Some(Arc::new(disks)))
     }
 
-    /// Fails if a destination already holds metadata. Checked up front, since a restore can take
-    /// hours.
+    /// Fails if a destination already holds metadata. This is checked first because a restore can
+    /// take hours.
     fn check_destinations_empty(&self) -> Result<()> {
         for ReplicaLocation { dir, .. } in self.replicas.values() {
             if !is_vacant(dir)? {
@@ -403,15 +406,15 @@ impl RestoreJob {
 
     /// Moves the completed replicas into place. Existing data is moved aside only at this point,
     /// and only if it is an uninitialized store or `replace` is set.
-    fn publish(&self, restored: StagedRestore, replace: bool) -> Result<()> {
-        for dir in restored.occupied_dirs()? {
+    fn publish(&self, staged_restore: StagedRestore, replace: bool) -> Result<()> {
+        for dir in staged_restore.occupied_dirs()? {
             if !replace {
                 self.check_no_metadata_in(dir)?;
             }
             let unix_seconds = SystemTime::now()
                 .duration_since(SystemTime::UNIX_EPOCH)?
                 .as_secs();
-            let new_path = restored.move_aside(dir, unix_seconds)?;
+            let new_path = staged_restore.move_aside(dir, unix_seconds)?;
             outln!(
                 self.session,
                 "  moved the contents of {} to {}",
@@ -419,14 +422,14 @@ impl RestoreJob {
                 new_path.display()
             );
         }
-        Ok(restored.install()?)
+        Ok(staged_restore.install()?)
     }
 }
 
 fn metadata_exists_error(dir: &Path) -> anyhow::Error {
     anyhow!(
         "{} still holds metadata. If a majority of the replicas is intact, nothing is lost: start \
-         them. If this is the only one left, restore from it with --from-replica {0}. To restore \
+         them. If this is the only replica left, restore from it with --from-replica {0}. To restore \
          the backup anyway, add --replace, which moves the existing data aside and deletes \
          nothing",
         dir.display()

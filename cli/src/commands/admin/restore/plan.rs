@@ -11,7 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use tenfour_daemon::config::{self, ClusterSection, MetaFile, NodeFile, SharedConfig, read_table};
 use tenfour_daemon::connect::cluster_section_of;
-use tenfour_daemon::local::keys::last_gateway_keys;
+use tenfour_daemon::local::keys::read_last_key_settings;
 use tenfour_daemon::local::lost_metadata::ensure_no_intact_majority;
 use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_daemon::mounts::{require_declared_mounts, require_mounted};
@@ -28,7 +28,7 @@ pub(super) fn for_local_cluster(
     arguments: &RestoreArguments,
     data_dir: &Path,
 ) -> Result<RestoreJob> {
-    let section = cluster_section_of(data_dir)?;
+    let cluster_config = cluster_section_of(data_dir)?;
     check_file_owner(&data_dir.join("cluster.toml"))?;
     let stopped_cluster = StoppedCluster::lock(data_dir)?;
     let replicas = stopped_cluster
@@ -49,7 +49,7 @@ pub(super) fn for_local_cluster(
     }
     Ok(RestoreJob {
         session: session.clone(),
-        section,
+        section: cluster_config,
         replicas,
         joining_replicas: BTreeMap::new(),
         disk_source: if arguments.skip_disks {
@@ -59,7 +59,7 @@ pub(super) fn for_local_cluster(
         },
         report_path: data_dir.join("restored-metadata.txt"),
         master_keys: Some(
-            last_gateway_keys(data_dir)
+            read_last_key_settings(data_dir)
                 .and_then(|keys| keys.load_master_keys())
                 .unwrap_or_default(),
         ),
@@ -71,20 +71,21 @@ pub(super) fn for_local_cluster(
     })
 }
 
-/// Plans the restore of a multi-host cluster: either this host's replica in place, or, with
-/// `--into`, all replicas in one directory, to be copied to their hosts.
+/// Plans the restore of a multi-host cluster. By default, this host's replica is restored in place.
+/// With `--into`, all replicas are built in one directory, to be copied to their hosts.
 pub(super) async fn for_multi_host_cluster(
     session: &Session,
     arguments: &RestoreArguments,
-    path: &Path,
+    config_path: &Path,
 ) -> Result<RestoreJob> {
-    let mut meta_config: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
-    meta_config.cluster.add_known_replicas(path);
+    let mut meta_config: MetaFile =
+        config::read_process_config(config_path, arguments.host.as_deref())?;
+    meta_config.cluster.add_known_replicas(config_path);
     meta_config.cluster.apply_to_process();
     let parse_peer = |(id, address): (&String, &HostPort)| {
         let id: u64 = id
             .parse()
-            .with_context(|| format!("peers: invalid replica id {id:?}"))?;
+            .with_context(|| format!("invalid replica id {id:?} in `peers`"))?;
         Ok((id, address.clone()))
     };
     let configured_peers = meta_config
@@ -96,7 +97,7 @@ pub(super) async fn for_multi_host_cluster(
         .get(&meta_config.id)
         .cloned()
         .unwrap_or_else(|| meta_config.listen.clone());
-    let (disk_source, topology) = find_disks(arguments, path, &meta_config.cluster).await?;
+    let (disk_source, topology) = find_disks(arguments, config_path, &meta_config.cluster).await?;
     // Probe both current and configured addresses for replicas that are still running.
     meta_config
         .cluster
@@ -105,12 +106,12 @@ pub(super) async fn for_multi_host_cluster(
     if topology.is_none() && !arguments.skip_disks {
         noteln!(
             session,
-            "  no node knows the cluster's addresses: relying on {}, which may be out of date",
-            path.display()
+            "  no node reported the cluster's current addresses; using those in {}, which may be out of date",
+            config_path.display()
         );
     }
-    // Nodes report no replicas while the membership is still the initial one, which every
-    // configuration file lists.
+    // Nodes report no replica addresses until the membership first changes. Until then, the
+    // addresses in the configuration file are correct.
     let peers = topology
         .map(current_replicas)
         .filter(|replicas| !replicas.is_empty())
@@ -133,7 +134,7 @@ pub(super) async fn for_multi_host_cluster(
         require_declared_mounts(output_dir)?;
         std::fs::create_dir_all(output_dir)
             .with_context(|| format!("failed to create {}", output_dir.display()))?;
-        let hosts = format_replicas(&peers);
+        let replica_list = format_replicas(&peers);
         let to_location = |(id, address)| {
             (
                 id,
@@ -146,8 +147,8 @@ pub(super) async fn for_multi_host_cluster(
         job.replicas = peers.into_iter().map(to_location).collect();
         job.report_path = output_dir.join("restored-metadata.txt");
         job.next_steps = format!(
-            "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its \
-             configuration, and start all replicas. Set `replace_lost = true` where the \
+            "copy {}/replica-N to the machine of replica N ({replica_list}), as the `folder` in its \
+             configuration, and start all replicas. Set `replace_lost = true` on each replica whose \
              configured id differs from N",
             output_dir.display()
         );
@@ -175,7 +176,7 @@ pub(super) async fn for_multi_host_cluster(
     if arguments.from_replica.is_none() && !job.joining_replicas.is_empty() {
         outln!(
             session,
-            "the other metadata replicas: {}",
+            "metadata replicas that must rejoin after the restore: {}",
             format_replicas(&job.joining_replicas)
         );
     }
@@ -194,18 +195,19 @@ pub(super) async fn for_multi_host_cluster(
     Ok(job)
 }
 
-/// Returns the disks to read, and the newest topology that they hold. The configuration file only
-/// provides the seed nodes: hosts may have joined or been replaced since it was written.
+/// Returns the disks to read, and the newest topology (node and replica addresses) stored on them.
+/// The configuration file provides only the seed nodes, since hosts may have joined or been
+/// replaced after it was written.
 async fn find_disks(
     arguments: &RestoreArguments,
-    path: &Path,
-    section: &ClusterSection,
+    config_path: &Path,
+    cluster_config: &ClusterSection,
 ) -> Result<(DiskSource, Option<Topology>)> {
     if !arguments.targets.is_empty() {
         let stored_topologies = arguments
             .targets
             .iter()
-            .filter_map(|dir| read_topology_in(dir, section.cluster_id().ok()?));
+            .filter_map(|dir| read_topology_in(dir, cluster_config.cluster_id().ok()?));
         let topology = stored_topologies.max_by_key(|topology| topology.changed_ms);
         let disk_source = if arguments.skip_disks {
             DiskSource::Skipped
@@ -214,12 +216,12 @@ async fn find_disks(
         };
         return Ok((disk_source, topology));
     }
-    let seeds = match seed_nodes(arguments, path) {
+    let seeds = match seed_nodes(arguments, config_path) {
         Err(_) if arguments.skip_disks => Vec::new(),
         seeds => seeds?,
     };
-    let (cluster, cluster_key) = (section.cluster_id()?, section.cluster_key()?);
-    let discovery = discover(cluster, &cluster_key, seeds)
+    let (cluster_id, cluster_key) = (cluster_config.cluster_id()?, cluster_config.cluster_key()?);
+    let discovery = discover(cluster_id, &cluster_key, seeds)
         .await
         .context("failed to connect to the nodes")?;
     Ok((
@@ -232,8 +234,8 @@ async fn find_disks(
     ))
 }
 
-/// Returns one replica per address. A replica that is rebuilding a lost store is a member under
-/// both its old id and a new, higher id; the new id is returned.
+/// Returns one replica id per address. A replica that is rejoining after losing its data is a
+/// member under both its old id and a new, higher id. The new id is the one returned.
 fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
     let id_by_address: BTreeMap<HostPort, u64> = topology
         .replicas
@@ -254,8 +256,8 @@ fn format_replicas(replicas: &BTreeMap<u64, HostPort>) -> String {
         .join(", ")
 }
 
-/// Fails if `path` belongs to another user: restored files are owned by the user who runs this
-/// command.
+/// Fails if `path` belongs to another user. Restored files are owned by the user who runs this
+/// command, so the metadata service could not open them.
 fn check_file_owner(path: &Path) -> Result<()> {
     let existing_ancestor = path
         .ancestors()
@@ -264,21 +266,22 @@ fn check_file_owner(path: &Path) -> Result<()> {
         return Ok(());
     };
     let (owner_uid, current_uid) = (file_metadata.uid(), geteuid().as_raw());
-    // If the directory does not exist yet, any user with permission may create it, except root:
-    // root can write anywhere, so its permission does not prove that the service runs as root.
+    // If `path` does not exist yet, any non-root user may create it: having permission suggests
+    // that this is the service's user. Root can write anywhere, so it must own the nearest existing
+    // ancestor.
     if owner_uid != current_uid && (existing_ancestor == path || current_uid == 0) {
         bail!(
-            "{} is owned by user {owner_uid}, who could not start the metadata service if user {current_uid} \
-             restored it; run this as user {owner_uid}",
+            "{} is owned by user {owner_uid}; run the restore as that user, not as user {current_uid}, \
+             or the metadata service cannot open the restored files",
             existing_ancestor.display()
         );
     }
     Ok(())
 }
 
-/// Returns the seed nodes for discovery: those given by `--nodes`, or else all nodes in a
-/// configuration file for all hosts.
-fn seed_nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> {
+/// Returns the seed nodes for discovery: those given by `--nodes`, or else all nodes in a shared
+/// `cluster.toml`.
+fn seed_nodes(arguments: &RestoreArguments, config_path: &Path) -> Result<Vec<NodeAddress>> {
     if !arguments.nodes.is_empty() {
         let resolve_node = |name: &String| {
             let endpoints = resolve_endpoints(std::slice::from_ref(name))?;
@@ -286,41 +289,43 @@ fn seed_nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddre
         };
         return arguments.nodes.iter().map(resolve_node).collect();
     }
-    let table = read_table(path)?;
+    let table = read_table(config_path)?;
     if !SharedConfig::is_shared(&table) {
         bail!(
             "{} lists no nodes; pass the address of at least one with --nodes ADDRESS:PORT,…, or, \
              if no node is running, their disk directories with --targets DIR,…",
-            path.display()
+            config_path.display()
         );
     }
     let shared_config = SharedConfig::from_table(table)?;
-    let mut addresses = Vec::new();
+    let mut node_addresses = Vec::new();
     for host in shared_config
         .hosts
         .iter()
         .filter(|host| host.roles().any(|role| role == "node"))
     {
         let node_config: NodeFile = shared_config.process_config(host, "node")?.try_into()?;
-        // Only the host itself knows which interfaces `auto` selects.
+        // Only the host itself knows which interfaces `auto` selects, so use the host's configured
+        // address instead.
         let listen_addresses = node_config.listen.iter().map(|address| {
             match address.strip_prefix("auto:").map(str::parse) {
                 Some(Ok(port)) => host.endpoint(port),
                 _ => address.clone(),
             }
         });
-        // An unresolvable node is reported like an unresponsive one.
+        // If a node's address cannot be resolved, give it no endpoints, so that it is reported as
+        // unresponsive.
         let endpoints =
             resolve_endpoints(&listen_addresses.collect::<Vec<_>>()).unwrap_or_default();
-        addresses.push(NodeAddress::new(host.name.clone(), endpoints));
+        node_addresses.push(NodeAddress::new(host.name.clone(), endpoints));
     }
-    Ok(addresses)
+    Ok(node_addresses)
 }
 
 fn resolve_endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
     Ok(Fabric::Auto
         .listen_endpoints(addresses)?
         .into_iter()
-        .map(|resolved| resolved.endpoint)
+        .map(|resolved_endpoint| resolved_endpoint.endpoint)
         .collect())
 }

@@ -1,5 +1,5 @@
-//! Reports the result of a restore: a summary, and a file with one line for each stripe on which
-//! the restored state and the disks disagree.
+//! Reports the result of a restore: a summary, and a file with one line for each stripe whose
+//! shards on the disks do not match the restored metadata.
 
 use crate::commands::session::{Session, outln};
 use anyhow::{Context, Result};
@@ -18,13 +18,13 @@ pub(super) struct MismatchLog {
 }
 
 impl MismatchLog {
-    /// Creates the file at `path`, or in the temporary directory if that fails (the directory may
-    /// belong to another user).
+    /// Creates the file at `path`. If that fails, for example because its directory belongs to
+    /// another user, creates the file in the temporary directory.
     pub(super) fn create(path: &Path) -> Result<Self> {
         let name = path.file_name().unwrap_or_default();
-        let candidates = [path.to_owned(), std::env::temp_dir().join(name)];
+        let candidate_paths = [path.to_owned(), std::env::temp_dir().join(name)];
         let mut last_error = None;
-        for path in candidates {
+        for path in candidate_paths {
             match File::create(&path) {
                 Ok(file) => {
                     return Ok(Self {
@@ -52,7 +52,7 @@ impl MismatchLog {
     pub(super) fn finish(mut self) -> Result<PathBuf> {
         self.writer
             .flush()
-            .context("failed to write the complete list of stripes")?;
+            .context("failed to write the list of mismatched stripes")?;
         Ok(self.path)
     }
 }
@@ -66,16 +66,16 @@ pub(super) fn print_comparison(
     mismatch_log: &Path,
 ) {
     let ComparisonTotals {
-        stripe_count: stripes,
-        unreadable_stripes: unreadable,
+        stripe_count,
+        unreadable_stripes: unreadable_count,
         moved_shards,
-        newer_stripes: newer,
+        newer_stripes: newer_count,
         newer_bytes,
         ..
     } = comparison;
     outln!(
         session,
-        "the metadata references {stripes} stripes; {unreadable} of them cannot be read from \
+        "the metadata references {stripe_count} stripes; {unreadable_count} of them cannot be read from \
          these disks"
     );
     if *moved_shards > 0 {
@@ -84,16 +84,16 @@ pub(super) fn print_comparison(
             "{moved_shards} shards had moved since {state_name}, and were found"
         );
     }
-    if *newer > 0 {
+    if *newer_count > 0 {
         outln!(
             session,
-            "{newer} stripes (at most {}) were written after {state_name}, and belong to no known \
+            "{newer_count} stripes (at most {}) were written after {state_name}, and belong to no known \
              object. They stay on the disks, and garbage collection is suspended, until you run \
              `tenfour admin collect resume`",
             ByteSize(*newer_bytes)
         );
     }
-    if unreadable + newer > 0 {
+    if unreadable_count + newer_count > 0 {
         outln!(session, "their ids are in {}", mismatch_log.display());
     }
 }

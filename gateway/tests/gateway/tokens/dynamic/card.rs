@@ -1,8 +1,8 @@
-//! Tests that run with the mock RDMA card; see the parent module.
+//! Tests that run with the mock RDMA NIC (the card); see the parent module.
 
 use super::super::{
     DC_TOKEN, TOKEN_HEADER, create_upload, outcome, put_request, read_over_http, send_ok,
-    with_bucket,
+    with_photos_bucket,
 };
 use super::CLIENT_PATH_ENV;
 use crate::support::client::{TestRequest, TestResponse};
@@ -21,11 +21,11 @@ use tenfour_api_rdma::token::TokenConfig;
 use tenfour_rdma::Tunables;
 use tenfour_s3::HttpConfig;
 
-/// cuObject's default DC key.
+/// The default access key of cuObject's dynamically connected (DC) targets.
 const DEFAULT_DC_KEY: &str = "0xffeeddcc";
-const MEMORY_BYTES: usize = 32 << 20;
+const GATEWAY_POOL_BYTES: usize = 32 << 20;
 
-async fn start(tokens: TokenConfig) -> ModelServer {
+async fn start(token_config: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     // Use a short timeout for unresponsive peers.
@@ -33,16 +33,16 @@ async fn start(tokens: TokenConfig) -> ModelServer {
         operation_timeout: Duration::from_secs(1),
         ..Tunables::default()
     };
-    let tokens = TokenConfig {
-        memory_bytes: MEMORY_BYTES,
+    let token_config = TokenConfig {
+        memory_bytes: GATEWAY_POOL_BYTES,
         tunables,
-        ..tokens
+        ..token_config
     };
-    with_bucket(
+    with_photos_bucket(
         ModelServer::with_model(
             model,
             HttpConfig {
-                rdma_tokens: tokens,
+                rdma_tokens: token_config,
                 ..HttpConfig::default()
             },
         )
@@ -62,7 +62,7 @@ async fn wait_until_idle(server: &ModelServer) {
     panic!("{} bytes were not released", server.tokens.used_bytes());
 }
 
-/// A client process with registered memory, and the descriptor for it.
+/// A client process with registered memory, and the RDMA descriptor (token) for that memory.
 struct Client {
     process: Child,
     stdout: BufReader<ChildStdout>,
@@ -71,16 +71,15 @@ struct Client {
 }
 
 impl Client {
-    fn start(bytes: &[u8], key: &str) -> Self {
+    fn start(bytes: &[u8], dc_key: &str) -> Self {
         let mut memory = NamedTempFile::new().unwrap();
         memory.write_all(bytes).unwrap();
-        let mut process = Command::new(
-            std::env::var_os(CLIENT_PATH_ENV)
-                .expect("the mock card's client program, set by the parent test"),
-        );
+        let mut process = Command::new(std::env::var_os(CLIENT_PATH_ENV).expect(
+            "TENFOUR_DC_CLIENT is not set; the parent test sets it to the client program's path",
+        ));
         let process = process
             .arg(memory.path())
-            .arg(key)
+            .arg(dc_key)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut process = process.spawn().unwrap();
@@ -99,9 +98,10 @@ impl Client {
         Self::start(bytes, DEFAULT_DC_KEY)
     }
 
-    /// Sends a command. Returns the number of initiators created and of initiator resets so far.
-    fn send_command(&mut self, instruction: &str) -> (u32, u32) {
-        writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
+    /// Sends a command to the client process. Returns how many DC initiators the mock card has
+    /// created so far, and how many it has reset.
+    fn send_command(&mut self, command: &str) -> (u32, u32) {
+        writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
         let numbers: Vec<u32> = line
@@ -115,14 +115,14 @@ impl Client {
         std::fs::read(self.memory.path()).unwrap()
     }
 
-    /// Returns the descriptor with one field replaced.
-    fn token_with(&self, field: usize, value: &str) -> String {
+    /// Returns the client's token with one of its colon-separated fields replaced.
+    fn token_with_field(&self, field_index: usize, value: &str) -> String {
         let mut fields: Vec<&str> = self.token.split(':').collect();
-        fields[field] = value;
+        fields[field_index] = value;
         fields.join(":")
     }
 
-    /// Stops the client, which fails if it leaked any card resources.
+    /// Stops the client process, and asserts that it leaked none of the card's resources.
     fn stop(mut self) {
         drop(self.process.stdin.take());
         assert!(self.process.wait().unwrap().success());
@@ -133,29 +133,32 @@ fn get_request(path: &str, token: &str) -> TestRequest {
     TestRequest::new("GET", path, ALICE).header(TOKEN_HEADER, token)
 }
 
-fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
+fn assert_served_over_rdma(response: &TestResponse, expected_reply: &str, expected_bytes: usize) {
     let header = |name: &str| response.headers[name].to_str().unwrap();
     assert_eq!(
         (header("x-amz-rdma-reply"), header("content-length")),
-        (reply, "0")
+        (expected_reply, "0")
     );
-    assert_eq!(header("x-amz-rdma-bytes-transferred"), bytes.to_string());
+    assert_eq!(
+        header("x-amz-rdma-bytes-transferred"),
+        expected_bytes.to_string()
+    );
     assert!(header("x-tenfour-transport").starts_with("http+verbs"));
     assert!(response.body.as_ref().unwrap().is_empty());
 }
 
 /// Asserts that the descriptor is declined in a way that makes clients fall back to HTTP.
 async fn assert_declined(server: &ModelServer, token: &str, reason: &str) {
-    let declined = put_request("/photos/new", token).send(server.address).await;
+    let put_response = put_request("/photos/new", token).send(server.address).await;
     assert_eq!(
-        outcome(&declined),
+        outcome(&put_response),
         (501, "RDMANotSupported".into(), Some("501")),
         "{token}"
     );
     assert!(
-        declined.text().contains(reason) && declined.text().contains("over HTTP"),
+        put_response.text().contains(reason) && put_response.text().contains("over HTTP"),
         "{}",
-        declined.text()
+        put_response.text()
     );
     assert_eq!(read_over_http(server, "/photos/new").await, None);
     send_ok(
@@ -191,12 +194,12 @@ async fn assert_all_ok(server: &ModelServer, requests: Vec<TestRequest>) {
 async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
     for &size in sizes {
         let (bytes, path) = (pattern(size as u64, size), format!("/photos/{size}"));
-        let (source, receiver) = (
+        let (sender, receiver) = (
             Client::with_memory(&bytes),
             Client::with_memory(&vec![0; size + 5]),
         );
-        assert_served(
-            &send_ok(put_request(&path, &source.token), server).await,
+        assert_served_over_rdma(
+            &send_ok(put_request(&path, &sender.token), server).await,
             "200",
             size,
         );
@@ -204,7 +207,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
             read_over_http(server, &path).await.unwrap() == bytes,
             "PUT of {size} bytes"
         );
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(get_request(&path, &receiver.token), server).await,
             "200",
             size,
@@ -214,7 +217,7 @@ async fn round_trip_objects(server: &ModelServer, sizes: &[usize]) {
             memory[..size] == bytes && memory[size..] == [0; 5],
             "GET of {size} bytes"
         );
-        source.stop();
+        sender.stop();
         receiver.stop();
     }
     wait_until_idle(server).await;
@@ -232,9 +235,9 @@ mod ethernet {
                 Client::with_memory(header.as_bytes()),
                 Client::with_memory(&vec![0; header.len()]),
             );
-            let put = TestRequest::new("PUT", "/photos/k", ALICE).header("content-length", "0");
-            assert_served(
-                &send_ok(put.header(header, &sender.token), &server).await,
+            let request = TestRequest::new("PUT", "/photos/k", ALICE).header("content-length", "0");
+            assert_served_over_rdma(
+                &send_ok(request.header(header, &sender.token), &server).await,
                 "200",
                 header.len(),
             );
@@ -263,15 +266,15 @@ mod ethernet {
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with_memory(b"hello world");
-        // Test ranges, parts, and a subrange of a larger registration in the format of older
-        // clients.
-        assert_served(
+        // Test a range GET, a part upload, and the older descriptor format that names a subrange of
+        // a larger registration.
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
             11,
         );
         let receiver = Client::with_memory(&[b'.'; 8]);
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(
                 get_request("/photos/k", &receiver.token).header("range", "bytes=6-"),
                 &server,
@@ -292,7 +295,7 @@ mod ethernet {
         );
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let subrange_token = format!("{}:{:016x}:{:016x}", client.token, base_address + 6, 4);
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/part", &subrange_token), &server).await,
             "200",
             4,
@@ -301,23 +304,23 @@ mod ethernet {
             read_over_http(&server, "/photos/part").await.unwrap(),
             b"worl"
         );
-        let id = create_upload(&server, "/photos/parts").await;
+        let upload_id = create_upload(&server, "/photos/parts").await;
         let response = send_ok(
             put_request(
-                &format!("/photos/parts?partNumber=1&uploadId={id}"),
+                &format!("/photos/parts?partNumber=1&uploadId={upload_id}"),
                 &client.token,
             ),
             &server,
         )
         .await;
-        assert_served(&response, "200", 11);
+        assert_served_over_rdma(&response, "200", 11);
         let bad_checksum_put =
             put_request("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(
             outcome(&bad_checksum_put.send(server.address).await).1,
             "BadDigest"
         );
-        // A request body takes precedence over the descriptor.
+        // If a request has both a body and a descriptor, the body is used.
         let request_with_body = TestRequest::new("PUT", "/photos/both", ALICE)
             .header(TOKEN_HEADER, &client.token)
             .body("by http");
@@ -337,16 +340,16 @@ mod ethernet {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
-    async fn unregistered_memory_is_rejected_and_initiator_recovers() {
+    async fn transfer_with_unregistered_memory_fails_and_initiator_recovers() {
         let server = start(TokenConfig::default()).await;
         let mut client = Client::with_memory(&pattern(1, 100_000));
         let counts_before = client.send_command("count");
         let base_address = u64::from_str_radix(&client.token[..16], 16).unwrap();
-        let shifted_token = client.token_with(0, &format!("{:016x}", base_address + 1));
-        let oversized_token = client.token_with(1, "000186a1");
+        let shifted_token = client.token_with_field(0, &format!("{:016x}", base_address + 1));
+        let oversized_token = client.token_with_field(1, "000186a1");
         let (wrong_rkey_token, wrong_dct_token) = (
-            client.token_with(2, "0badc0de"),
-            client.token_with(4, "0c0ffe"),
+            client.token_with_field(2, "0badc0de"),
+            client.token_with_field(4, "0c0ffe"),
         );
         send_ok(
             TestRequest::new("PUT", "/photos/old", ALICE).body("old"),
@@ -371,7 +374,7 @@ mod ethernet {
                 "{token}"
             );
         }
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
             100_000,
@@ -394,15 +397,16 @@ mod ethernet {
             .0,
             500
         );
-        // Each failure resets an initiator. An initiator that has just finished may not be back in
-        // the pool in time for the next request.
+        // Each of the 8 failures resets a DC initiator. Up to 2 new initiators are allowed: an
+        // initiator that has just finished may not be back in the pool when the next request
+        // arrives.
         let counts_after = client.send_command("count");
         assert!(
             counts_after.1 - counts_before.1 == 8 && counts_after.0 - counts_before.0 <= 2,
-            "{counts_before:?} {counts_after:?}"
+            "initiators (created, reset) went from {counts_before:?} to {counts_after:?}"
         );
         let other_client = Client::with_memory(&pattern(2, 5000));
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &other_client.token), &server).await,
             "200",
             5000,
@@ -423,7 +427,7 @@ mod ethernet {
             ..TokenConfig::default()
         })
         .await;
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(
                 put_request("/photos/k", &wrong_key_client.token),
                 &custom_key_server,
@@ -449,7 +453,7 @@ mod ethernet {
             Client::with_memory(&pattern(2, 1 << 20)),
             Client::with_memory(&vec![0; 1 << 20]),
         );
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/large", &stalled_client.token), &server).await,
             "200",
             3 << 20,
@@ -463,12 +467,12 @@ mod ethernet {
         let stalled_requests = tokio::spawn(async move {
             tokio::join!(stalled_put.send(address), stalled_get.send(address))
         });
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &sender.token), &server).await,
             "200",
             1 << 20,
         );
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(get_request("/photos/k", &receiver.token), &server).await,
             "200",
             1 << 20,
@@ -484,13 +488,14 @@ mod ethernet {
             (500, "RDMATransferFailed".into(), None)
         );
         assert!(read_over_http(&server, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
-        // A client that disconnects receives no more data, and holds no memory.
+        // When a client closes its HTTP connection, the gateway stops the transfer and frees its
+        // memory.
         wait_until_idle(&server).await;
         let mut abandoned_stream = TcpStream::connect(address).unwrap();
         abandoned_stream
             .write_all(
                 get_request("/photos/large", &token)
-                    .head_text(address)
+                    .request_head_text(address)
                     .as_bytes(),
             )
             .unwrap();
@@ -500,7 +505,7 @@ mod ethernet {
         drop(abandoned_stream);
         wait_until_idle(&server).await;
         stalled_client.send_command("go");
-        assert_served(
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &stalled_client.token), &server).await,
             "200",
             3 << 20,
@@ -538,23 +543,33 @@ mod ethernet {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
-    async fn targets_in_other_networks_are_declined() {
+    async fn dc_targets_in_other_networks_are_declined() {
         let server = start(TokenConfig::default()).await;
         let client = Client::with_memory(b"hello");
-        // An InfiniBand target.
-        let lid_token = client.token_with(3, "0005").replace(":1:", ":0:");
+        // A DC target on InfiniBand, while the gateway's card is on Ethernet.
+        let lid_token = client.token_with_field(3, "0005").replace(":1:", ":0:");
         assert_declined(&server, &lid_token, "Ethernet").await;
-        assert_declined(&server, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
+        assert_declined(
+            &server,
+            &client.token_with_field(6, &"0".repeat(32)),
+            "Ethernet",
+        )
+        .await;
         // An unreachable address.
         assert_declined(
             &server,
-            &client.token_with(6, "00000000000000000000ffffc0000201"),
+            &client.token_with_field(6, "00000000000000000000ffffc0000201"),
             "cannot reach",
         )
         .await;
         // A zero-length region.
-        assert_declined(&server, &client.token_with(1, "00000000"), "no memory").await;
-        assert_served(
+        assert_declined(
+            &server,
+            &client.token_with_field(1, "00000000"),
+            "no memory",
+        )
+        .await;
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &client.token), &server).await,
             "200",
             5,
@@ -570,17 +585,17 @@ mod infiniband {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the mock card, which other tests start"]
-    async fn target_is_reached_by_lid() {
+    async fn dc_target_is_reached_by_lid() {
         let server = start(TokenConfig::default()).await;
         round_trip_objects(&server, &[5, 2 << 20]).await;
         let client = Client::with_memory(b"hello");
-        let token_without_gid = client.token_with(5, "0");
-        assert_served(
+        let token_without_gid = client.token_with_field(5, "0");
+        assert_served_over_rdma(
             &send_ok(put_request("/photos/k", &token_without_gid), &server).await,
             "200",
             5,
         );
-        assert_declined(&server, &client.token_with(3, "0000"), "InfiniBand").await;
+        assert_declined(&server, &client.token_with_field(3, "0000"), "InfiniBand").await;
         client.stop();
         server.stop().await;
     }
@@ -614,7 +629,7 @@ mod cuobject {
             let mut memory = NamedTempFile::new().unwrap();
             memory.write_all(bytes).unwrap();
             let program = std::env::var_os(CLIENT_PATH_ENV)
-                .expect("the client program built by tools/check-cuobject");
+                .expect("TENFOUR_DC_CLIENT must be the path of the client program that tools/check-cuobject builds");
             let process = Command::new(program)
                 .arg(memory.path())
                 .stdin(Stdio::piped())
@@ -629,29 +644,30 @@ mod cuobject {
             }
         }
 
-        fn send_command(&mut self, instruction: &str) -> String {
-            writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
+        fn send_command(&mut self, command: &str) -> String {
+            writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
             let mut line = String::new();
             self.stdout.read_line(&mut line).unwrap();
             line.trim().to_owned()
         }
 
-        /// Makes the library PUT or GET all of its memory, sending one HTTP request per chunk.
-        /// Returns the library's final result.
-        async fn transfer(&mut self, server: &ModelServer, instruction: &str) -> String {
-            let mut line = self.send_command(instruction);
+        /// Makes cuObject transfer the client's whole buffer (`command` is "put" or "get"), and
+        /// sends an HTTP request for each chunk that cuObject asks for. Returns cuObject's final
+        /// result.
+        async fn transfer(&mut self, server: &ModelServer, command: &str) -> String {
+            let mut line = self.send_command(command);
             while !line.starts_with('=') {
                 let fields: Vec<&str> = line.split(' ').collect();
                 let (token, offset, size) =
                     (fields[0], fields[1].parse::<usize>().unwrap(), fields[2]);
-                let bytes: usize = size.parse().unwrap();
-                let response = match instruction {
+                let chunk_len: usize = size.parse().unwrap();
+                let response = match command {
                     "put" => {
                         send_ok(put_request(&format!("/photos/{offset}"), token), server).await
                     }
                     _ => send_ok(get_request(&format!("/photos/{offset}"), token), server).await,
                 };
-                assert_served(&response, "200", bytes);
+                assert_served_over_rdma(&response, "200", chunk_len);
                 line = self.send_command(size);
             }
             line
@@ -669,9 +685,9 @@ mod cuobject {
         assert_eq!(receiver.transfer(&server, "get").await, "= 3000000");
         assert_eq!(receiver.send_command("save"), "=");
         assert!(std::fs::read(receiver.memory.path()).unwrap() == bytes);
-        for mut library in [sender, receiver] {
-            drop(library.process.stdin.take());
-            assert!(library.process.wait().unwrap().success());
+        for mut client in [sender, receiver] {
+            drop(client.process.stdin.take());
+            assert!(client.process.wait().unwrap().success());
         }
         wait_until_idle(&server).await;
         server.stop().await;

@@ -1,7 +1,8 @@
-//! Tests clients that use a dynamically connected (DC) target, as cuObject does. No hardware is
-//! needed: a mock of the card and its libraries (`card.c`) moves real data between processes, and
-//! checks every field, state and key. The tests here start child test processes with the mock
-//! preloaded; each client is a separate process (`client.c`).
+//! Tests of clients that use a dynamically connected (DC) target, as cuObject does.
+//!
+//! No hardware is needed. `card.c` mocks the RDMA NIC (the card) and its libraries: it moves real
+//! data between processes, and checks every field, state and key. Each test here starts a child
+//! test process with the mock preloaded. Each client runs in a process of its own (`client.c`).
 
 mod card;
 
@@ -23,7 +24,7 @@ fn compile(output_path: &Path, arguments: &[&str]) {
         .arg(output_path)
         .args(arguments)
         .output()
-        .expect("a C compiler");
+        .expect("failed to run the C compiler");
     assert!(
         output.status.success(),
         "{}",
@@ -67,9 +68,9 @@ fn run_with_mock_card(kind: &str, module: &str) {
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
     );
-    let has_run =
+    let ran_tests =
         stdout.contains("test result: ok. ") && !stdout.contains("test result: ok. 0 passed");
-    assert!(output.status.success() && has_run, "{stdout}\n{stderr}");
+    assert!(output.status.success() && ran_tests, "{stdout}\n{stderr}");
 }
 
 #[test]

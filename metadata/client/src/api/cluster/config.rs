@@ -1,9 +1,9 @@
 //! Buckets, users and their settings, and the batches in which they are distributed.
 //!
-//! Versions of a [`Config`] share all unchanged entries, so the cost of creating the next version,
-//! or of diffing two, is proportional to the change.
+//! Versions of a [`Config`] share all unchanged entries. Creating the next version, or diffing two
+//! versions, therefore takes time proportional to the size of the change.
 
-use super::{Bucket, BucketSettings, Grouping, Identities, User};
+use super::{Bucket, BucketSettings, Identities, SplitHistory, User};
 use crate::api::memo::Memo;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -22,23 +22,23 @@ pub struct Config {
     pub users: SharedMap<String, User>,
     /// The metadata group of each of the 1,024 key slots.
     pub slots: Vec<MetaGroupId>,
-    /// Only for buckets that have settings.
+    /// Bucket settings by bucket id. A bucket with the default settings has no entry.
     pub settings: SharedMap<BucketId, Arc<BucketSettings>>,
     /// IAM users, groups, roles and policies.
     pub identities: Arc<Identities>,
     /// The split history of the metadata groups.
-    pub grouping: Grouping,
-    /// Values computed from this version.
+    pub grouping: SplitHistory,
+    /// Cache of values computed from this version of the config.
     #[serde(skip)]
     pub memo: Memo,
-    /// The latest results of [`Config::derive`], shared between a config and all versions updated
-    /// from it.
+    /// The latest results of [`Config::derive`]. This cache is shared with all versions that were
+    /// produced by updating this config.
     #[serde(skip)]
     pub lineage: Arc<Memo>,
 }
 
-/// Identifies an entry of the [`Config`]. Stored in the change log; its order is the order of
-/// pagination.
+/// Identifies an entry of the [`Config`]. These keys are stored in the change log, and config pages
+/// are returned in key order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ConfigKey {
     /// The assignment of key slots to metadata groups.
@@ -56,7 +56,7 @@ pub enum ConfigKey {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ConfigEntry {
     /// The assignment of key slots to metadata groups.
-    Slots(Vec<MetaGroupId>, Grouping),
+    Slots(Vec<MetaGroupId>, SplitHistory),
     Bucket(BucketName, Option<Bucket>),
     /// The settings of a bucket.
     Settings(BucketId, Option<Arc<BucketSettings>>),
@@ -86,8 +86,8 @@ pub struct ConfigBatch {
     pub version: ConfigVersion,
     /// [`Identities::revision`] when the batch was read.
     pub identities_revision: u64,
-    /// The values when the batch was read. They are newer than `version` if more changes follow, so
-    /// a config is only consistent after the last batch.
+    /// The entries' values at the time when the batch was read. If more batches follow, these
+    /// values may be newer than `version`, so a config is consistent only after the last batch.
     pub entries: Vec<ConfigEntry>,
     /// Whether this is the last page, or the last batch of changes.
     pub is_last: bool,
@@ -124,20 +124,23 @@ impl Config {
         }
     }
 
-    /// Returns a value that depends on many entries, computed incrementally and once per version.
+    /// Returns a value derived from many config entries. The value is computed incrementally, at
+    /// most once per version.
     ///
-    /// `update` receives the value for another version (older or newer) and that version's config,
-    /// and returns the value for `self`. `T::default()` must be the value for an empty config.
+    /// `update_value` receives the value for some other version (older or newer) and that version's
+    /// config, and returns the value for `self`. `T::default()` must be the value for an empty
+    /// config.
     pub fn derive<T: Default + Send + Sync + 'static>(
         &self,
-        update: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
+        update_value: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
     ) -> Arc<T> {
         self.memo.get_or_init_shared(|| {
             let latest_derived = self.lineage.get_or_init(LatestDerived::<T>::default);
             // Concurrent callers wait here, and then find nothing left to update.
             let mut latest_derived = latest_derived.lock();
-            let value = update(&latest_derived.1, &latest_derived.0);
-            // Store the config without its lineage, which would otherwise form a reference cycle.
+            let value = update_value(&latest_derived.1, &latest_derived.0);
+            // Store the config without its `lineage` field, which would otherwise form a reference
+            // cycle.
             *latest_derived = (
                 Self {
                     lineage: Arc::default(),
@@ -166,38 +169,41 @@ impl Config {
 
     /// Returns the buckets whose settings include a document with this name. For
     /// [`BucketSettings::OBJECT_LOCK`], returns the buckets with object lock.
-    pub fn buckets_with_document(&self, document: &str) -> SharedMap<BucketId, ()> {
+    pub fn buckets_with_document(&self, document_name: &str) -> SharedMap<BucketId, ()> {
         let index = self.derive(|index: &Arc<DocumentIndex>, previous_config| {
             let mut index = DocumentIndex::clone(index);
-            for (bucket, old, new) in previous_config.settings.diff(&self.settings) {
-                let [old_names, new_names]: [BTreeSet<&str>; 2] = [old, new].map(|settings| {
-                    settings
-                        .into_iter()
-                        .flat_map(|bucket_settings| bucket_settings.document_names())
-                        .collect()
-                });
+            for (bucket, old_settings, new_settings) in
+                previous_config.settings.diff(&self.settings)
+            {
+                let [old_names, new_names]: [BTreeSet<&str>; 2] =
+                    [old_settings, new_settings].map(|settings| {
+                        settings
+                            .into_iter()
+                            .flat_map(|bucket_settings| bucket_settings.document_names())
+                            .collect()
+                    });
                 for name in old_names.symmetric_difference(&new_names) {
-                    set_member(&mut index.0, name, *bucket, new_names.contains(name));
+                    set_membership(&mut index.0, name, *bucket, new_names.contains(name));
                 }
             }
             Arc::new(index)
         });
-        index.0.get(document).cloned().unwrap_or_default()
+        index.0.get(document_name).cloned().unwrap_or_default()
     }
 
     fn bucket_index(&self) -> Arc<BucketIndex> {
         self.derive(|index: &Arc<BucketIndex>, previous_config| {
             let mut index = BucketIndex::clone(index);
-            for (name, old, new) in previous_config.buckets.diff(&self.buckets) {
-                if let Some(old) = old {
-                    if index.by_id.get(&old.id) == Some(name) {
-                        index.by_id.remove(&old.id);
+            for (name, old_bucket, new_bucket) in previous_config.buckets.diff(&self.buckets) {
+                if let Some(old_bucket) = old_bucket {
+                    if index.by_id.get(&old_bucket.id) == Some(name) {
+                        index.by_id.remove(&old_bucket.id);
                     }
-                    set_member(&mut index.by_owner, &old.owner, name.clone(), false);
+                    set_membership(&mut index.by_owner, &old_bucket.owner, name.clone(), false);
                 }
-                if let Some(new) = new {
-                    index.by_id.insert(new.id, name.clone());
-                    set_member(&mut index.by_owner, &new.owner, name.clone(), true);
+                if let Some(new_bucket) = new_bucket {
+                    index.by_id.insert(new_bucket.id, name.clone());
+                    set_membership(&mut index.by_owner, &new_bucket.owner, name.clone(), true);
                 }
             }
             Arc::new(index)
@@ -217,7 +223,7 @@ struct BucketIndex {
 #[derive(Clone, Default)]
 struct DocumentIndex(NamedSets<BucketId>);
 
-fn set_member<T: Ord>(sets: &mut NamedSets<T>, name: &str, member: T, is_member: bool) {
+fn set_membership<T: Ord>(sets: &mut NamedSets<T>, name: &str, member: T, is_member: bool) {
     let Some(set) = sets.get_mut(name) else {
         sets.set(name.to_owned(), is_member.then(|| [(member, ())].into()));
         return;

@@ -19,7 +19,8 @@ pub struct Identities {
 /// An atomic change to identities.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct IdentityChange {
-    /// The revision that the change is based on. It is rejected if there is a newer one.
+    /// The revision that the change is based on. The change is rejected if there is a newer
+    /// revision.
     pub revision: u64,
     /// Documents by name; `None` removes one.
     pub documents: Vec<(String, Option<String>)>,

@@ -1,4 +1,5 @@
-//! Tracks which replicas host each metadata group, once groups no longer run on all of them.
+//! Tracks which replicas host each metadata group. Until groups are first moved, every group runs
+//! on every replica and nothing is tracked.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +14,7 @@ pub struct Location {
     pub membership_index: u64,
 }
 
-/// A group that moves from one replica to another.
+/// A move of a metadata group from one replica to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct GroupMove {
     pub group: MetaGroupId,
@@ -25,7 +26,8 @@ pub struct GroupMove {
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Locations {
-    /// As reported by the groups themselves; a missing group has not reported yet.
+    /// Each group's location, as reported by the group itself. A missing group has not reported
+    /// yet.
     pub groups: BTreeMap<MetaGroupId, Location>,
     /// The move in progress; at most one at a time.
     pub current_move: Option<GroupMove>,
@@ -43,7 +45,7 @@ impl Locations {
 
     /// Whether the group is known to be hosted only by other replicas, and is not moving to this
     /// one.
-    pub fn is_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
+    pub fn is_hosted_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
         let is_incoming =
             |group_move: &GroupMove| group_move.group == group && group_move.to == replica;
         !self.may_host(group, replica) && !self.current_move.as_ref().is_some_and(is_incoming)

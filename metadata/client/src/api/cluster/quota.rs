@@ -22,7 +22,6 @@ pub struct Quota {
 impl Quota {
     pub const BUCKET_DOCUMENT: &str = DOCUMENT_NAME;
 
-    /// Returns the name of a user's quota document.
     pub fn user_document(access_key: &str) -> String {
         format!("{DOCUMENT_NAME}/{access_key}")
     }
@@ -76,10 +75,10 @@ impl fmt::Display for Quota {
             ("objects", self.objects),
             ("buckets", self.buckets),
         ];
-        let words = limits
+        let formatted_limits = limits
             .iter()
             .filter_map(|(name, limit)| Some(format!("{name}={}", (*limit)?)));
-        out.write_str(&words.collect::<Vec<_>>().join(" "))
+        out.write_str(&formatted_limits.collect::<Vec<_>>().join(" "))
     }
 }
 

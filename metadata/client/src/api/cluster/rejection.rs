@@ -40,12 +40,12 @@ pub enum ClusterRejection {
     DiskRejected(DiskId),
     #[error("placement groups already exist")]
     PlacementGroupsExist,
-    #[error("no disks are registered")]
+    #[error("no disks are registered in the cluster")]
     NoDisks,
     #[error("the cluster is already bootstrapped, or has not been bootstrapped yet")]
     WrongBootstrapState,
     /// The number of placement groups or metadata groups is zero or too large.
-    #[error("the number of groups is out of range")]
+    #[error("the requested number of placement groups or metadata groups is zero or too large")]
     InvalidGroupCount,
     #[error("an access key must have 1 to {} bytes", ACCESS_KEY_BYTES_MAX)]
     InvalidAccessKeyLength,
@@ -56,9 +56,9 @@ pub enum ClusterRejection {
     #[error("node {number} is marked out; run `tenfour admin node return {number}` to bring it back", number = .0.0)]
     NodeIsOut(NodeId),
     /// No other node could take over the node's slots.
-    #[error("no other node is left to take over its shards")]
+    #[error("no other node is left to take over this node's shards")]
     LastNode,
-    #[error("node {} is not a new node waiting to be admitted; only such a node can replace another", .0.0)]
+    #[error("node {} is not a new node waiting to be admitted; only a new node can replace an existing one", .0.0)]
     NotAwaitingAdmission(NodeId),
     /// The node is in service, and may receive shards at any time.
     #[error("node {} is in service; drain it first", .0.0)]
@@ -72,13 +72,13 @@ pub enum ClusterRejection {
     )]
     WasRemoved,
     /// The command was based on a stale map.
-    #[error("the cluster map has changed")]
+    #[error("the cluster map changed after this command was prepared; try again")]
     StaleMap,
     #[error("versioning cannot be suspended in a bucket with object lock")]
     CannotSuspendVersioning,
     #[error("object lock requires versioning; enable versioning first")]
     VersioningOff,
-    #[error("settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \
+    #[error("bucket settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users \
          together", super::SETTING_BYTES_MAX >> 10)]
     SettingTooLong,
     #[error("users, groups, roles or policies were changed concurrently; try again")]
@@ -113,7 +113,7 @@ pub enum ClusterRejection {
     /// The settings of one owner's buckets exceed their limit.
     #[error(
         "the buckets of this owner are limited to {} MiB of lifecycle, notification, CORS and tag \
-         settings, beyond {} KiB per bucket: remove rules from another of its buckets",
+         settings in total, not counting the first {} KiB of each bucket; remove rules from one of the owner's other buckets",
         .limit_bytes >> 20,
         BUCKET_ALLOWANCE_BYTES >> 10
     )]

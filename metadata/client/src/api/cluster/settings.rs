@@ -8,9 +8,9 @@ use tenfour_types::{RetentionMode, Versioning};
 /// Limit on the total size of a bucket's documents while the cluster feature level is below 4.
 pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
-/// The documents that count against the size limits of a bucket and its owner. Gateways limit each
-/// other document, such as the policy, to a few KiB. No shared limit applies to those other
-/// documents, so an administrator can always restrict a bucket.
+/// The documents that count against the size limits of a bucket and its owner. Other documents,
+/// such as the policy, do not count, so an administrator can always restrict access to a bucket.
+/// Gateways limit each uncounted document to a few KiB.
 const SIZE_LIMITED_DOCUMENTS: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct BucketSettings {
 }
 
 impl BucketSettings {
-    /// Pseudo document name under which the object lock configuration is indexed.
+    /// The name under which the object lock configuration is indexed, as if it were a document.
     pub const OBJECT_LOCK: &str = "object-lock";
 
     pub(super) fn document_names(&self) -> impl Iterator<Item = &str> {

@@ -8,20 +8,20 @@ use tenfour_types::{ConfigVersion, MetaGroupId};
 pub const INDEX_GROUPS_MAX: u16 = 64;
 
 /// Default object count above which a group is split automatically.
-pub const OBJECTS_MAX_DEFAULT: u64 = 20_000_000;
+pub const SPLIT_THRESHOLD_OBJECTS_DEFAULT: u64 = 20_000_000;
 
 /// The history of splits since the cluster was bootstrapped.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Grouping {
+pub struct SplitHistory {
     /// The config version of the last split; 0 if there was none.
     pub last_split_version: ConfigVersion,
     /// The parent of each group that was created by a split.
     pub parents: BTreeMap<MetaGroupId, MetaGroupId>,
 }
 
-impl Grouping {
-    /// Returns `group` and all its descendants. A stripe whose id names `group` may have its row in
-    /// any of them.
+impl SplitHistory {
+    /// Returns `group` and all groups split from it, directly or indirectly. Any of them may hold
+    /// the row of a stripe that was written for `group`.
     pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
         let mut groups = vec![group];
         // One pass suffices, because a child has a higher number than its parent.
@@ -70,12 +70,12 @@ mod tests {
     fn descendants_include_all_groups_split_from_a_group() {
         let parents = [(3, 1), (4, 2), (5, 3), (6, 1)]
             .map(|(child, parent)| (MetaGroupId(child), MetaGroupId(parent)));
-        let grouping = Grouping {
+        let split_history = SplitHistory {
             last_split_version: ConfigVersion(9),
             parents: parents.into(),
         };
         let with_descendants = |group| {
-            grouping
+            split_history
                 .with_descendants(MetaGroupId(group))
                 .into_iter()
                 .map(|group| group.0)

@@ -3,11 +3,12 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ObjectKey};
 
-/// A scan of all rows of a group, at most one per day. Later progress compares as greater.
+/// The progress of a scan over all rows of a metadata group. There is at most one scan per day.
+/// Values are ordered so that later progress compares as greater.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-pub struct LifecycleRound {
-    /// The midnight at which the scan started, in milliseconds since the Unix epoch; 0 before the
-    /// first scan.
+pub struct LifecycleScanProgress {
+    /// Midnight of the day on which the scan started, in milliseconds since the Unix epoch; 0
+    /// before the first scan.
     pub midnight_ms: u64,
     pub is_done: bool,
     /// The bucket in which an unfinished scan resumes.

@@ -22,17 +22,17 @@ pub enum IndexRejection {
     #[error("parts must be listed in ascending order")]
     InvalidPartOrder,
     /// A part that is not the last is smaller than `PART_BYTES_MIN`.
-    #[error("part {0} is too small")]
+    #[error("part {0} is smaller than the minimum part size")]
     PartTooSmall(u32),
     /// The shards were written under a map so old that their locations can no longer be determined.
-    /// Write them again.
-    #[error("the shards were written under a map older than epoch {oldest}")]
+    /// The caller must write the shards again.
+    #[error("cannot commit shards that were written under a cluster map older than epoch {oldest}")]
     StaleEpoch {
         /// The oldest accepted epoch.
         oldest: Epoch,
     },
-    /// Buckets or users changed since the command was authorized. Refresh the config, authorize
-    /// again, and resend under a new id.
+    /// Buckets or users changed since the command was authorized. The caller must refresh the
+    /// config, authorize the request again, and resend the command under a new id.
     #[error("the command was authorized with an outdated version of buckets and users")]
     StaleConfig {
         /// The group's config version.
@@ -43,16 +43,18 @@ pub enum IndexRejection {
     BucketClosed,
     /// The lease has ended or is unknown. An earlier transmission of the command may have been
     /// applied.
-    #[error("the lease has ended")]
+    #[error("the gateway's metadata lease has ended")]
     LeaseEnded,
     /// The command is below its lease's watermark: its reply is no longer known.
-    #[error("the command is below the lease's watermark, so its outcome is no longer known")]
+    #[error(
+        "the command's outcome is no longer known: its gateway already reported it as finished"
+    )]
     BelowWatermark,
     /// The key does not belong to this group, or the command contradicts itself.
-    #[error("malformed command: {0}")]
+    #[error("malformed metadata command: {0}")]
     Malformed(String),
     /// A retention period or legal hold prevents deleting the version, or shortening its retention.
-    #[error("the version is locked")]
+    #[error("the version is locked by a retention period or legal hold")]
     Locked,
     #[error("no such version")]
     NoSuchVersion,
@@ -60,10 +62,10 @@ pub enum IndexRejection {
     #[error("the version is a delete marker")]
     IsDeleteMarker,
     /// The group's share of the bucket's quota cannot accommodate this additional usage.
-    #[error("the bucket's quota is exceeded")]
+    #[error("the write would exceed the bucket's quota")]
     QuotaExceeded(Usage),
-    /// The key moved to another group in a split. Refresh the config, and send the same command
-    /// there.
+    /// The key moved to another group in a split. The caller must refresh the config, and send the
+    /// same command to that group.
     #[error("the key has moved to another metadata group in a split")]
     KeyMoved,
 }

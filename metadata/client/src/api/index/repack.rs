@@ -3,14 +3,14 @@
 use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, Extent, ObjectKey, VersionId};
 
-/// A small object version that is worth repacking: it is spread over too many nodes, or it keeps
-/// the space of deleted objects from being reclaimed.
+/// A version of a small object that is worth repacking. Either its data is spread over too many
+/// nodes, or it shares a stripe with deleted objects and prevents their space from being reclaimed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Repackable {
     pub bucket: BucketId,
     pub key: ObjectKey,
     pub id: VersionId,
-    /// The extent that holds all its data.
+    /// The single extent that holds all of the version's data.
     pub extent: Extent,
 }
 

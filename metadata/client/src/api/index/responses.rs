@@ -1,7 +1,7 @@
 //! Responses of metadata groups 1..n.
 
 use super::Part;
-use super::lifecycle::LifecycleRound;
+use super::lifecycle::LifecycleScanProgress;
 use super::repack::RepackPage;
 use super::restripe::ShapeCounts;
 use super::usage::BucketUsage;
@@ -13,30 +13,30 @@ use tenfour_types::{
     PlacementGroupId, StripeId, StripeRow, UploadId,
 };
 
-/// The response to an [`IndexQuery`](super::IndexQuery), with the versions of the state that
-/// produced it.
+/// The response to an [`IndexQuery`](super::IndexQuery), with the config version and log index at
+/// which it was read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct VersionedIndexResponse {
     /// The last config version that the group has committed in a fence. If it is newer than the
     /// caller's, the caller must authorize the request again.
     pub config: ConfigVersion,
-    /// Log index of the state that was read. A reader's floor (`Watermark::reads_below`) is such an
-    /// index.
+    /// Log index of the state that was read. `Watermark::reads_below` refers to this index.
     pub applied: u64,
     pub response: IndexResponse,
     /// The config version of the last split that this group knows of (see
-    /// [`Grouping`](crate::api::cluster::Grouping)). If the caller's version differs, the caller
-    /// has either missed a group, or queried a group that does not have its keys yet.
+    /// [`SplitHistory`](crate::api::cluster::SplitHistory)). If the caller's version differs, then
+    /// either the caller does not know about a new group, or this group has not taken over its keys
+    /// yet.
     pub grouping_version: ConfigVersion,
 }
 
 /// The response to an [`IndexQuery`](super::IndexQuery).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum IndexResponse {
-    /// For `Object` and `Version`; `None` if it does not exist.
+    /// For `Object` and `Version`; `None` if the object or version does not exist.
     Object(Option<ObjectView>),
-    /// Up to `SEGMENTS_MAX` segments from the start of the range; `None` if the version is no
-    /// longer known.
+    /// Up to `SEGMENTS_MAX` segments from the start of the range; `None` if the version no longer
+    /// exists.
     Segments(Option<Vec<Segment>>),
     List(ListPage),
     Uploads(Vec<UploadView>),
@@ -56,9 +56,9 @@ pub enum IndexResponse {
     /// Milliseconds since the Unix epoch; 0 if not known yet.
     Time(u64),
     Events(EventPage),
-    /// `None` if the version is no longer known.
+    /// `None` if the version no longer exists.
     ObjectParts(Option<PartPage>),
-    Lifecycle(LifecycleRound),
+    Lifecycle(LifecycleScanProgress),
     /// `None` until all rows have been counted.
     Usage(Option<Vec<BucketUsage>>),
     Repackable(RepackPage),
@@ -74,14 +74,14 @@ pub struct StripePage<T> {
     pub up_to: Option<StripeId>,
 }
 
-/// The oldest replaced data that has not been released yet.
+/// The oldest overwritten or deleted data that has not been released yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PendingRelease {
     /// The log index at which the data was replaced. The release waits for every lease whose
     /// `reads_below` is lower.
     pub replaced_at_index: u64,
-    /// Whether no lease blocks the release any more, so that each further watermark releases a
-    /// batch.
+    /// True once no lease blocks the release. Each further `Watermark` command then releases a
+    /// batch of the data.
     pub is_releasable: bool,
 }
 
@@ -92,13 +92,14 @@ pub enum StripeState {
     Undecided,
     /// The stripe has no row and never will, so all its shards are garbage.
     Garbage,
-    /// The stripe has a row. Its shards are on its placement group's disks, except for `overrides`.
+    /// The stripe has a row. Each shard is on the disk that the placement group assigns to it,
+    /// unless it is listed in `overrides`.
     Referenced {
         group: PlacementGroupId,
         overrides: Vec<Override>,
     },
-    /// The stripe's lease is newer than any that this group knows, or it belongs to another group.
-    /// With intact metadata this never happens for a stored shard.
+    /// The stripe's lease is newer than any that this group knows, or the stripe belongs to another
+    /// group. With intact metadata, this never happens for a stored shard.
     Unknown,
 }
 
@@ -140,8 +141,8 @@ pub struct ListRequest {
     pub prefix: String,
     /// Keys that contain the delimiter after the prefix are rolled up into common prefixes.
     pub delimiter: Option<String>,
-    /// Start after this key. A common prefix that covers this key is skipped too, unless the prefix
-    /// sorts after the key.
+    /// Start after this key. If this key falls under a common prefix, that prefix is skipped too,
+    /// unless it sorts after the key.
     pub after: Option<String>,
     /// Maximum number of keys and common prefixes together; capped at `LIST_KEYS_MAX`.
     pub limit: u32,
@@ -152,7 +153,7 @@ pub struct ListRequest {
 pub struct ListPage {
     /// Keys and common prefixes.
     pub entries: Vec<ListEntry>,
-    /// Whether there are more after the last entry.
+    /// Whether more entries follow the last one.
     pub has_more: bool,
 }
 
@@ -200,7 +201,7 @@ pub struct UploadView {
     /// The checksum algorithm that the client chose, and whether it is full-object rather than
     /// composite.
     pub checksum: Option<(ChecksumKind, bool)>,
-    /// Headers of the future object.
+    /// Headers for the object that the upload will create.
     pub headers: Headers,
 }
 

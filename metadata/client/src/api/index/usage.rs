@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of buckets per usage query.
 pub const USAGE_BUCKETS_MAX: usize = 4096;
 
-/// Stored objects and bytes. Every version counts; delete markers count as empty objects, and parts
-/// of unfinished uploads only as bytes.
+/// Stored objects and bytes. Every version counts. Delete markers count as empty objects. Parts of
+/// unfinished uploads add to the bytes, but not to the objects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub objects: u64,

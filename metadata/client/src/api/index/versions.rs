@@ -20,8 +20,8 @@ pub struct NewVersion {
     pub attributes: Attributes,
     /// The event to record, if any.
     pub notification: Option<EventNotification>,
-    /// Whether the retention is the bucket's default, whose period starts when the version is
-    /// stored.
+    /// Whether the retention comes from the bucket's default. If so, the retention period starts
+    /// when the version is stored.
     pub is_retained_by_default: bool,
 }
 
@@ -54,11 +54,12 @@ pub enum AttributeChange {
     Grants(Option<String>),
 }
 
-/// Requests an S3 event notification for a change, and describes the request that caused it.
+/// Requests an S3 event notification for a change, and describes the S3 request that made the
+/// change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EventNotification {
-    /// For a deletion, the metadata group adjusts the kind according to whether a delete marker was
-    /// created.
+    /// For a deletion, the metadata group adjusts the kind, depending on whether it created a
+    /// delete marker.
     pub kind: EventKind,
     /// The requester's access key; empty for the cluster itself.
     pub user: String,
@@ -72,7 +73,7 @@ pub struct EventNotification {
     pub owner: String,
     /// Id of the notification rule that matched.
     pub rule: String,
-    /// Name of a target that is configured on the gateways.
+    /// Name of the notification target, which is configured on the gateways.
     pub target: String,
 }
 
@@ -125,7 +126,7 @@ pub struct EventPage {
     pub backlogs: BTreeMap<String, Backlog>,
 }
 
-/// Events of one group that wait for one target.
+/// One metadata group's undelivered events for one event target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Backlog {
     /// Number of pending events.
@@ -133,7 +134,7 @@ pub struct Backlog {
     /// Number of events dropped because the backlog was full, or the target rejected them
     /// permanently.
     pub dropped: u64,
-    /// Events below this number are delivered.
+    /// All events with a lower number have been delivered.
     pub delivered_below: u64,
     /// The error from the last attempt to deliver the oldest pending event; empty if there was
     /// none.
@@ -159,7 +160,7 @@ pub struct VersionsRequest {
 pub struct VersionPage {
     /// Versions and common prefixes.
     pub entries: Vec<VersionListEntry>,
-    /// Whether there are more after the last entry.
+    /// Whether more entries follow the last one.
     pub is_truncated: bool,
 }
 
@@ -192,6 +193,7 @@ pub struct VersionEntry {
     pub checksums: Vec<ChecksumKind>,
     /// The command that created the version.
     pub version: CommandId,
-    /// Excludes grants, and tags unless they were requested.
+    /// The version's attributes. Grants are omitted, and tags are included only if they were
+    /// requested.
     pub attributes: Attributes,
 }

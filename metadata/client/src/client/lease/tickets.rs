@@ -3,7 +3,8 @@
 use super::Lease;
 use tenfour_types::{CommandId, MetaGroupId, StripeId};
 
-/// A command id, which holds the watermark back until it is decided, or abandoned unsent.
+/// An allocated command id. The lease's watermark cannot pass this id until the command is decided,
+/// or is abandoned without having been sent.
 #[must_use]
 pub struct CommandTicket {
     pub(super) id: CommandId,
@@ -30,7 +31,7 @@ impl CommandTicket {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum TicketState {
+pub(super) enum StripeTicketState {
     /// No commit that references the stripe has been sent.
     Open,
     /// A commit was sent, and its outcome is not known yet.
@@ -38,13 +39,13 @@ pub(super) enum TicketState {
     Closed,
 }
 
-/// A stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent; then it
-/// must be decided explicitly.
+/// An allocated stripe id. Dropping the ticket abandons the stripe, unless a commit has been sent.
+/// In that case, the caller must record the commit's outcome explicitly.
 #[must_use]
 pub struct StripeTicket {
     pub(super) id: StripeId,
     pub(super) lease: Lease,
-    pub(super) state: TicketState,
+    pub(super) state: StripeTicketState,
 }
 
 impl StripeTicket {
@@ -52,7 +53,7 @@ impl StripeTicket {
         self.id
     }
     /// Returns another ticket, for a further command that references the stripe. The stripe is
-    /// decided once all its tickets are. Must be called before this ticket is decided.
+    /// decided once all its tickets are decided. Must be called before this ticket is decided.
     pub fn share(&self) -> Self {
         let mut state = self.lease.shared.state.lock();
         state.stripes.add_ref(self.id.counter);
@@ -60,19 +61,19 @@ impl StripeTicket {
         Self {
             id: self.id,
             lease: self.lease.clone(),
-            state: TicketState::Open,
+            state: StripeTicketState::Open,
         }
     }
     /// Call this before sending a commit that references the stripe. From then on, dropping the
     /// ticket leaves the stripe undecided instead of abandoning it.
     pub fn mark_commit_sent(&mut self) {
-        self.state = TicketState::CommitSent;
+        self.state = StripeTicketState::CommitSent;
     }
     /// Reverses [`StripeTicket::mark_commit_sent`] after the commit was rejected and will not be
-    /// resent. The stripe may then be used in another commit, or abandoned by dropping it. Call it
-    /// only after a reply, never after [`crate::client::MetadataError::OutcomeUnknown`].
+    /// resent. The stripe may then be used in another commit, or abandoned by dropping the ticket.
+    /// Call this only after a reply, never after [`crate::client::MetadataError::OutcomeUnknown`].
     pub fn mark_commit_rejected(&mut self) {
-        self.state = TicketState::Open;
+        self.state = StripeTicketState::Open;
     }
     /// Marks the stripe as committed.
     pub fn mark_committed(mut self) {
@@ -83,7 +84,7 @@ impl StripeTicket {
         self.close();
     }
     fn close(&mut self) {
-        self.state = TicketState::Closed;
+        self.state = StripeTicketState::Closed;
         let mut state = self.lease.shared.state.lock();
         state.stripes.release(self.id.counter);
         state.has_new_decisions = true;
@@ -92,7 +93,7 @@ impl StripeTicket {
 
 impl Drop for StripeTicket {
     fn drop(&mut self) {
-        if self.state == TicketState::Open {
+        if self.state == StripeTicketState::Open {
             self.close();
         }
     }
@@ -109,17 +110,17 @@ pub struct ReadTicket {
 
 impl ReadTicket {
     /// Moves the pin to the group and log index of the response.
-    pub(super) fn move_to(&mut self, group: MetaGroupId, applied: u64) {
+    pub(super) fn move_to(&mut self, group: MetaGroupId, log_index: u64) {
         let mut state = self.lease.shared.state.lock();
-        state.group(group).pin(applied);
+        state.group(group).pin(log_index);
         state.group(self.group).unpin(self.applied);
-        (self.group, self.applied) = (group, applied);
+        (self.group, self.applied) = (group, log_index);
     }
 }
 
 impl Clone for ReadTicket {
-    /// The clone keeps the original's read number, because a group created by a later split may
-    /// hold the data, and retains it only for reads that started before the split.
+    /// The clone keeps the original's read number. A later split may move the data to a new group,
+    /// which retains the data only for reads that started before the split.
     fn clone(&self) -> Self {
         let Self {
             number,

@@ -1,7 +1,8 @@
 //! Bucket usage over metadata groups 1..n, and the distribution of quotas among them.
 //!
-//! Each group rejects writes beyond its share, so a quota holds exactly, however many gateways
-//! write at once. To raise one group's share, the others' are lowered first.
+//! Each group rejects writes beyond its share, so a quota is enforced exactly, however many
+//! gateways write at once. Before one group's share is raised, the other groups' shares are
+//! lowered.
 
 mod plan;
 
@@ -16,19 +17,19 @@ use std::time::Duration;
 use tenfour_types::{BucketId, MetaGroupId, Scaled as _};
 
 /// Maximum number of allocation steps. Each step may lose a race with a concurrent reallocation.
-const STEPS_MAX: usize = 32;
+const ALLOCATION_STEPS_MAX: usize = 32;
 /// Initial delay between polls while the groups learn of a new allocation; later delays are longer.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Time allowed for the groups to agree on an allocation; longer than slow disks or a leader change
-/// need. If the groups still disagree after it, their state was restored from a backup.
+/// Time allowed for all groups to learn of the latest allocation. This exceeds any delay from a
+/// slow disk or an election. A group that still disagrees must have been restored from a backup.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a bucket's quota allows a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum QuotaCheck {
-    /// The write fits; holds the current usage.
+    /// The write fits. Holds the bucket's current usage.
     Available(Usage),
-    /// The write would exceed the quota; holds the current usage.
+    /// The write would exceed the quota. Holds the bucket's current usage.
     Full(Usage),
     /// The usage has not been counted yet.
     NotCounted,
@@ -44,19 +45,22 @@ struct Allocation {
 }
 
 impl Allocation {
-    fn new(groups: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
+    fn new(usages_by_group: Vec<(MetaGroupId, Vec<BucketUsage>)>) -> Self {
         let first_usage = |(group, usage): (MetaGroupId, Vec<BucketUsage>)| {
             (group, usage.first().copied().unwrap_or_default())
         };
-        let groups: Vec<(MetaGroupId, BucketUsage)> = groups.into_iter().map(first_usage).collect();
-        let revision = groups
+        let usage_by_group: Vec<(MetaGroupId, BucketUsage)> =
+            usages_by_group.into_iter().map(first_usage).collect();
+        let revision = usage_by_group
             .iter()
             .map(|(_, usage)| usage.revision)
             .max()
             .unwrap_or(0);
-        let is_converged = groups.iter().all(|(_, usage)| usage.revision == revision);
+        let is_converged = usage_by_group
+            .iter()
+            .all(|(_, usage)| usage.revision == revision);
         Self {
-            groups,
+            groups: usage_by_group,
             revision,
             is_converged,
         }
@@ -68,12 +72,14 @@ impl Metadata {
     pub async fn usage(&self, buckets: &[BucketId]) -> Result<Option<Vec<Usage>>, MetadataError> {
         let mut totals = Vec::with_capacity(buckets.len());
         for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
-            let Some(groups) = self.usage_by_group(batch).await? else {
+            let Some(usages_by_group) = self.usage_by_group(batch).await? else {
                 return Ok(None);
             };
             let total_for_bucket = |index: usize| {
-                let per_group = groups.iter().filter_map(|(_, usage)| usage.get(index));
-                per_group.fold(Usage::default(), |sum, usage| {
+                let group_usages = usages_by_group
+                    .iter()
+                    .filter_map(|(_, usage)| usage.get(index));
+                group_usages.fold(Usage::default(), |sum, usage| {
                     sum.saturating_add(usage.used)
                 })
             };
@@ -94,9 +100,9 @@ impl Metadata {
                 IndexResponse::Usage(usage) => Ok(usage.map(|usage| (group, usage))),
                 _ => Err(invalid_response()),
             };
-        let groups = self.query_all(&query).await?.into_iter().map(extract_usage);
-        let groups = groups.collect::<Result<Vec<_>, MetadataError>>()?;
-        Ok(groups.into_iter().collect())
+        let usage_results = self.query_all(&query).await?.into_iter().map(extract_usage);
+        let group_usages = usage_results.collect::<Result<Vec<_>, MetadataError>>()?;
+        Ok(group_usages.into_iter().collect())
     }
 
     /// Returns the latest allocation, once all groups have it or the timeout has passed. Returns
@@ -107,10 +113,10 @@ impl Metadata {
     ) -> Result<Option<Allocation>, MetadataError> {
         let mut elapsed = Duration::ZERO;
         loop {
-            let Some(groups) = self.usage_by_group(&[bucket]).await? else {
+            let Some(usages_by_group) = self.usage_by_group(&[bucket]).await? else {
                 return Ok(None);
             };
-            let allocation = Allocation::new(groups);
+            let allocation = Allocation::new(usages_by_group);
             if allocation.is_converged || elapsed >= CONVERGENCE_TIMEOUT {
                 return Ok(Some(allocation));
             }
@@ -120,17 +126,17 @@ impl Metadata {
         }
     }
 
-    /// Ensures that the groups' shares do not exceed the bucket's quota in total, and that the
-    /// group in `request` has capacity for the additional usage. If the quota has changed, the new
-    /// one is used.
+    /// Distributes a bucket's quota among the groups. The shares never add up to more than the
+    /// quota. If `extra_demand` is `(group, extra)`, that group's share is raised to fit `extra`.
+    /// If the quota changes in the meantime, the new quota is used.
     pub async fn allocate_quota(
         &self,
         bucket: BucketId,
         mut quota: Quota,
-        request: Option<(MetaGroupId, Usage)>,
+        extra_demand: Option<(MetaGroupId, Usage)>,
     ) -> Result<QuotaCheck, MetadataError> {
-        let (requesting_group, extra_usage) = request.unwrap_or_default();
-        for _ in 0..STEPS_MAX {
+        let (requesting_group, extra_usage_needed) = extra_demand.unwrap_or_default();
+        for _ in 0..ALLOCATION_STEPS_MAX {
             let Some(allocation) = self.latest_allocation(bucket).await? else {
                 return Ok(QuotaCheck::NotCounted);
             };
@@ -140,7 +146,8 @@ impl Metadata {
                 is_converged,
             } = allocation;
             if !is_converged {
-                // Zero is the only share that is safe without knowing the others.
+                // The groups disagree about the shares. Reset all shares to zero, the only value
+                // that is safe without knowing the other groups' shares.
                 let empty_share = QuotaShare {
                     objects: Some(0),
                     bytes: Some(0),
@@ -153,10 +160,10 @@ impl Metadata {
                     .await?;
                 continue;
             }
-            let used = groups.iter().fold(Usage::default(), |sum, (_, usage)| {
+            let total_usage = groups.iter().fold(Usage::default(), |sum, (_, usage)| {
                 sum.saturating_add(usage.used)
             });
-            let index = groups
+            let requesting_group_index = groups
                 .iter()
                 .position(|(group, _)| *group == requesting_group)
                 .unwrap_or(0);
@@ -165,7 +172,7 @@ impl Metadata {
                     .iter()
                     .map(|(_, usage)| select_quota(usage))
                     .collect();
-                plan::next_step(quota, &group_quotas, (index, amount))
+                plan::next_step(quota, &group_quotas, (requesting_group_index, amount))
             };
             let object_quota = |usage: &BucketUsage| GroupQuota {
                 used: usage.used.objects,
@@ -176,26 +183,27 @@ impl Metadata {
                 share: usage.share.bytes,
             };
             let steps = (
-                plan_step(quota.objects, object_quota, extra_usage.objects),
-                plan_step(quota.bytes, byte_quota, extra_usage.bytes),
+                plan_step(quota.objects, object_quota, extra_usage_needed.objects),
+                plan_step(quota.bytes, byte_quota, extra_usage_needed.bytes),
             );
             let (objects_step, bytes_step) = match steps {
-                (Step::Full, _) | (_, Step::Full) => return Ok(QuotaCheck::Full(used)),
-                (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(used)),
+                (Step::Full, _) | (_, Step::Full) => return Ok(QuotaCheck::Full(total_usage)),
+                (Step::Settled, Step::Settled) => return Ok(QuotaCheck::Available(total_usage)),
                 steps => steps,
             };
-            let share_after = |step: &Step, index: usize, current_share: Option<u64>| match step {
-                Step::Allocate(shares) => shares.get(index).copied().flatten(),
-                Step::Settled | Step::Full => current_share,
-            };
+            let share_after_step =
+                |step: &Step, index: usize, current_share: Option<u64>| match step {
+                    Step::Allocate(shares) => shares.get(index).copied().flatten(),
+                    Step::Settled | Step::Full => current_share,
+                };
             let shares = groups.iter().enumerate().map(|(index, (group, usage))| {
                 let QuotaShare {
                     objects: objects_share,
                     bytes: bytes_share,
                 } = usage.share;
                 let share = QuotaShare {
-                    objects: share_after(&objects_step, index, objects_share),
-                    bytes: share_after(&bytes_step, index, bytes_share),
+                    objects: share_after_step(&objects_step, index, objects_share),
+                    bytes: share_after_step(&bytes_step, index, bytes_share),
                 };
                 (*group, share)
             });
@@ -203,11 +211,12 @@ impl Metadata {
                 .commit_allocation(bucket, &mut quota, revision, shares.collect())
                 .await?
             {
-                return Ok(QuotaCheck::Available(used));
+                return Ok(QuotaCheck::Available(total_usage));
             }
         }
         Err(MetadataError::Unavailable(
-            "the bucket's quota keeps being reallocated by concurrent requests".to_owned(),
+            "failed to allocate the bucket's quota: concurrent requests keep reallocating it"
+                .to_owned(),
         ))
     }
 

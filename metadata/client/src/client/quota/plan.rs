@@ -1,15 +1,16 @@
 //! Plans the distribution of a byte or object quota among metadata groups 1..n, one step at a time.
+//! Each group enforces its own share of the quota.
 //!
-//! Invariant: the groups' capacities never exceed the quota in total, unless their usage already
-//! does. A group's capacity is the greater of its share and its usage. A share is therefore raised
-//! only with capacity that no other group can use any more, as observed in the groups after their
-//! shares were lowered.
+//! A group's capacity is the greater of its share and its usage. Invariant: the capacities add up
+//! to at most the quota, unless the usage alone already exceeds it. Moving quota between groups
+//! therefore takes two steps. The first lowers shares. The second, after the usage has been read
+//! again, hands out only the capacity that was actually freed.
 
 /// One group's usage and share.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct GroupQuota {
     pub(super) used: u64,
-    /// `None`: no limit.
+    /// The most that the group may store; `None` means no limit.
     pub(super) share: Option<u64>,
 }
 
@@ -45,19 +46,19 @@ pub(super) fn next_step(
             Step::Allocate(vec![None; group_quotas.len()])
         };
     };
-    let remaining =
+    let unused_quota =
         quota.saturating_sub(sum(group_quotas.iter().map(|group_quota| group_quota.used)));
-    if amount > remaining {
+    if amount > unused_quota {
         return Step::Full;
     }
     let group_count = group_quotas.len().max(1) as u64;
-    let is_limited = group_quotas
+    let all_groups_have_shares = group_quotas
         .iter()
         .all(|group_quota| group_quota.share.is_some());
     let capacity = |group_quota: &GroupQuota| group_quota.share.unwrap_or(0).max(group_quota.used);
-    let unallocated = quota
+    let unallocated_quota = quota
         .checked_sub(sum(group_quotas.iter().map(capacity)))
-        .filter(|_| is_limited);
+        .filter(|_| all_groups_have_shares);
     let headroom = group_quotas
         .get(group_index)
         .map_or(u64::MAX, |group_quota| {
@@ -73,16 +74,16 @@ pub(super) fn next_step(
                 .collect(),
         )
     };
-    match unallocated {
+    match unallocated_quota {
         Some(_) if shortfall == 0 => Step::Settled,
-        Some(unallocated) if shortfall <= unallocated => {
-            let (per_group, remainder) = (
-                (unallocated - shortfall) / group_count,
-                (unallocated - shortfall) % group_count,
+        Some(unallocated_quota) if shortfall <= unallocated_quota => {
+            let (extra_per_group, remainder) = (
+                (unallocated_quota - shortfall) / group_count,
+                (unallocated_quota - shortfall) % group_count,
             );
             allocate(&|index, group_quota| {
                 capacity(group_quota)
-                    + per_group
+                    + extra_per_group
                     + if index == group_index {
                         shortfall + remainder
                     } else {
@@ -91,22 +92,23 @@ pub(super) fn next_step(
             })
         }
         // The quota is used up, so no group may store more.
-        None if remaining == 0
+        None if unused_quota == 0
             && group_quotas
                 .iter()
                 .all(|group_quota| group_quota.share == Some(0)) =>
         {
             Step::Settled
         }
-        None if remaining == 0 => allocate(&|_, _| 0),
+        None if unused_quota == 0 => allocate(&|_, _| 0),
         _ => {
-            let per_group = (remaining - amount) / group_count;
+            let extra_per_group = (unused_quota - amount) / group_count;
             allocate(&|index, group_quota| {
-                let requested =
-                    group_quota.used + per_group + if index == group_index { amount } else { 0 };
+                let desired_share = group_quota.used
+                    + extra_per_group
+                    + if index == group_index { amount } else { 0 };
                 group_quota
                     .share
-                    .map_or(requested, |share| share.min(requested))
+                    .map_or(desired_share, |share| share.min(desired_share))
             })
         }
     }
@@ -130,10 +132,10 @@ mod tests {
         group_quotas: &mut [GroupQuota],
         request: (usize, u64),
     ) -> (usize, bool) {
-        for steps in 0..5 {
+        for step_count in 0..5 {
             match next_step(quota, group_quotas, request) {
-                Step::Settled => return (steps, true),
-                Step::Full => return (steps, false),
+                Step::Settled => return (step_count, true),
+                Step::Full => return (step_count, false),
                 Step::Allocate(shares) => {
                     group_quotas
                         .iter_mut()
@@ -157,7 +159,7 @@ mod tests {
         assert_eq!(
             run_until_settled(Some(100), &mut group_quotas, (2, 90)),
             (2, true),
-            "others are lowered first"
+            "the other groups' shares are lowered first"
         );
         assert_eq!(
             group_quotas.map(|part| part.share),

@@ -1,19 +1,22 @@
 //! `ReadIndex` for linearizable reads, bypassing openraft's core. The core blocks on each log
-//! flush, at the leader and at the followers, so reads would otherwise wait for unrelated disk
-//! writes.
+//! flush, both at the leader and at the followers. Reads that went through it would wait for
+//! unrelated disk writes.
 //!
-//! A read sees all previously acknowledged writes if the leader has applied everything that was
-//! committed when the read arrived, and no other replica had become leader by then. A leader knows
-//! the commit index once one of its own entries is committed. No other leader exists if, after the
-//! read arrived, a majority confirms that their persisted votes are for this leader: another leader
-//! would have needed one of those votes.
+//! A read sees all previously acknowledged writes if two conditions hold:
 //!
-//! The voters are taken from metrics, which openraft updates between iterations of its core loop.
-//! The second step of a membership change comes at least one iteration after the first, so the
-//! metrics miss at most the first step, in which a leader still needs a majority of the old voters.
+//! 1. The leader has applied everything that was committed when the read arrived. A leader knows
+//!    the commit index once one of its own entries is committed.
+//! 2. No other replica had become leader by then. To prove this, a majority confirms after the read
+//!    arrived that their persisted votes are for this leader. Another leader would have needed one
+//!    of those votes.
 //!
-//! A confirmation renews no lease, so a leader with a hung disk is still replaced. All unusual
-//! cases fall back to openraft.
+//! The set of voters comes from openraft's metrics, which may be one iteration of its core loop out
+//! of date. That is safe: the two steps of a membership change are at least one iteration apart, so
+//! the metrics can miss only the first step. In that step, a leader still needs a majority of the
+//! old voters.
+//!
+//! A confirmation does not renew the leader's lease, so a leader with a hung disk is still
+//! replaced. All unusual cases fall back to openraft.
 
 use super::{GroupLiveness, PeerLinkList, has_majority, has_stable_membership, is_leader};
 use crate::raft::network::encode;
@@ -23,7 +26,7 @@ use futures::stream::FuturesUnordered;
 use openraft::Membership;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tenfour_metadata_client::net::{GROUP_HEARTBEATS, Kind, Link};
+use tenfour_metadata_client::net::{GROUP_HEARTBEATS_LEVEL, Kind, Link};
 use tenfour_types::{Level, Scaled};
 use tokio::time::timeout;
 
@@ -31,15 +34,16 @@ use tokio::time::timeout;
 const PROBE_HEDGE_DELAY: Duration = Duration::from_millis(3);
 
 impl GroupLiveness {
-    /// Returns `true` if this replica was the leader after the call started, and has applied
-    /// everything committed by then. On `false`, the caller must fall back to openraft.
+    /// Returns `true` if this replica was the leader at some time during the call, and has applied
+    /// everything that was committed when the call started. On `false`, the caller must fall back
+    /// to openraft.
     pub(crate) async fn confirm_leadership(&self) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
         let committed_log_id = self
             .network
             .log
-            .committed()
+            .last_committed()
             .filter(|log_id| log_id.leader_id == vote.leader_id);
         let Some(committed_log_id) = committed_log_id
             .filter(|_| is_leader(&metrics) && has_stable_membership(membership, metrics.id))
@@ -48,7 +52,7 @@ impl GroupLiveness {
         };
         let peers = self
             .peers(&metrics)
-            .filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
+            .filter(|_| Level::process_max() >= GROUP_HEARTBEATS_LEVEL);
         let Some(peers) = peers else { return false };
         let majority_confirms = self.probe_majority(vote, (metrics.id, membership), &peers);
         let is_confirmed = timeout(self.heartbeat_interval, majority_confirms)
@@ -111,7 +115,7 @@ impl GroupLiveness {
             .connection()
             .await
             .ok()
-            .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS)?;
+            .filter(|connection| connection.max_feature_level >= GROUP_HEARTBEATS_LEVEL)?;
         let (group, probe_timeout) = (self.network.group, self.heartbeat_interval);
         let response = connection
             .request_with_timeout(probe_timeout, Kind::ConfirmLeader, group, encode(&vote))

@@ -1,7 +1,8 @@
-//! Per-bucket usage of the keys that a pending split will move, so that both groups know their
-//! usage as soon as the split takes effect.
+//! Per-bucket usage of the *leaving* keys, which a pending split will move to the child group.
+//! Counting them in advance lets both groups know their usage as soon as the split takes effect.
 //!
-//! The invariant is the same as for the group's own usage, restricted to these keys.
+//! Invariant: the stored usage is the sum over those rows of the leaving keys that have been
+//! counted so far.
 
 use super::{
     CountProgress, UsageByBucket, UsageRow, count_uploads, count_versions, load_progress,
@@ -17,16 +18,16 @@ use tenfour_metadata_client::api::index::{
 };
 use tenfour_types::BucketId;
 
-fn count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
+fn load_count_progress(table: &dyn Table) -> Result<Option<CountProgress>, TableError> {
     load_progress(table, tag::LEAVING_COUNT_PROGRESS)
 }
 
-/// Whether all leaving rows have been counted.
+/// Whether all rows of the leaving keys have been counted.
 pub(in crate::state::index) fn is_counted(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(count_progress(table)? == Some(CountProgress::All))
+    Ok(load_count_progress(table)? == Some(CountProgress::All))
 }
 
-/// Starts counting from zero.
+/// Starts counting the usage of the leaving keys, from zero.
 pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
     rows::put(
@@ -39,7 +40,7 @@ pub(in crate::state::index) fn start(table: &mut dyn TableMut) -> Result<(), Tab
 
 /// Discards the counts.
 pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), TableError> {
-    for (bucket, _) in all_usage(table)? {
+    for (bucket, _) in load_all_usage(table)? {
         table.remove(
             Space::State,
             &keys::state_number(tag::LEAVING_USAGE, bucket.0),
@@ -49,8 +50,8 @@ pub(in crate::state::index) fn clear(table: &mut dyn TableMut) -> Result<(), Tab
     Ok(())
 }
 
-fn all_usage(table: &dyn Table) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
-    super::all_usage(table, tag::LEAVING_USAGE)
+fn load_all_usage(table: &dyn Table) -> Result<Vec<(BucketId, BucketUsage)>, TableError> {
+    super::load_all_usage(table, tag::LEAVING_USAGE)
 }
 
 fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketUsage, TableError> {
@@ -90,7 +91,7 @@ fn is_leaving(leaving_keys: &LeavingKeys, row: UsageRow<'_>) -> bool {
             keys::bucket_of_upload(key).zip(keys::parse_upload(key).map(|(key, _)| key))
         }
     };
-    bucket_and_key.is_some_and(|(bucket, key)| leaving_keys.has_key(bucket, &key))
+    bucket_and_key.is_some_and(|(bucket, key)| leaving_keys.moves_key(bucket, &key))
 }
 
 /// Records a change in a row's usage, if its key is leaving.
@@ -105,7 +106,7 @@ pub(super) fn record_change(
         return Ok(());
     };
     if !is_leaving(&leaving_keys, row)
-        || !count_progress(table)?.is_some_and(|progress| progress.covers(row))
+        || !load_count_progress(table)?.is_some_and(|progress| progress.covers(row))
     {
         return Ok(());
     }
@@ -116,15 +117,15 @@ pub(super) fn record_change(
 pub(super) fn record_move(
     table: &mut dyn TableMut,
     bucket: BucketId,
-    [from, to]: [&[u8]; 2],
+    [old_key, new_key]: [&[u8]; 2],
     bytes: u64,
 ) -> Result<(), TableError> {
     if LeavingKeys::load(table)?
-        .is_none_or(|leaving_keys| !is_leaving(&leaving_keys, UsageRow::Version(from)))
+        .is_none_or(|leaving_keys| !is_leaving(&leaving_keys, UsageRow::Version(old_key)))
     {
         return Ok(());
     }
-    let Some(progress) = count_progress(table)? else {
+    let Some(progress) = load_count_progress(table)? else {
         return Ok(());
     };
     let counted_usage = |key| {
@@ -134,36 +135,41 @@ pub(super) fn record_move(
             Usage::default()
         }
     };
-    adjust_usage(table, bucket, counted_usage(from), counted_usage(to))
+    adjust_usage(
+        table,
+        bucket,
+        counted_usage(old_key),
+        counted_usage(new_key),
+    )
 }
 
-/// Counts the next batch of rows.
+/// Adds the next batch of existing rows to the usage of the leaving keys.
 pub(in crate::state::index) fn backfill(
-    group: &mut IndexTxn<'_>,
+    txn: &mut IndexTxn<'_>,
     limit: u32,
 ) -> Result<IndexReply, TableError> {
     let limit = (limit as usize).clamp(1, STRIPES_MAX);
     let (Some(leaving_keys), Some(progress)) = (
-        LeavingKeys::load(group.table)?,
-        count_progress(group.table)?,
+        LeavingKeys::load(txn.table)?,
+        load_count_progress(txn.table)?,
     ) else {
         return Ok(Ok(IndexDone::Done));
     };
     let filter = |row: UsageRow<'_>| is_leaving(&leaving_keys, row);
     let (batch_usage, new_progress): (UsageByBucket, CountProgress) = match progress {
-        CountProgress::Versions(up_to) => {
-            count_versions(group.table, &successor_key(up_to), limit, &filter)?
+        CountProgress::Versions(last_key) => {
+            count_versions(txn.table, &successor_key(last_key), limit, &filter)?
         }
-        CountProgress::Uploads(up_to) => {
-            count_uploads(group.table, &successor_key(up_to), limit, &filter)?
+        CountProgress::Uploads(last_key) => {
+            count_uploads(txn.table, &successor_key(last_key), limit, &filter)?
         }
         CountProgress::All => return Ok(Ok(IndexDone::Done)),
     };
     for (bucket, usage) in batch_usage {
-        adjust_usage(group.table, bucket, Usage::default(), usage)?;
+        adjust_usage(txn.table, bucket, Usage::default(), usage)?;
     }
     rows::put(
-        group.table,
+        txn.table,
         Space::State,
         keys::state(tag::LEAVING_COUNT_PROGRESS),
         &new_progress,
@@ -171,18 +177,19 @@ pub(in crate::state::index) fn backfill(
     Ok(Ok(IndexDone::Done))
 }
 
-/// Subtracts the leaving usage from the parent, and stores the child's usage and quota share for
-/// `adopt_child_usage`. The two shares add up to the original one.
+/// Subtracts the leaving keys' usage from the parent's usage, and stores the child's usage and
+/// quota share for `adopt_child_usage`. The parent's and the child's quota shares add up to the
+/// original share.
 pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(), TableError> {
-    for (bucket, stored_usage) in super::all_usage(table, tag::USAGE)? {
+    for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         let leaving_usage = load(table, bucket)?.used;
         let parent_usage = stored_usage.used.saturating_sub(leaving_usage);
-        let (parent_objects, child_objects) = split_share(
+        let (parent_object_share, child_object_share) = split_share(
             stored_usage.share.objects,
             parent_usage.objects,
             leaving_usage.objects,
         );
-        let (parent_bytes, child_bytes) = split_share(
+        let (parent_byte_share, child_byte_share) = split_share(
             stored_usage.share.bytes,
             parent_usage.bytes,
             leaving_usage.bytes,
@@ -193,15 +200,15 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
             &BucketUsage {
                 used: parent_usage,
                 share: QuotaShare {
-                    objects: parent_objects,
-                    bytes: parent_bytes,
+                    objects: parent_object_share,
+                    bytes: parent_byte_share,
                 },
                 ..stored_usage
             },
         )?;
         let share = QuotaShare {
-            objects: child_objects,
-            bytes: child_bytes,
+            objects: child_object_share,
+            bytes: child_byte_share,
         };
         let child_usage = BucketUsage {
             used: leaving_usage,
@@ -219,8 +226,8 @@ pub(in crate::state::index) fn split_usage(table: &mut dyn TableMut) -> Result<(
     Ok(())
 }
 
-/// Splits a quota share: each group gets its current usage, as far as the share allows, plus half
-/// of the remainder.
+/// Splits a quota share between parent and child. Each gets what it already uses, as far as the
+/// share allows, plus half of the unused share.
 fn split_share(
     share: Option<u64>,
     parent_used: u64,
@@ -238,10 +245,10 @@ fn split_share(
 pub(in crate::state::index) fn adopt_child_usage(
     table: &mut dyn TableMut,
 ) -> Result<(), TableError> {
-    for (bucket, _) in super::all_usage(table, tag::USAGE)? {
+    for (bucket, _) in super::load_all_usage(table, tag::USAGE)? {
         table.remove(Space::State, &keys::state_number(tag::USAGE, bucket.0));
     }
-    for (bucket, usage) in all_usage(table)? {
+    for (bucket, usage) in load_all_usage(table)? {
         super::save(table, bucket, &usage)?;
     }
     clear(table)
@@ -250,7 +257,7 @@ pub(in crate::state::index) fn adopt_child_usage(
 /// Restarts the usage count from zero, for a split whose leaving keys were not counted in advance.
 pub(in crate::state::index) fn recount(table: &mut dyn TableMut) -> Result<(), TableError> {
     clear(table)?;
-    for (bucket, stored_usage) in super::all_usage(table, tag::USAGE)? {
+    for (bucket, stored_usage) in super::load_all_usage(table, tag::USAGE)? {
         super::save(
             table,
             bucket,

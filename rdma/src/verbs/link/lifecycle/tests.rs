@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 async fn idle_end_detects_loss_of_peer_host() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let open = |name, operation_timeout| {
+    let open_domain = |name, operation_timeout| {
         let mut config = DomainConfig::new(Provider::Verbs, name, key.clone(), 1 << 20);
         config.tunables = Tunables {
             operation_timeout,
@@ -27,11 +27,11 @@ async fn idle_end_detects_loss_of_peer_host() {
         };
         Domain::open(config).unwrap()
     };
-    // The server must never probe: it would find its own queue pair destroyed, and notify the
-    // client.
+    // The server must never probe the connection. A probe would find the server's queue pair
+    // destroyed, and the server would then notify the client.
     let (server, client) = (
-        open("server", Duration::from_secs(3600)),
-        open("client", Duration::from_secs(1)),
+        open_domain("server", Duration::from_secs(3600)),
+        open_domain("client", Duration::from_secs(1)),
     );
     let mut listener = VerbsListener::bind(
         server.devices().unwrap().clone(),
@@ -40,7 +40,7 @@ async fn idle_end_detects_loss_of_peer_host() {
     )
     .unwrap();
     let endpoint = Endpoint::Verbs(listener.local_address());
-    let accept_task = async {
+    let accept_future = async {
         let request = listener.accept().await.unwrap();
         let (session, setup, pending) =
             handshake(server.local_end(), server.devices().unwrap(), request, &key)
@@ -61,7 +61,7 @@ async fn idle_end_detects_loss_of_peer_host() {
     };
     let (client_connection, (_peer, link)) = tokio::join!(
         client.connect(&endpoint, ConnectOptions::default()),
-        accept_task
+        accept_future
     );
     let client_connection = client_connection.unwrap();
     let buffer = client.pool().try_lease(4096).unwrap();
@@ -87,14 +87,14 @@ async fn idle_end_detects_loss_of_peer_host() {
         .expect("the grant's memory should return to the pool");
 }
 
-/// Credits become due while another thread is posting, and the receive queue is full by the time
-/// that thread finishes.
+/// Covers this race: credits become due while another thread is posting, and the receive queue is
+/// full by the time that thread finishes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn deferred_credits_are_returned_when_queue_drains() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let open = |name| {
+    let open_domain = |name| {
         Domain::open(DomainConfig::new(
             Provider::Verbs,
             name,
@@ -103,13 +103,13 @@ async fn deferred_credits_are_returned_when_queue_drains() {
         ))
         .unwrap()
     };
-    let (local, remote) = (open("near"), open("far"));
-    let mut listener = remote
+    let (sender_domain, receiver_domain) = (open_domain("near"), open_domain("far"));
+    let mut listener = receiver_domain
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
         .await
         .unwrap();
     let endpoint = listener.local_endpoint();
-    let accept_task = async {
+    let accept_future = async {
         listener
             .accept()
             .await
@@ -119,15 +119,15 @@ async fn deferred_credits_are_returned_when_queue_drains() {
             .unwrap()
     };
     let (sender, receiver) = tokio::join!(
-        local.connect(&endpoint, ConnectOptions::default()),
-        accept_task
+        sender_domain.connect(&endpoint, ConnectOptions::default()),
+        accept_future
     );
     let sender = sender.unwrap();
     let Link::Verbs(link) = receiver.link() else {
         panic!("expected a verbs link")
     };
-    // Enough messages that the queue has space when credits are next due, but is full once the
-    // sender has used all its credits.
+    // Send enough messages that the receive queue still has space when credits are next due, but is
+    // full once the sender has used all its credits.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }
@@ -142,7 +142,7 @@ async fn deferred_credits_are_returned_when_queue_drains() {
     while link.state.lock().owed_credits < DATA_RECEIVES {
         sleep(Duration::from_millis(1)).await;
     }
-    assert!(link.state.lock().credits_queued && !link.pair.receive_queue.has_space());
+    assert!(link.state.lock().is_credit_return_queued && !link.pair.receive_queue.has_space());
     // Let the connection's task handle all pending notifications.
     sleep(Duration::from_millis(500)).await;
     link.state.lock().is_posting = false;

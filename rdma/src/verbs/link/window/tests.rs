@@ -4,7 +4,7 @@
 use crate::config::{TRAFFIC_CLASS, Tunables};
 use crate::link::Link;
 use crate::verbs::device::EMULATE_HARDWARE;
-use crate::verbs::ffi::FIRMWARE_COMMANDS;
+use crate::verbs::ffi::FIRMWARE_COMMAND_COUNT;
 use crate::{
     Buffer, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Provider, WHILE_CONNECTED,
 };
@@ -24,16 +24,16 @@ fn open(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
 async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let (local, remote) = (
+    let (local, remote_domain) = (
         open("near", &key, tunables.clone()),
         open("far", &key, Tunables::default()),
     );
-    let mut listener = remote
+    let mut listener = remote_domain
         .listen(&"verbs:10.77.0.1:0".parse().unwrap())
         .await
         .unwrap();
     let endpoint = listener.local_endpoint();
-    let accept_task = async {
+    let accept_future = async {
         listener
             .accept()
             .await
@@ -42,47 +42,56 @@ async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
             .await
             .unwrap()
     };
-    let (local_end, accepted) = tokio::join!(
+    let (local_end, remote_end) = tokio::join!(
         local.connect(&endpoint, ConnectOptions::default()),
-        accept_task
+        accept_future
     );
-    ([local, remote], [local_end.unwrap(), accepted])
+    ([local, remote_domain], [local_end.unwrap(), remote_end])
 }
 
-fn filled_buffer(domain: &Domain, byte: u8) -> Buffer {
+fn filled_buffer(domain: &Domain, fill_byte: u8) -> Buffer {
     let mut buffer = domain.pool().try_lease(BYTES).unwrap();
-    buffer.fill(byte);
+    buffer.fill(fill_byte);
     buffer
 }
 
 /// Mimics a PUT and a GET: one end grants access, the other writes and reads, and the grants are
 /// revoked.
 async fn transfer(
-    [local, remote]: &[Domain; 2],
+    [local, remote_domain]: &[Domain; 2],
     [local_end, remote_end]: &[Connection; 2],
-    byte: u8,
+    fill_byte: u8,
 ) {
     let grant = local_end
         .grant_write(filled_buffer(local, 0), 0..BYTES, WHILE_CONNECTED)
         .unwrap();
     let write = remote_end
-        .post_write(filled_buffer(remote, byte).freeze(), grant.remote(), None)
+        .post_write(
+            filled_buffer(remote_domain, fill_byte).freeze(),
+            grant.remote(),
+            None,
+        )
         .await
         .unwrap();
     write.await.unwrap();
-    assert!(grant.seal().await.iter().all(|actual| *actual == byte));
+    assert!(grant.seal().await.iter().all(|actual| *actual == fill_byte));
     let grant = local_end
         .grant_read(
-            filled_buffer(local, !byte).freeze(),
+            filled_buffer(local, !fill_byte).freeze(),
             0..BYTES,
             WHILE_CONNECTED,
         )
         .unwrap();
     let read = remote_end
-        .post_read(filled_buffer(remote, 0), grant.remote())
+        .post_read(filled_buffer(remote_domain, 0), grant.remote())
         .await
         .unwrap();
-    assert!(read.await.unwrap().iter().all(|actual| *actual == !byte));
+    assert!(
+        read.await
+            .unwrap()
+            .iter()
+            .all(|actual| *actual == !fill_byte)
+    );
     grant.revoke();
 }
 
@@ -93,21 +102,24 @@ async fn transfers_issue_no_firmware_commands() {
     let (domains, ends) = connect(Tunables::default()).await;
     EMULATE_HARDWARE.store(false, Ordering::Relaxed);
     transfer(&domains, &ends, 1).await;
-    let commands_before = FIRMWARE_COMMANDS.load(Ordering::Relaxed);
-    // More rounds than a window has distinct keys.
+    let initial_command_count = FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed);
+    // Run more transfers than a window has distinct keys, so that the keys wrap around.
     for round in 0..=600_u32 {
         let time_limit = Duration::from_secs(60);
         timeout(time_limit, transfer(&domains, &ends, round as u8))
             .await
             .expect("transfer timed out");
     }
-    assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), commands_before);
-    let is_all_freed = || {
+    assert_eq!(
+        FIRMWARE_COMMAND_COUNT.load(Ordering::Relaxed),
+        initial_command_count
+    );
+    let are_pools_free = || {
         domains
             .iter()
             .all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes())
     };
-    while !is_all_freed() {
+    while !are_pools_free() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -119,7 +131,7 @@ async fn old_key_cannot_access_next_grant() {
     let old_grant = local_end
         .grant_write(filled_buffer(&domains[0], 0), 0..BYTES, WHILE_CONNECTED)
         .unwrap();
-    let remote = old_grant.remote();
+    let old_remote_range = old_grant.remote();
     drop(old_grant);
     let new_grants: Vec<_> = (0..32)
         .map(|_| {
@@ -131,10 +143,14 @@ async fn old_key_cannot_access_next_grant() {
     assert!(
         new_grants
             .iter()
-            .all(|grant| grant.remote().key != remote.key)
+            .all(|grant| grant.remote().key != old_remote_range.key)
     );
     let write = remote_end
-        .post_write(filled_buffer(&domains[1], 9).freeze(), remote, None)
+        .post_write(
+            filled_buffer(&domains[1], 9).freeze(),
+            old_remote_range,
+            None,
+        )
         .await;
     let result = timeout(Duration::from_secs(60), async { write?.await })
         .await
@@ -147,7 +163,7 @@ async fn old_key_cannot_access_next_grant() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn packets_use_initiators_traffic_class() {
+async fn both_ends_use_traffic_class_of_connecting_end() {
     for traffic_class in [TRAFFIC_CLASS, 0x20] {
         let (_domains, ends) = connect(Tunables {
             traffic_class,
