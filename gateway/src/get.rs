@@ -169,6 +169,7 @@ impl Gateway {
                 (manifest.version, object_version_id),
             ),
             segments: segments.into(),
+            are_segments_stale: false,
             delivered_offset: start,
             position: start,
             end,
@@ -221,6 +222,8 @@ pub struct ObjectReader {
     /// The segments (locations of the data in stripes) that have been looked up so far, starting at
     /// `position`.
     segments: VecDeque<Segment>,
+    /// Whether the read ticket was renewed after `segments` was looked up.
+    are_segments_stale: bool,
     /// Offset of the first byte not yet delivered.
     delivered_offset: u64,
     /// Offset of the first byte whose fetch has not started.
@@ -570,8 +573,16 @@ impl ObjectReader {
     /// Returns the segment that contains `position`, querying the metadata service for more
     /// segments if needed.
     async fn current_segment(&mut self) -> Result<Segment, ReadError> {
-        if self.version_pin.take_renewed() {
-            self.segments.clear();
+        self.are_segments_stale |= self.version_pin.take_renewed();
+        if self.are_segments_stale {
+            // The data has rarely moved, so the known segments are kept if the query fails. Shards
+            // are verified against their digests, so an outdated segment cannot yield wrong data.
+            match self.query_segments().await {
+                Ok(Some(segments)) => self.segments = segments,
+                Ok(None) => {}
+                Err(error) => tracing::debug!(%error, "failed to refresh an object's segments"),
+            }
+            self.are_segments_stale = false;
         }
         for _ in 0..2 {
             while let Some(segment) = self.segments.front() {
@@ -584,24 +595,31 @@ impl ObjectReader {
                     break;
                 }
             }
-            let query = self.object.segments_query((self.position, self.end));
-            let response = self
-                .gateway
-                .metadata()
-                .query(self.object.group, query)
-                .await;
-            match response
-                .map_err(|error| ReadError::Metadata(error.to_string()))?
-                .response
-            {
-                IndexResponse::Segments(Some(segments)) => self.segments = segments.into(),
-                IndexResponse::Segments(None) => break,
-                _ => return Err(unexpected_response()),
+            match self.query_segments().await? {
+                Some(segments) => self.segments = segments,
+                None => break,
             }
         }
         Err(ReadError::Unavailable(
             "the object version being read no longer exists".to_owned(),
         ))
+    }
+
+    /// Looks up the segments from `position` on. Returns `None` if the version no longer exists.
+    async fn query_segments(&mut self) -> Result<Option<VecDeque<Segment>>, ReadError> {
+        let query = self.object.segments_query((self.position, self.end));
+        let response = self
+            .gateway
+            .metadata()
+            .query(self.object.group, query)
+            .await;
+        match response
+            .map_err(|error| ReadError::Metadata(error.to_string()))?
+            .response
+        {
+            IndexResponse::Segments(segments) => Ok(segments.map(VecDeque::from)),
+            _ => Err(unexpected_response()),
+        }
     }
 }
 
