@@ -65,9 +65,10 @@ pub struct UpArguments {
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
     /// Size of each gateway's cache for frequently read object data; 0 disables it, and `auto` is an
-    /// eighth of the memory of the machine or cgroup. Memory is taken as the cache fills.
-    #[arg(long, value_name = "SIZE", default_value = "auto", value_parser = tenfour_daemon::config::parse_cache_size)]
-    pub cache: ByteSize,
+    /// eighth of the memory of the machine or cgroup. Memory is taken as the cache fills [default:
+    /// `auto`, divided among the gateways].
+    #[arg(long, value_name = "SIZE", value_parser = tenfour_daemon::config::parse_cache_size)]
+    pub cache: Option<ByteSize>,
     /// Access key of a new cluster's root user; generated if omitted.
     #[arg(
         long,
@@ -131,6 +132,14 @@ pub struct UpArguments {
 }
 
 impl UpArguments {
+    fn cache_per_gateway(&self) -> Result<ByteSize> {
+        if let Some(size) = self.cache {
+            return Ok(size);
+        }
+        let total = tenfour_daemon::config::parse_cache_size("auto").map_err(anyhow::Error::msg)?;
+        Ok(ByteSize::mib((total.0 >> 20) / u64::from(self.gateways)))
+    }
+
     fn options(&self) -> Result<ClusterOptions> {
         Ok(ClusterOptions {
             s3_address: self.s3,
@@ -144,7 +153,7 @@ impl UpArguments {
             fabric: self.fabric.clone(),
             etag: self.etag.clone(),
             codec: self.codec.clone(),
-            cache: self.cache,
+            cache: self.cache_per_gateway()?,
             credentials: validate_root_credentials(
                 self.access_key.as_deref(),
                 self.secret_key.as_deref(),
