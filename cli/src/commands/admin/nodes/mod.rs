@@ -34,6 +34,7 @@ pub enum NodeCommand {
         /// Ids of registered nodes that are waiting to be admitted, or whose drain should be
         /// cancelled [default: all waiting nodes; if there are none, `tenfour up` starts a new
         /// one].
+        #[arg(value_parser = parse_node_id)]
         nodes: Vec<u32>,
         /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
@@ -49,6 +50,7 @@ pub enum NodeCommand {
     /// cancels the drain.
     Drain {
         /// Node id.
+        #[arg(value_parser = parse_node_id)]
         node: u32,
         /// Drain even if objects will survive fewer node losses, or free space will run low.
         #[arg(long)]
@@ -60,9 +62,11 @@ pub enum NodeCommand {
     /// Replace a node with a new one, copying each byte only once.
     Replace {
         /// Id of the node to replace.
+        #[arg(value_parser = parse_node_id)]
         old: u32,
         /// Id of a registered node that is waiting to be admitted. If omitted in a cluster run by
         /// `tenfour up`, a new node is started.
+        #[arg(value_parser = parse_node_id)]
         new: Option<u32>,
         /// Wait until the old node is empty.
         #[arg(long)]
@@ -71,6 +75,7 @@ pub enum NodeCommand {
     /// Permanently remove a drained node from the cluster.
     Remove {
         /// Node id.
+        #[arg(value_parser = parse_node_id)]
         node: u32,
         /// Declare the node and its disks lost, and rebuild its shards on the other nodes.
         #[arg(long)]
@@ -86,8 +91,17 @@ pub enum NodeCommand {
     /// afterwards.
     Return {
         /// Node id.
+        #[arg(value_parser = parse_node_id)]
         node: u32,
     },
+}
+
+/// Accepts a node id as `node list` prints it (`7`) or as `status` does (`n7`).
+fn parse_node_id(text: &str) -> Result<u32, &'static str> {
+    let digits = text.strip_prefix('n').unwrap_or(text);
+    digits
+        .parse::<u32>()
+        .map_err(|_| "expected a node id such as 7 or n7; `tenfour admin node list` shows them")
 }
 
 pub(super) async fn run(session: &Session, command: NodeCommand) -> Result<()> {
@@ -310,5 +324,18 @@ async fn wait_for_slots(
             }
         }
         sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_node_id;
+
+    #[test]
+    fn node_ids_parse_with_or_without_the_prefix() {
+        assert_eq!(parse_node_id("7"), Ok(7));
+        assert_eq!(parse_node_id("n7"), Ok(7));
+        assert!(parse_node_id("n").is_err());
+        assert!(parse_node_id("storage-7").is_err());
     }
 }
