@@ -42,6 +42,10 @@ fn describe(message: &str, text: &str) -> String {
         return format!("{}unknown option `{name}`; {hint}", locate(name, text));
     }
     match option_path.trim_matches('`').rsplit('.').next() {
+        Some(name) if name.ends_with("_ms") && problem.starts_with("invalid type") => format!(
+            "{}`{name}`: expected milliseconds without quotes or a unit, such as 3000",
+            locate(name, text)
+        ),
         Some(name) if !name.is_empty() && !problem.starts_with("missing field") => {
             format!("{}`{name}`: {problem}", locate(name, text))
         }
@@ -91,6 +95,13 @@ mod tests {
             "{:#}",
             read_process_config::<NodeFile>(&path, Some("a")).unwrap_err()
         )
+    }
+
+    #[test]
+    fn millisecond_options_explain_their_format() {
+        let message = "invalid type: string \"10m\", expected u64\nin `node_out_after_ms`";
+        let error = super::describe(message, "node_out_after_ms = '10m'");
+        assert!(error.contains("expected milliseconds"), "{error}");
     }
 
     #[test]
