@@ -231,7 +231,8 @@ counters = "/run/tenfour/gateway.sock"    # for `tenfour top` and the exporter
     notice(&format!(
         "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key \
          and master.key elsewhere. Without cluster.key the backups of the metadata cannot be \
-         read; without master.key encrypted objects cannot be read.",
+         read; without master.key encrypted objects cannot be read.\nThen start `tenfour meta`, \
+         `node` and `gateway` on the hosts, and run `tenfour admin lay-groups` once on one of them.",
         dir.display()
     ));
     warn_if_small(&disks_per_node, replica_count);
