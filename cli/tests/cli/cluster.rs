@@ -533,7 +533,7 @@ fn interrupted_command_releases_its_lease() {
         block_on(interrupted_command)
             .expect_err("the work never completes")
             .to_string(),
-        "interrupted"
+        "interrupted by a signal"
     );
     let status_output = Command::new(tenfour_binary())
         .args(["status", "--json", "--data"])
