@@ -78,7 +78,12 @@ impl Api {
             memory_budget,
             issuers,
             change_lock: Mutex::new(()),
-            admin: Admin::new(&config.audit, admin),
+            admin: Admin::new(
+                &config.audit,
+                admin.history.clone(),
+                admin.deployment.clone(),
+                admin.commands.clone(),
+            ),
         }
     }
 

@@ -18,7 +18,7 @@ pub use services::Deployment;
 use crate::call::Call;
 use crate::commands::{self, Caller, Commands, InvalidCommand};
 use crate::response::ApiError;
-use crate::{AdminConfig, Api, caller, form, iam, signature};
+use crate::{Api, caller, form, iam, signature};
 use cluster::OverviewCache;
 use command::CommandSlots;
 use hyper::body::Incoming;
@@ -67,14 +67,19 @@ pub struct Admin {
 impl Admin {
     /// Creates the state. Call this at gateway startup, because the reported uptime counts from
     /// this call.
-    pub fn new(audit: &AuditLog, config: &AdminConfig) -> Self {
+    pub fn new(
+        audit: &AuditLog,
+        history: History,
+        deployment: Deployment,
+        commands: Option<Arc<dyn Commands>>,
+    ) -> Self {
         Self {
             overview_cache: OverviewCache::default(),
             audit: audit.clone(),
-            history: config.history.clone(),
-            deployment: config.deployment.clone(),
+            history,
+            deployment,
             started_at: Instant::now(),
-            commands: config.commands.clone(),
+            commands,
             command_slots: CommandSlots::default(),
         }
     }
