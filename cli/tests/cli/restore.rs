@@ -202,7 +202,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
         let failed_output = run_admin(&dir, &["restore-metadata", "--replace"]);
         assert!(
             !failed_output.status.success()
-                && output_text(&failed_output).contains("as user 65534"),
+                && output_text(&failed_output).contains("owned by user 65534"),
             "{}",
             output_text(&failed_output)
         );
