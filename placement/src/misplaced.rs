@@ -13,7 +13,7 @@ use tenfour_types::{DiskId, NodeId, Override, ShardIndex, StripeRow};
 impl ClusterMap {
     /// Whether a misplaced shard should stay where it is: its current disk still accepts shards,
     /// and with all shards at home the stripe would tolerate fewer node losses than now, and than
-    /// the cluster intends. This can happen while slots are moving to new nodes.
+    /// the placement groups will once they are rebalanced. This can happen while slots are moving to new nodes.
     pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
         if !row
             .override_for(index)
@@ -27,7 +27,7 @@ impl ClusterMap {
         let home_tolerance = node_tolerance(home_nodes, row.shape());
         // A narrow stripe may happen to be spread better than any placement group will ever be.
         home_tolerance < self.redundancy(row).node_tolerance
-            && home_tolerance < Some(self.intended_node_tolerance())
+            && home_tolerance < Some(self.attainable_node_tolerance())
     }
 
     /// Whether marking a moving slot as repaired now would reduce the number of node losses that

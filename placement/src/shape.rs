@@ -47,6 +47,24 @@ impl ClusterMap {
         tolerance_with_even_spread(self.member_count(TOTAL_SHARDS), self.shape())
     }
 
+    /// Like [`Self::intended_node_tolerance`], but without the nodes whose disks have all failed:
+    /// the most that the placement groups can reach until those disks are replaced.
+    pub(crate) fn attainable_node_tolerance(&self) -> usize {
+        let is_member = |node: &_| {
+            self.nodes
+                .get(node)
+                .is_some_and(|node| node.state != NodeState::Out)
+        };
+        let working_nodes: BTreeSet<_> = self
+            .disks
+            .values()
+            .filter(|disk| disk.state == DiskState::Up)
+            .map(|disk| disk.node)
+            .filter(is_member)
+            .collect();
+        tolerance_with_even_spread(working_nodes.len().min(TOTAL_SHARDS), self.shape())
+    }
+
     /// Counts the nodes that are meant to hold shards, up to `limit`. A node that is down, or whose
     /// disks have all failed, still counts: a passing failure must not change the shape.
     fn member_count(&self, limit: usize) -> usize {
@@ -236,6 +254,42 @@ mod tests {
                 }];
                 assert!(!map.should_stay_misplaced(&row, index));
             }
+        }
+    }
+
+    /// With 13 working nodes, each placement group has two slots on one node. A 9+4 stripe can be
+    /// spread better than that, but its shards must still return home, or repair never ends.
+    #[test]
+    fn narrow_stripes_return_home_while_a_node_has_no_working_disk() {
+        let mut map = cluster(14, 1, 1);
+        map.disks.get_mut(&DiskId(100)).unwrap().state = DiskState::Poisoned;
+        map.groups = refill(&map.groups, &map);
+        let mut digests = [Digest([1; 16]); TOTAL_SHARDS];
+        digests[9] = StripeRow::OMITTED;
+        for group in (0..32).map(PlacementGroupId) {
+            let mut row = StripeRow {
+                id: StripeId {
+                    meta_group: MetaGroupId(1),
+                    lease: LeaseId(1),
+                    counter: 1,
+                },
+                group,
+                epoch: Epoch(1),
+                data_bytes: 1,
+                live_bytes: 1,
+                digests,
+                overrides: Vec::new(),
+            };
+            row.overrides = row
+                .shards()
+                .zip((2..=14).map(|node| DiskId(node * 100)))
+                .map(|(index, disk)| Override { index, disk })
+                .collect();
+            assert_eq!(map.redundancy(&row).node_tolerance, Some(4));
+            assert!(
+                row.shards()
+                    .all(|index| !map.should_stay_misplaced(&row, index))
+            );
         }
     }
 
