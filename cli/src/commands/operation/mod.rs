@@ -1,6 +1,6 @@
 //! Runs `status`, `top` or an `admin` command: in this process with the cluster key, or in a
 //! gateway through the admin API. Either way the same code runs, against a
-//! [`Session`](super::session::Session).
+//! [`Session`].
 
 mod arguments;
 mod aws_profile;
