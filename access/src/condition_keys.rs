@@ -245,7 +245,7 @@ pub const SESSION_CLAIMS: [&str; 4] = ["sub", "aud", "oaud", "amr"];
 /// Key prefixes of AWS services. Any other prefix names an identity provider.
 const SERVICE_PREFIXES: [&str; 5] = ["aws", "s3", "iam", "sts", "kms"];
 
-/// Which S3 requests supply a condition key.
+/// The S3 requests that supply a condition key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeyAvailability {
     /// Any request may supply the key.

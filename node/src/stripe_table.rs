@@ -60,7 +60,7 @@ fn prefers_full_scan(selectors: &[StripeSelector], placement_group_count: usize)
         && 8 * selected_group_count > placement_group_count
 }
 
-/// Which rows to scan when a query by selector is not possible. The result then includes rows that
+/// The rows to scan when a query by selector is not possible. The result then includes rows that
 /// no selector matches.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ScanFallback {

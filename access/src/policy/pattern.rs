@@ -11,7 +11,7 @@ use crate::{Context, Principal};
 /// Maximum number of wildcards and variables in a pattern, to bound the cost of matching.
 const WILDCARDS_MAX: usize = 128;
 
-/// Which special syntax is enabled in a pattern.
+/// The special syntax that is enabled in a pattern.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct PatternSyntax {
     /// Whether `*` and `?` are wildcards.
