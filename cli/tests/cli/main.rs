@@ -13,6 +13,7 @@ mod host_names;
 mod join;
 mod messages;
 mod metrics;
+mod minio;
 mod one_file;
 mod operators;
 mod quotas;

@@ -1,0 +1,172 @@
+//! A real MinIO server on loopback, as the other side of imports and replication.
+
+use crate::common::{ChildGuard, first_free_port, installed_tool};
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+use tenfour_client::S3;
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A MinIO with one disk, which supports versioning and object lock. Dropping it kills the server
+/// and deletes its data.
+pub struct Minio {
+    /// `http://127.0.0.1:PORT`; the same after a restart.
+    pub endpoint: String,
+    /// The directory with the programs `minio` and `mc`.
+    programs: PathBuf,
+    // Declared before `dir`, so that the server is gone before its data is deleted.
+    server: Option<ChildGuard>,
+    dir: TempDir,
+}
+
+impl Minio {
+    pub const ACCESS_KEY: &str = "minio-root";
+    pub const SECRET_KEY: &str = "minio-root-secret";
+
+    /// Returns `None` if MinIO is not installed, so that the caller skips the test.
+    pub fn start() -> Option<Self> {
+        let mut minio = Self {
+            endpoint: format!("http://127.0.0.1:{}", first_free_port(1)),
+            programs: find_programs()?,
+            server: None,
+            dir: tempfile::tempdir().expect("a temporary directory"),
+        };
+        minio.restart();
+        Some(minio)
+    }
+
+    /// Kills the server with SIGKILL. Its data stays.
+    pub fn kill(&mut self) {
+        self.server = None;
+    }
+
+    /// Starts the server on its port and data, and waits until it serves requests.
+    pub fn restart(&mut self) {
+        self.kill();
+        let log_path = self.dir.path().join("minio.log");
+        let log = File::create(&log_path).expect("failed to create MinIO's log");
+        let child = self
+            .command("minio")
+            .args(["server", "--quiet", "--address", self.address(), "data"])
+            .env("MINIO_ROOT_USER", Self::ACCESS_KEY)
+            .env("MINIO_ROOT_PASSWORD", Self::SECRET_KEY)
+            .env("MINIO_BROWSER", "off")
+            .env("MINIO_UPDATE", "off")
+            .env("MINIO_CALLHOME_ENABLE", "off")
+            // Allows data on the root file system, and preallocates less memory.
+            .env("MINIO_CI_CD", "on")
+            .stdout(log.try_clone().expect("failed to share MinIO's log"))
+            .stderr(log)
+            .spawn()
+            .expect("failed to run minio");
+        let mut server = ChildGuard(child);
+        let started_at = Instant::now();
+        while !self.is_ready() {
+            let is_running = matches!(server.0.try_wait(), Ok(None));
+            assert!(
+                is_running && started_at.elapsed() < START_TIMEOUT,
+                "MinIO did not start: {}",
+                std::fs::read_to_string(&log_path).unwrap_or_default()
+            );
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        self.server = Some(server);
+    }
+
+    /// Returns a client with the root user's key.
+    pub fn client(&self, bucket: &str) -> S3 {
+        let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
+        S3::new(&self.endpoint, "us-east-1", bucket, access_key, secret_key).expect("a client")
+    }
+
+    /// The working directory of `mc`, for the files that it reads and writes.
+    pub fn path(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Runs `mc`, which must succeed, and returns its standard output. The server's alias is
+    /// `minio`, as in `mc(&["mb", "--with-lock", "minio/photos"])`.
+    pub fn mc(&self, args: &[&str]) -> String {
+        let output = self.try_mc(args);
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "mc {args:?}: {stdout}{stderr}");
+        stdout
+    }
+
+    pub fn try_mc(&self, args: &[&str]) -> Output {
+        let (access_key, secret_key) = (Self::ACCESS_KEY, Self::SECRET_KEY);
+        let url = format!("http://{access_key}:{secret_key}@{}", self.address());
+        self.command("mc")
+            .args(["--config-dir", "mc-config", "--no-color"])
+            .args(args)
+            .env("MC_HOST_minio", url)
+            .output()
+            .expect("failed to run mc")
+    }
+
+    /// Returns a command that sees none of the developer's settings, credentials or proxies.
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command
+            .current_dir(self.path())
+            .env_clear()
+            .env("HOME", self.path())
+            .env("PATH", "/usr/bin:/bin")
+            .stdin(Stdio::null());
+        command
+    }
+
+    fn address(&self) -> &str {
+        self.endpoint.trim_start_matches("http://")
+    }
+
+    /// MinIO accepts connections before it has loaded its buckets and users.
+    fn is_ready(&self) -> bool {
+        let health = || {
+            let mut stream = TcpStream::connect(self.address())?;
+            stream.set_read_timeout(Some(Duration::from_secs(5)))?;
+            stream.write_all(b"GET /minio/health/cluster HTTP/1.0\r\nHost: minio\r\n\r\n")?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response).map(|_| response)
+        };
+        health().is_ok_and(|response| response.starts_with("HTTP/1.0 200"))
+    }
+}
+
+/// Looks on the `PATH`, where `./check` puts its pinned versions first, and then under `target`.
+/// Both programs must be in one directory, because `mc` is also the name of Midnight Commander.
+fn find_programs() -> Option<PathBuf> {
+    std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default())
+        .find(|dir| dir.join("minio").is_file() && dir.join("mc").is_file())
+        .or_else(|| installed_tool("minio/bin"))
+}
+
+#[test]
+fn minio_keeps_locked_versions_across_a_restart() {
+    let Some(mut minio) = Minio::start() else {
+        return;
+    };
+    minio.mc(&["mb", "--with-lock", "minio/photos"]);
+    let client = minio.client("photos");
+    crate::common::block_on(async {
+        for content in ["first", "second"] {
+            client
+                .put("cat", content.as_bytes().to_vec())
+                .await
+                .expect("PUT");
+        }
+    });
+    minio.mc(&["legalhold", "set", "minio/photos/cat"]);
+    minio.kill();
+    minio.restart();
+    let versions = minio.mc(&["ls", "--versions", "minio/photos"]);
+    assert_eq!(versions.lines().count(), 2, "{versions}");
+    let hold = minio.mc(&["legalhold", "info", "minio/photos/cat"]);
+    assert!(hold.contains("ON"), "{hold}");
+}
