@@ -156,10 +156,7 @@ fn minio_keeps_locked_versions_across_a_restart() {
     let client = minio.client("photos");
     crate::common::block_on(async {
         for content in ["first", "second"] {
-            client
-                .put("cat", content.as_bytes().to_vec())
-                .await
-                .expect("PUT");
+            client.put("cat", content.to_owned()).await.expect("PUT");
         }
     });
     minio.mc(&["legalhold", "set", "minio/photos/cat"]);
